@@ -2,6 +2,6 @@
 
 from converge._features.streams.events import send_event
 from converge._features.streams.notes import TaskNotes, awaited_events
-from converge._features.streams.pages import TaskStream
+from converge._features.streams.reader import TaskStream
 
 __all__ = ["TaskNotes", "TaskStream", "awaited_events", "send_event"]

@@ -13,7 +13,9 @@ import math
 import threading
 from collections import Counter
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Literal, cast
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import TaskBatcher
@@ -58,7 +60,7 @@ from converge.observability.metrics import Sample
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 
     from converge.coordination._tasks.timers import TimedTask
     from converge.core.plain import Plain
@@ -90,6 +92,7 @@ _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its ta
 _FOLLOWED_SEC = 2.0
 _OLDEST_READ = 100  # of each lane
 _NO_LOCK = nullcontext()
+_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -129,6 +132,7 @@ class TaskManager:
         self._lock = threading.Lock()  # of counters and listeners
         self._listeners: dict[object, Callable[[], None]] = {}
         self._on_follower: Callable[[], object] = bool  # called when somebody begins to follow tasks, in any thread
+        self._in_use: WeakValueDictionary[Hashable, object] = WeakValueDictionary()  # see `_shared`
         self._polled = 0  # the generation of the cache at the last `poll`
         self._followed_until = -math.inf  # until then, a runtime is expected to poll soon after each write
 
@@ -470,30 +474,53 @@ class TaskManager:
 
         An attempt that has taken `timeout_sec` fails, as if the agent had called `fail_task`. Returns the seconds until
         the next renewal or timeout, None without claims. A lost claim is logged and counted in
-        `counters["claims_lost"]`.
+        `counters["claims_lost"]`. Claims that are nearly due are renewed with those that are.
         """
-        for held in self._held(agent_id):
-            if held.record.is_awarded and not self._cache.claims.holds(held.record):
-                self.claim(agent_id, held.record.id)
-        pauses: list[float] = []
-        changes: list[Change] = []
-        for held in self._held_here(agent_id):
-            record = held.record
-            pause = held.over_at - self._clock.monotonic() - record.lease_sec * 2 / 3
-            pause = min(pause, self._planner.time_left(record))
-            if pause > 0:
-                pauses.append(pause)
+        return raised(self._renew_claims([agent_id]).get(agent_id))
+
+    def _renew_claims(self, agent_ids: Iterable[str]) -> dict[str, float | Exception]:
+        """Like `renew_claims` for each agent, in one commit. Return the seconds, or the error, for each with claims."""
+        pauses: list[tuple[str, float]] = []
+        errors: dict[str, Exception] = {}
+        claims: list[tuple[str, TaskRecord, float]] = []  # with the seconds until each is due
+        for agent_id in agent_ids:
+            try:
+                self._start_awarded(agent_id)
+                claims += [(agent_id, held.record, self._renewal_pause(held)) for held in self._held_here(agent_id)]
+            except Exception as error:  # noqa: BLE001  # the claims of the others are renewed all the same
+                errors[agent_id] = error
+        is_any_due = any(pause <= 0 for _, _, pause in claims)
+        due: list[tuple[str, TaskRecord]] = []
+        for agent_id, record, pause in claims:
+            # Those that are nearly due come along, or each moment of arrival would keep a commit of its own.
+            is_nearly_due = is_any_due and pause <= record.lease_sec / 12 and pause < self._planner.time_left(record)
+            if pause <= 0 or is_nearly_due:
+                due.append((agent_id, record))
             else:
-                changes.append(Change(record.id, self._planner.renew, (agent_id, record.attempt)))
-        for result in self._commit(changes):
+                pauses.append((agent_id, pause))
+        changes = [Change(record.id, self._planner.renew, (agent_id, record.attempt)) for agent_id, record in due]
+        for (agent_id, _), result in zip(due, self._commit(changes), strict=True):
             if isinstance(result, ClaimLost | UnknownTask):
                 self._count("claims_lost")
                 _log.warning("%s", result)
-            elif (record := raised(result).record).is_assigned:
-                pauses.append(min(record.lease_sec / 3, self._planner.time_left(record)))
+            elif isinstance(result, Exception):
+                errors[agent_id] = result
+            elif (record := result.record).is_assigned:
+                pauses.append((agent_id, min(record.lease_sec / 3, self._planner.time_left(record))))
             else:
                 _log.warning("%s", record.failed_attempt())
-        return min(pauses, default=None)
+        shortest = dict(sorted(pauses, key=itemgetter(1), reverse=True))
+        return {**shortest, **errors}
+
+    def _start_awarded(self, agent_id: str) -> None:
+        for held in self._held(agent_id):
+            if held.record.is_awarded and not self._cache.claims.holds(held.record):
+                self.claim(agent_id, held.record.id)
+
+    def _renewal_pause(self, held: TimedTask) -> float:
+        """Return the seconds until a third of the claim's TTL is over, or its attempt times out."""
+        pause = held.over_at - self._clock.monotonic() - held.record.lease_sec * 2 / 3
+        return min(pause, self._planner.time_left(held.record))
 
     def release_claims(self, agent_id: str) -> list[str]:
         """Release the tasks that a stopping agent holds through this manager, and return their ids."""
@@ -805,6 +832,12 @@ class TaskManager:
                 self._commit([Change(task_id, TaskRecord.end, arguments) for task_id in replaced])
         except Exception as error:  # noqa: BLE001  # the submission reports a store that is down
             _log.warning("could not cancel the subtasks of an earlier attempt: %s", error)
+
+    def _shared(self, key: Hashable, make: Callable[[], _T]) -> _T:
+        """Return what the users of this manager share under `key`, for as long as one of them holds it."""
+        if (found := self._in_use.get(key)) is None:
+            found = self._in_use[key] = make()
+        return cast("_T", found)
 
     def _change(self, task_id: str, transition: Callable[..., TaskRecord], *arguments: object) -> TaskRecord:
         """Apply one change and return the record. Errors of the transition and the store propagate."""

@@ -7,6 +7,8 @@ from collections import deque
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
+from converge.core.errors import OutcomeUnknown, StoreUnavailable
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
@@ -85,3 +87,18 @@ class Batcher(Generic[_Request, _Result]):
             if not (waiting := self._waiting.popleft()).answer.done():
                 batch.append(waiting)
         return batch
+
+
+def in_halves(
+    call: Callable[[list[_Request]], Sequence[_Result]], requests: list[_Request]
+) -> list[_Result | Exception]:
+    """Return `call(requests)`, split in halves until a request that fails is alone. An outage is raised for all."""
+    try:
+        return [*call(requests)] if requests else []
+    except (OutcomeUnknown, StoreUnavailable):
+        raise
+    except Exception as error:  # noqa: BLE001  # returned for the request that has caused it
+        if len(requests) == 1:
+            return [error]
+    half = len(requests) // 2
+    return [*in_halves(call, requests[:half]), *in_halves(call, requests[half:])]

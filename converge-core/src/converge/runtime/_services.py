@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskBatcher
+from converge.core._batcher import Batcher
 from converge.core._lineage import digest
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._store.task_layout import READY
-from converge.core._user_code import FailureStreak, as_exception, describe, is_worth_logging
+from converge.core._user_code import FailureStreak, describe, is_worth_logging
 from converge.core.clock import backoff
 from converge.runtime._jobs import start_job
 from converge.runtime._poll_budget import PollBudget
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from converge.runtime._work.watch import LoopWatch
 
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
+_NEARLY_DUE_SEC = 2.0
 _BUSY_SEC = 0.02  # of work, before another idle process is told of new tasks instead
 _FLOOD_WRITES = 200  # between two polls
 _FLOOD_SEC = 0.5  # between polls then, if workers here take part in it
@@ -87,6 +89,8 @@ class TaskService:
         *,
         loop_watch: Callable[[], LoopWatch] | None = None,
     ) -> None:
+        self._ahead_of_others = on_store  # a node replaces it by a call that passes its queue
+        self._task_changes = Batcher(tasks._commit, on_store)
         self._sweeper = Sweeper(tasks.store, retention, tasks=tasks)
         self.batcher = TaskBatcher(tasks, on_store)
         self._worker_batcher = TaskBatcher(tasks, self._commit_for_workers)
@@ -364,6 +368,8 @@ class TaskService:
             due = {agent_id for agent_id, when in self._due.items() if when <= now}
             if now >= next_check:
                 due, next_check = {*self._members}, now + _CLAIM_CHECK_SEC
+            elif due:  # so that agents come to share the commits of their renewals
+                due = {agent_id for agent_id, when in self._due.items() if when <= now + _NEARLY_DUE_SEC}
             for agent_id in due:
                 self._due.pop(agent_id, None)
             if due:
@@ -374,17 +380,10 @@ class TaskService:
         """Renew due claims. For each task holder, return the seconds until its next renewal, or the error."""
 
         def renew() -> dict[str, float | Exception]:
-            pauses: dict[str, float | Exception] = {}
-            for agent_id in sorted({*self._tasks.holders()} & agent_ids):
-                try:
-                    if (pause := self._tasks.renew_claims(agent_id)) is not None:
-                        pauses[agent_id] = pause
-                except Exception as error:  # noqa: BLE001  # the claims of the others are renewed all the same
-                    pauses[agent_id] = as_exception(error)
-            return pauses
+            return self._tasks._renew_claims(sorted({*self._tasks.holders()} & agent_ids))
 
         try:
-            pauses: dict[str, float | Exception] = await self._on_store(as_of_now(renew))
+            pauses: dict[str, float | Exception] = await self._ahead_of_others(as_of_now(renew))
         except Exception as error:  # noqa: BLE001  # the store may be down; logged for each agent, tried again
             return dict.fromkeys(sorted(agent_ids), error)
         return pauses

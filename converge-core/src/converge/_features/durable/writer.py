@@ -15,8 +15,10 @@ from converge.app._replaying import outside_replay
 from converge.app._writes import outlast_outage
 from converge.coordination._journal import MARK, Entry, JournalLog
 from converge.coordination._tasks.record import TaskRecord
+from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import ClaimLost
 from converge.core._lineage import journal_id
+from converge.core.plain import repack
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,7 +88,7 @@ class JournalWriter:
     async def keep_for_kind(self) -> None:
         """Keep the task for the kind of this worker."""
         if self._unstored_kind is not None:
-            await self.on_store(self._store_kind, self._unstored_kind)
+            await outlast_outage(self._task.id, partial(self._store_kind, self._unstored_kind))
             self._unstored_kind = None
 
     async def on_store(self, call: Callable[..., _T], *args: object) -> _T:
@@ -237,7 +239,8 @@ class JournalWriter:
             raise self._replaced()
         await self._prepare(page)
         task, began_at = self._task, asyncio.get_running_loop().time()
-        while not await self.on_store(self.log.append, task.id, task.attempt, page):
+        is_stored = self.tasks.blocking and await self._append_with_others(page)
+        while not (is_stored or await self.on_store(self.log.append, task.id, task.attempt, page)):
             # If no later attempt has written that page, it is left over from before a failover.
             if not await self.on_store(self.log.drop_stale_pages, self._is_only_writer):
                 raise self._replaced()
@@ -246,11 +249,25 @@ class JournalWriter:
             self._may_have_crashed = False
             await self.on_store(self._forgive_crashes)
 
-    def _store_kind(self, kind: str) -> None:
+    async def _append_with_others(self, page: list[tuple[str, Entry]]) -> bool:
+        """Store `page` in a commit that the process shares. Return False if a page has its number already."""
+        write = self.log.next_page(self._task.id, self._task.attempt, page)
+        size, writes = len(repack(write.value)), self.attempt.context.node._writes(self.tasks.store)
+        if await outlast_outage(self._task.id, partial(writes.add, write, size)) is None:
+            return False
+        self.log.note_stored(size)
+        return True
+
+    async def _store_kind(self, kind: str) -> None:
         task = self._task
         known = self.tasks._tasks.last_known(task.id)
-        if known is None or known[0].journal_kind != kind:
-            self.tasks._change(task.id, TaskRecord.begin_journal, task.assigned_to, task.attempt, kind)
+        if known is not None and known[0].journal_kind == kind:
+            return
+        change = Change(task.id, TaskRecord.begin_journal, (task.assigned_to, task.attempt, kind))
+        if self.tasks.blocking:
+            await self.attempt.context.node.tasks(self.tasks)._task_changes.add(change)
+        else:
+            raised(self.tasks._commit([change])[0])
 
     def _forgive_crashes(self) -> None:
         task = self._task

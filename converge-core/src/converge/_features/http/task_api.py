@@ -108,7 +108,7 @@ class TaskApi:
         after = request.headers.get("last-event-id") or request.query.get("after")
         reader, sent_at, until = TaskStream(self._tasks, task_id, after=after), now(), now() + seconds
         async with asyncio.timeout(_STORE_TIMEOUT_SEC):
-            items = await call_in_thread("converge-http", reader.read)
+            items = await reader.read_async()
         send = request.start_stream("text/event-stream")
         self._active.discard(id(request))
         try:
@@ -120,8 +120,7 @@ class TaskApi:
                         events = (f"id: {position}\ndata: {json.dumps(to_json(item))}\n\n" for position, item in items)
                         await send("".join(events) or ":\n\n")
                         sent_at = now()
-                    await asyncio.sleep(reader._pause_sec)
-                    items = await call_in_thread("converge-http", reader.read)
+                    items = await reader.read_async(min(until, sent_at + _KEEP_ALIVE_SEC) - now())
                 ended = await call_in_thread("converge-http", self._show, task_id)
                 await send(f"event: end\ndata: {ended.body}\n")
         except (StoreError, OSError, ValueError) as error:  # the client resumes, and then gets the error as a status

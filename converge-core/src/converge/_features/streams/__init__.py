@@ -1,7 +1,7 @@
 """What passes while a task runs: the items that it emits, and the events that it is sent.
 
 - `handles` has `emit`, and what `Handle.stream` and `Handle.send` do.
-- `writer` collects emitted items in batches, and `pages` stores and reads them.
+- `writer` collects emitted items in batches, `pages` stores them, and `reader` follows them.
 - `events` stores events, and `notes` what a server remembers beside them.
 - `checks` reads these records for `store check`.
 

@@ -18,11 +18,12 @@ from converge.runtime._work.job import NO_TASK, Attempt, RemoteJob, current_job
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 
-    from converge._features.streams.pages import TaskStream
+    from converge._features.streams.reader import TaskStream
     from converge.app._client import Client
     from converge.core.plain import Plain
 
 _UNCLAIMED_SEC = 5.0
+_CHECK_SEC = 1.0  # how often a reader without news looks whether anybody will run the task
 
 
 async def _nothing() -> None:
@@ -125,32 +126,43 @@ class Stream:
         _block_until(self._ready)
         reader = self._open()
         while (items := self._read(reader)) is not None:
+            if not items:
+                self._check_workers()
             yield from items
-            time.sleep(reader._pause_sec)
 
     async def __aiter__(self) -> AsyncIterator[tuple[int, Any]]:
         await self._ready()
         reader = await call_in_thread("converge-stream", self._open)
-        while (items := await call_in_thread("converge-stream", self._read, reader)) is not None:
+        while (items := await reader.read_async(_CHECK_SEC)) is not None:
+            if not items and (self._client.caller.lacks_workers() or time.monotonic() >= self._warn_at):
+                await call_in_thread("converge-stream", self._check_workers)
             for item in items:
                 yield item
-            await asyncio.sleep(reader._pause_sec)
 
     def _open(self) -> TaskStream:
-        from converge._features.streams.pages import TaskStream  # as above
+        from converge._features.streams.reader import TaskStream  # as above
 
         return TaskStream(self._client.caller.tasks(), self._task_id, after=self._after)
 
     def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:
-        items = reader.read()
-        if items == [] and self._client.caller.lacks_workers():
+        """Wait for news. The threads of a process share a poll in its background loop, if it can have one."""
+        if reader._tasks.blocking and not has_green_threads():
+            reading = self._client.submitter.background.start(reader.read_async(_CHECK_SEC))
+            try:
+                return reading.result()
+            finally:
+                reading.cancel()
+        time.sleep(reader._pause_sec)
+        return reader.read()
+
+    def _check_workers(self) -> None:
+        if self._client.caller.lacks_workers():
             self._client.app_store.require_ended(Task(self._task_id))  # raises instead of waiting forever
         if time.monotonic() >= self._warn_at:
             self._warn_at = math.inf
             task = self._client.caller.tasks().get_task(self._task_id)
             if task is not None and task.state is TaskState.PENDING and Attempt.current() is None:
                 self._client.waits.hints.warn_if_unclaimable(None, task)
-        return items
 
 
 def stream(client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]]) -> Stream:

@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict, cast
 
-from converge.coordination.errors import ClaimLost, UnknownTask
+from converge.coordination.errors import ClaimLost
 from converge.core._store import task_layout as layout
+from converge.core._store.shared_writes import write_each
 from converge.core.errors import ForeignRecord, VersionConflict
 from converge.core.plain import pack
-from converge.core.store import versioned
+from converge.core.store import Write, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.store import Store
@@ -26,8 +30,7 @@ if TYPE_CHECKING:
 MAX_VALUE_BYTES: Final = 256 * 1024
 MAX_ITEMS: Final = 1_000_000
 MAX_STREAM_BYTES: Final = 64 * 2**20
-_PAGES_AT_ONCE = 16
-_POLL_SEC, _MAX_POLL_SEC = 0.025, 0.25
+PAGES_AT_ONCE: Final = 16
 
 
 class Page(TypedDict):
@@ -47,6 +50,15 @@ class Item(NamedTuple):
     value: Plain
     size: int
     replay_id: str | None
+
+
+@dataclass(frozen=True, eq=False)
+class Batch:
+    """The items of one page. `id` is unique."""
+
+    appender: Appender
+    id: str
+    items: Sequence[Item]
 
 
 def checked_size(value: object, what: str) -> int:
@@ -75,17 +87,29 @@ def position_of(after: int | str | None) -> int:
     return int(after)
 
 
-class _Pages:
+class Pages:
+    """The pages of one stream."""
+
     def __init__(self, store: Store, task_id: str) -> None:
         self._store, self._prefix = versioned(store), layout.owned(layout.STREAM, task_id)
 
-    def read(self, start: int, count: int = _PAGES_AT_ONCE) -> list[Page]:
-        keys = [f"{self._prefix}{number}" for number in range(start, start + count)]
-        found, pages = self._store.get_many(keys), []
+    def keys(self, start: int, count: int) -> list[str]:
+        """Return the keys of `count` pages."""
+        return [f"{self._prefix}{number}" for number in range(start, start + count)]
+
+    def read(self, start: int, count: int = PAGES_AT_ONCE) -> list[Page]:
+        """Return up to `count` pages."""
+        keys = self.keys(start, count)
+        return self.among(keys, self._store.get_many(keys))
+
+    def among(self, keys: list[str], found: Mapping[str, tuple[Plain, int]]) -> list[Page]:
+        """Return the pages of consecutive `keys`, up to the last that was `found`."""
+        left, pages = len(found.keys() & keys), []
         for key in keys:
-            if not found:
+            if not left:
                 break
-            page = found.pop(key)[0] if key in found else self._store.get(key)  # it may be just written
+            left -= key in found
+            page = found[key][0] if key in found else self._store.get(key)  # it may be just written
             if not isinstance(page, dict) or not page.keys() >= Page.__required_keys__:
                 raise ForeignRecord(key, "this page of a stream is missing or invalid")
             pages.append(cast("Page", page))
@@ -96,6 +120,7 @@ class _Pages:
         return first_number(lambda number: all(page["count"] > after for page in self.read(number, 1)))
 
     def add(self, number: int, page: Page) -> bool:
+        """Store a page, unless one has its number."""
         try:
             self._store.compare_and_set(f"{self._prefix}{number}", cast("Plain", page), 0)
         except VersionConflict:
@@ -103,19 +128,20 @@ class _Pages:
         return True
 
 
-def _numbered(page: Page) -> list[tuple[int, Plain]]:
+def numbered(page: Page) -> list[tuple[int, Plain]]:
+    """Return the items of `page` with their positions."""
     return [*enumerate(cast("list[Plain]", page["items"]), page["count"] - len(page["items"]) + 1)]
 
 
 def last_items(store: Store, task_id: str, limit: int) -> list[tuple[int, Plain]]:
     """Return the last `limit` items of a task with their positions, oldest first."""
-    pages = _Pages(store, task_id)
+    pages = Pages(store, task_id)
     items: list[tuple[int, Plain]] = []
     for number in reversed(range(pages.find(math.inf))):
         if len(items) >= limit:
             break
         for page in pages.read(number, 1):
-            items[:0] = _numbered(page)
+            items[:0] = numbered(page)
     return items[-limit:]
 
 
@@ -124,37 +150,48 @@ class Appender:
 
     def __init__(self, tasks: TaskManager, task_id: str, attempt: int) -> None:
         self._tasks, self._task_id, self._attempt = tasks, task_id, attempt
-        self._pages = _Pages(tasks.store, task_id)
-        self._next: int | None = None
+        self._pages = Pages(tasks.store, task_id)
+        self._next = 0  # the first page that it has not seen
         self._last = Page(attempt=0, batch="", count=0, size=0, items=[], replay_ids=[])
-        self._replay_ids: set[str] | None = None  # only a durable body needs to read all pages
+        self._replay_ids: set[str] | None = set()  # None if it has skipped pages; only a durable body needs them all
 
     def append(self, batch: str, items: Sequence[Item]) -> None:
         """Store `items`. After an error of the store, it is safe to repeat this with the same unique `batch`.
 
         Raises `ClaimLost` if the task has ended or has a later attempt, and `ValueError` if the stream is full.
         """
-        if self._replay_ids is None and any(item.replay_id for item in items):
-            self._replay_ids, self._next = set(), 0
-        if self._next is None:
-            self._next = max(0, self._pages.find(math.inf) - 1)
+        if any(item.replay_id for item in items):
+            if self._replay_ids is None:
+                self._replay_ids, self._next = set(), 0
+        elif not self._next:
+            self._replay_ids, self._next = None, max(0, self._pages.find(math.inf) - 1)
         while True:
             pages = self._pages.read(self._next)
             if not pages:
-                page = self._page(batch, items)
+                found = self._tasks._tasks.read_again(self._task_id)  # after the pages, so that it knows their attempts
+                page = self._page(batch, items, found)
                 if not page["items"]:
                     return
                 pages = [page] if self._pages.add(self._next, page) else []
             for page in pages:
-                self._last, self._next = page, self._next + 1
-                if self._replay_ids is not None:
-                    self._replay_ids.update(page["replay_ids"])
+                self._pass(page)
                 if page["batch"] == batch:
                     return
 
-    def _page(self, batch: str, items: Sequence[Item]) -> Page:
+    def _guess(self, batch: Batch, found: tuple[TaskRecord, int] | None) -> Write | None:
+        """Return the write of `batch` if the stream has no page that this has not seen; None if it needs a read."""
+        if self._replay_ids is None and any(item.replay_id for item in batch.items):
+            return None
+        page = self._page(batch.id, batch.items, found)
+        return Write(self._pages.keys(self._next, 1)[0], cast("Plain", page), 0) if page["items"] else None
+
+    def _pass(self, page: Page) -> None:
+        self._last, self._next = page, self._next + 1
+        if self._replay_ids is not None:
+            self._replay_ids.update(page["replay_ids"])
+
+    def _page(self, batch: str, items: Sequence[Item], found: tuple[TaskRecord, int] | None) -> Page:
         task_id = self._task_id
-        found = self._tasks._tasks.read_again(task_id)  # after the pages, so that it knows their attempts
         if found is None or not found[0].is_open or found[0].attempt != self._attempt:
             raise ClaimLost(f"cannot emit: attempt {self._attempt} of task {task_id} is over", task_id)
         new = [item for item in items if item.replay_id not in (self._replay_ids or ())]
@@ -174,39 +211,21 @@ class Appender:
         )
 
 
-class TaskStream:
-    """Reads what a task has emitted after the position `after`. Use it from one thread at a time.
+def append_together(tasks: TaskManager, batches: list[Batch]) -> list[bool | Exception]:
+    """Store the next pages of many streams in one commit, without reading their ends first.
 
-    Positions count from 1. `after` may be the text of a `Last-Event-ID`; an invalid one raises `ValueError`.
+    Return for each whether it is stored. If it is not, its stream has other pages, and needs `Appender.append`.
     """
-
-    def __init__(self, tasks: TaskManager, task_id: str, *, after: int | str | None = None) -> None:
-        self._tasks, self._task_id, self._after = tasks, task_id, position_of(after)
-        self._pages = _Pages(tasks.store, task_id)
-        self._next: int | None = None
-        self._pause_sec = 0.0  # before the next read; it grows while nothing arrives
-
-    def read(self) -> list[tuple[int, Plain]] | None:
-        """Return the next items with their positions, if any, without waiting; None after the last of an ended task.
-
-        Raises `UnknownTask` if the task does not exist, or is deleted meanwhile.
-        """
-        was_open = self._is_open()  # first, because a task ends after its last page
-        if self._next is None:
-            self._next = self._pages.find(self._after)
-        pages = self._pages.read(self._next)
-        if not pages and not was_open and not self._is_open():  # again: it may have been deleted with its pages
-            return None
-        self._next += len(pages)
-        self._pause_sec = 0.0 if pages else min(max(1.1 * self._pause_sec, _POLL_SEC), _MAX_POLL_SEC)
-        return [item for page in pages for item in _numbered(page) if item[0] > self._after]
-
-    def last(self, count: int) -> list[tuple[int, Plain]]:
-        """Return the latest `count` items with their positions, oldest first. It does not affect `read`."""
-        return last_items(self._tasks.store, self._task_id, count)
-
-    def _is_open(self) -> bool:
-        found = self._tasks._tasks.read_again(self._task_id)
-        if found is None:
-            raise UnknownTask(self._task_id)
-        return found[0].is_open
+    records = tasks._tasks.read_at(tasks._tasks.versions(batch.appender._task_id for batch in batches))
+    results: dict[str, bool | Exception] = {}
+    writes: dict[Batch, Write] = {}
+    for batch in batches:
+        with suppress(ClaimLost, ValueError):  # `append` raises it, once it has seen all pages
+            if (write := batch.appender._guess(batch, records.get(batch.appender._task_id))) is not None:
+                writes[batch] = write
+    versions = write_each(tasks._tasks.store, [*writes.values()])
+    for (batch, write), version in zip(writes.items(), versions, strict=True):
+        results[batch.id] = version if isinstance(version, Exception) else version is not None
+        if isinstance(version, int):
+            batch.appender._pass(cast("Page", write.value))
+    return [results.get(batch.id, False) for batch in batches]

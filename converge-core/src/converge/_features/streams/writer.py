@@ -7,12 +7,13 @@ import logging
 from collections import deque
 from contextlib import suppress
 from contextvars import Context
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from converge._features.streams.pages import Appender, Item, checked_size
+from converge._features.streams.pages import Appender, Batch, Item, append_together, checked_size
 from converge.coordination.errors import ClaimLost
+from converge.core._batcher import Batcher
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 
 if TYPE_CHECKING:
@@ -47,6 +48,12 @@ class StreamWriter:
     def _appender(self) -> Appender:
         return Appender(self.tasks, self._task_id, self._attempt)
 
+    @cached_property
+    def _batcher(self) -> Batcher[Batch, bool]:
+        """That of all streams which this event loop writes through `run`."""
+        make = partial(Batcher, partial(append_together, self.tasks), self.run)
+        return self.tasks._shared((StreamWriter, self.loop, self.run), make)
+
     def add(self, value: Plain, replay_id: str | None = None) -> None:
         """Queue an item. Raises `ValueError` if it is too large."""
         if self._error is not None:
@@ -77,8 +84,8 @@ class StreamWriter:
     async def _write(self) -> None:
         try:
             while self._items:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_BATCH_SEC):
+                with suppress(TimeoutError):  # all streams wake at one moment, and so share a commit
+                    async with asyncio.timeout_at((self.loop.time() // _BATCH_SEC + 1) * _BATCH_SEC):
                         await self._is_due.wait()
                 await self._append(self._take())
         except Exception as error:  # noqa: BLE001  # raised in the task
@@ -93,10 +100,11 @@ class StreamWriter:
         return items
 
     async def _append(self, items: list[Item]) -> None:
-        batch = uuid4().hex
+        batch = Batch(self._appender, uuid4().hex, items)
         while True:
             try:
-                await self.run(self._appender.append, batch, items)
+                if not await self._batcher.add(batch, sum(item.size for item in items)):
+                    await self.run(self._appender.append, batch.id, items)
             except (OutcomeUnknown, StoreUnavailable) as error:
                 _log.debug("emitted items wait for the store: %s", error)
                 await asyncio.sleep(_RETRY_SEC)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from converge.core._batcher import Batcher
-from converge.core.errors import OutcomeUnknown, StoreUnavailable
+from converge.core._batcher import Batcher, in_halves
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -21,12 +20,4 @@ def shared_writes(store: VersionedStore, run: Callable[..., Awaitable[Any]]) -> 
 
 def write_each(store: VersionedStore, writes: list[Write]) -> list[int | Exception | None]:
     """Like `compare_and_set_many`, but a write that the store refuses fails alone. An outage is raised."""
-    try:
-        return [*store.compare_and_set_many(writes)]
-    except (OutcomeUnknown, StoreUnavailable):
-        raise
-    except Exception as error:  # noqa: BLE001  # returned for the write that has caused it
-        if len(writes) == 1:
-            return [error]
-    half = len(writes) // 2
-    return [*write_each(store, writes[:half]), *write_each(store, writes[half:])]
+    return in_halves(store.compare_and_set_many, writes)
