@@ -42,6 +42,8 @@ class Batcher(Generic[_Request, _Result]):
         self._run = run
         self._waiting: deque[_Waiting] = deque()
         self._job: asyncio.Task[None] | None = None
+        self.last_count = 0
+        """How many requests the latest commit had."""
 
     def add(self, request: _Request, size: int = 0) -> asyncio.Future[_Result]:
         """Queue a request of `size` bytes. Cancelling the result withdraws it, unless its commit has begun."""
@@ -61,6 +63,7 @@ class Batcher(Generic[_Request, _Result]):
         batch: list[_Waiting] = []
         try:
             while batch := self._take():
+                self.last_count = len(batch)
                 try:
                     results = await self._run(self._commit, [waiting.request for waiting in batch])
                 except Exception as error:  # noqa: BLE001  # raised where each of them is awaited

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination.retention import Retention, Sweeper
-from converge.coordination.task_manager import TaskBatcher
-from converge.core._batcher import Batcher
+from converge.coordination.task_manager import TaskBatcher, TaskManager
+from converge.core._batcher import Batcher, in_halves
 from converge.core._lineage import digest
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._store.task_layout import READY
@@ -29,7 +29,7 @@ from converge.runtime._work.watch import keep_claims
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from converge.coordination.task_manager import TaskChanges, TaskManager
+    from converge.coordination.task_manager import TaskChanges
     from converge.core.agent import Agent
     from converge.core.store import Notices
     from converge.runtime._work.slots import Slots
@@ -380,7 +380,11 @@ class TaskService:
         """Renew due claims. For each task holder, return the seconds until its next renewal, or the error."""
 
         def renew() -> dict[str, float | Exception]:
-            return self._tasks._renew_claims(sorted({*self._tasks.holders()} & agent_ids))
+            holders = sorted({*self._tasks.holders()} & agent_ids)
+            if getattr(self._tasks.renew_claims, "__func__", None) is TaskManager.renew_claims:
+                return self._tasks._renew_claims(holders)
+            pauses = in_halves(lambda some: [*map(self._tasks.renew_claims, some)], holders)  # a program's own method
+            return {agent_id: pause for agent_id, pause in zip(holders, pauses, strict=True) if pause is not None}
 
         try:
             pauses: dict[str, float | Exception] = await self._ahead_of_others(as_of_now(renew))

@@ -43,7 +43,7 @@ class _Done:
 def emit(item: object) -> Awaitable[None]:
     """Add `item` to the stream of the running task, for `Handle.stream`. Await it in a coroutine.
 
-    Items are stored about every 50 ms, and before the task ends; this waits only when the store falls behind. A typed
+    Items are stored every 50 to 100 ms, and before the task ends; this waits only when the store falls behind. A typed
     value, such as a dataclass, becomes plain data. The body of a durable task stores an item once, however often it
     is replayed.
 
@@ -133,8 +133,10 @@ class Stream:
     async def __aiter__(self) -> AsyncIterator[tuple[int, Any]]:
         await self._ready()
         reader = await call_in_thread("converge-stream", self._open)
-        while (items := await reader.read_async(_CHECK_SEC)) is not None:
-            if not items and (self._client.caller.lacks_workers() or time.monotonic() >= self._warn_at):
+        while (items := await reader.read_async(self._seconds_to_check())) is not None:
+            if items:
+                self._warn_at = math.inf  # a worker has claimed it
+            elif self._client.caller.lacks_workers() or time.monotonic() >= self._warn_at:
                 await call_in_thread("converge-stream", self._check_workers)
             for item in items:
                 yield item
@@ -147,13 +149,16 @@ class Stream:
     def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:
         """Wait for news. The threads of a process share a poll in its background loop, if it can have one."""
         if reader._tasks.blocking and not has_green_threads():
-            reading = self._client.submitter.background.start(reader.read_async(_CHECK_SEC))
+            reading = self._client.submitter.background.start(reader.read_async(self._seconds_to_check()))
             try:
                 return reading.result()
             finally:
                 reading.cancel()
         time.sleep(reader._pause_sec)
         return reader.read()
+
+    def _seconds_to_check(self) -> float:
+        return math.inf if self._warn_at == math.inf and self._client.app_store.is_shared else _CHECK_SEC
 
     def _check_workers(self) -> None:
         if self._client.caller.lacks_workers():

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 _Items: TypeAlias = "list[tuple[int, Plain]]"
 _POLL_SEC: Final = 0.025
 _MAX_POLL_SEC: Final = 0.25
+_MAX_SKIP_SEC: Final = 3.0  # a writer that is stuck can hold the feed back
+_MANY: Final = 100
+_REST_SEC: Final = 0.000_25  # after a poll for many, for each of them; see the streams in benchmarks/agents.py
 _FEW_PAGES: Final = 2  # for a reader that keeps up; if both exist, it lags behind
 _MAX_PAGES: Final = 2_048  # in one call of the store
 
@@ -40,6 +43,7 @@ class TaskStream:
         self._next: int | None = None if self._after else 0
         self._pages_to_read = PAGES_AT_ONCE
         self._pause_sec = 0.0  # before the next read; it grows while nothing arrives
+        self._read_at: object = None  # the end of the store's feed, for `_Poll`
         self._poll: _Poll | None = None  # which lives as long as its readers
         self.progress: tuple[TaskState, int] | None = None
         """The state and the attempt of the task, as of the last read that has found no item."""
@@ -119,7 +123,7 @@ class _Poll:
 
     def __init__(self, tasks: TaskManager) -> None:
         self.loop = asyncio.get_running_loop()
-        self._read = partial(_read_together, tasks)
+        self._tasks = tasks
         self.call: Callable[..., Awaitable[Any]] = (
             partial(call_in_thread, "converge-stream") if tasks.blocking else call_directly
         )
@@ -147,12 +151,25 @@ class _Poll:
                         continue
             readers = self._take_due()
             try:
-                results = await self.call(in_halves, self._read, readers) if readers else []
+                results = await self.call(self._read, readers, self.loop.time()) if readers else []
             except Exception as error:  # noqa: BLE001  # raised in each of the readers
                 results = [error] * len(readers)
             for reader, result in zip(readers, results, strict=True):
                 self._deliver(reader, result)
-            await asyncio.sleep(0)  # those who have got items come back for more
+            # Meanwhile those who have got items come back for more.
+            await asyncio.sleep(len(readers) * _REST_SEC if len(readers) > _MANY else 0)
+
+    def _read(self, readers: list[TaskStream], now: float) -> list[_Items | Exception | None]:
+        """Read these streams, unless all are silent and nothing was written to the store since their last read."""
+        mark = None
+        if len(readers) > 1 and all(reader._pause_sec == _MAX_POLL_SEC for reader in readers):
+            mark = self._tasks._tasks.store.changes()[0], now // _MAX_SKIP_SEC
+            if all(reader._read_at == mark for reader in readers):
+                return [[] for _ in readers]
+        results = in_halves(partial(_read_together, self._tasks), readers)
+        for reader in readers:
+            reader._read_at = mark
+        return results
 
     def _take_due(self) -> list[TaskStream]:
         """Return the readers that are due, and those that soon will be, so that they come to share their polls."""

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 _BATCH_SEC = 0.05
+_MANY = 100  # streams in a commit; beyond, a longer beat and `_REST_SEC` of readers save a quarter of the time
 _BATCH_ITEMS = 1_000
 _BATCH_BYTES = 256 * 1024
 _RETRY_SEC = 0.5
@@ -84,8 +85,9 @@ class StreamWriter:
     async def _write(self) -> None:
         try:
             while self._items:
+                beat_sec = 2 * _BATCH_SEC if self._batcher.last_count > _MANY else _BATCH_SEC
                 with suppress(TimeoutError):  # all streams wake at one moment, and so share a commit
-                    async with asyncio.timeout_at((self.loop.time() // _BATCH_SEC + 1) * _BATCH_SEC):
+                    async with asyncio.timeout_at((self.loop.time() // beat_sec + 1) * beat_sec):
                         await self._is_due.wait()
                 await self._append(self._take())
         except Exception as error:  # noqa: BLE001  # raised in the task
