@@ -452,6 +452,33 @@ async def test_a_stopped_machine_is_awaited_by_open_ballots_and_by_those_that_na
 
 
 @on_machines
+async def test_a_deploy_makes_no_bystander_read_the_names(cluster, monkeypatch):
+    cluster.define = board_of("yes", governance="democratic")
+    peer, bystander = await cluster.start(), await cluster.start()
+    await asyncio.sleep(700)  # from now on neither replaces the other
+    read, get_many, changes = [], bystander.store.get_many, bystander.store.changes
+
+    def noting_get_many(keys):
+        read.extend(found := get_many(keys))
+        return found
+
+    def noting_changes(*args):
+        cursor, found = changes(*args)
+        read.extend(change.key for change in found)
+        return cursor, found
+
+    monkeypatch.setattr(bystander.store, "get_many", noting_get_many)
+    monkeypatch.setattr(bystander.store, "changes", noting_changes)
+    successor = await cluster.start()
+    await asyncio.sleep(5)
+    await peer.stop()
+    await asyncio.sleep(5)
+    assert cluster.store.get("agent-name:a")["replicas"][key_of(peer, "a")]["heir"] == key_of(successor, "a")
+    assert read
+    assert [key for key in read if key.startswith(("agent", "roster:"))] == []
+
+
+@on_machines
 async def test_trust_follows_the_name_and_a_distrusted_bidder_wins_only_without_a_rival(cluster):
     rival = [9]
     cluster.define = board_of(4, lambda: rival[0], trust="default", trust_threshold=0.4)

@@ -1,6 +1,7 @@
 """The processes that share a store, each with a heartbeat and the agents that it runs.
 
 `node:<id>` is the heartbeat. `roster:<id>` lists the agents: it is written when it changes, and only `nodes` reads it.
+Others write `news:<id>` to have the process read the records of its agents' names again.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ from converge.core.clock import Clock, SystemClock
 from converge.core.store import DELETED, versioned
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from attrs import Attribute, AttrsInstance
 
     from converge.core.plain import Plain
-    from converge.core.store import Store
+    from converge.core.store import Store, VersionedStore
 
 __all__ = ["AgentStatus", "NodeDirectory", "NodeRecord"]
 
-_PREFIX, _ROSTER = "node:", "roster:"
+_PREFIX, _ROSTER, _NEWS = "node:", "roster:", "news:"
 _KEPT_LIFETIMES = 10  # a process that was paused finds its record again when it goes on
 _DELETE_BATCH_SIZE = 16
 _OWN_BEATS_KEPT = 64  # a lifetime, at one heartbeat a second
@@ -130,6 +133,12 @@ def _from_plain(kind: type[_T], value: object, what: str) -> _T:
         raise ValueError(f"{what} is wrong: {error.args[0]}") from None
 
 
+def _send_news(store: VersionedStore, node_ids: Iterable[str]) -> None:
+    """Signal those of the processes that have a record. The signal is deleted with that record."""
+    if present := store.versions_of(_PREFIX + node_id for node_id in node_ids):
+        store.put_many({_NEWS + key.removeprefix(_PREFIX): True for key in present})
+
+
 @frozen
 class _Observed:
     record: NodeRecord
@@ -196,7 +205,7 @@ class NodeDirectory:
         if dead := {_PREFIX + each.record.id: each for each in self._long_silent()[:_DELETE_BATCH_SIZE]}:
             keys = self._store.delete_unchanged({key: each.version for key, each in dead.items()})
             self._deleted |= {dead[key].record.id: dead[key].seen_at for key in keys}
-            self._store.delete_many([_ROSTER + dead[key].record.id for key in keys])
+            self._store.delete_many([kind + dead[key].record.id for key in keys for kind in (_ROSTER, _NEWS)])
 
     def _long_silent(self) -> list[_Observed]:
         now = self._clock.monotonic()
@@ -204,7 +213,7 @@ class NodeDirectory:
 
     def remove(self, node_id: str) -> None:
         """Delete the record of a process that stops; an unknown id is ignored."""
-        self._store.delete_many([_PREFIX + node_id, _ROSTER + node_id])
+        self._store.delete_many([_PREFIX + node_id, _ROSTER + node_id, _NEWS + node_id])
 
     def nodes(self) -> list[NodeRecord]:
         """Return the records of the processes that are alive, sorted by id."""

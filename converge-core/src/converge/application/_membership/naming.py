@@ -12,10 +12,9 @@ from converge.application._keys import Member, with_new_key
 from converge.application._program_config import ProgramAgent
 from converge.coordination._membership.names import BID, OWN, SILENT_SEC, VOTE, Enrolment, NameRecord, Names
 from converge.coordination._tasks import terms
-from converge.core._names import NAME, RETIRED, REVOKED, read_key, read_keys
-from converge.core._store.records import Follower, decoded
-from converge.core.store import DELETED
-from converge.network.nodes import NodeDirectory
+from converge.core._names import RETIRED, REVOKED, read_key, read_keys
+from converge.core._store.records import Follower
+from converge.network.nodes import _NEWS, NodeDirectory, _send_news
 from converge.runtime.dead_letters import _hand_over_dead_letters
 from converge.runtime.errors import ConfigError
 
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
     from converge.coordination.pool_manager import PoolManager
     from converge.runtime.loop import AgentRuntime
 
-_OVERLAP_SEC = 600.0  # a key that goes on for longer beside a newer one is its peer, and is not replaced by it
 _log = logging.getLogger("converge.application._naming")
 
 
@@ -69,8 +67,11 @@ class Naming:
         """What features write before the seats are given up, within the same short timeout."""
         self._former_names: dict[str, str] = {}  # by the names of members whose keys were rotated
         self._rotated: set[str] = set()  # the keys that new ones have replaced on this disk
-        self._follower = Follower(pools.store, NAME)
-        self._records: dict[str, NameRecord] = {}  # of the names here, as of the last look
+        self._news = Follower(pools.store, _NEWS + node_id)
+        self._records: dict[str, NameRecord] = {}  # of the names here, as of the last news
+        self._could_replace = True  # at the last look
+        self._alive: set[str] = set()  # the nodes, at the last look
+        self._left_at: dict[str, float] = {}  # when those that have stopped since the last news did so
         self._inherited: set[tuple[str, str]] = set()  # old keys and their heirs
         self._to_forget: set[str] = set()  # those old keys that have ended, until the transport knows
         self._mail_to_move: list[tuple[Named, str, list[str]]] = []  # heir, old key and its peers, as of the last look
@@ -123,9 +124,10 @@ class Naming:
 
     def look(self, *, may_replace: bool = True) -> list[Member]:
         """Act on what has changed among the replicas of the names here. Return the members that are to be rotated."""
-        self._follow()
+        self._follow(was_cut_off=self._could_replace and not may_replace)
+        self._could_replace = may_replace
         shared = [record for record in self._records.values() if len(record.replicas) > 1]
-        heard = self.nodes._last_heard() if shared else {}
+        heard = self._last_heard() if shared else {}
         due, returned, mail = [], [], []
         for name, named in self.here.items():
             own = self._records[name].replicas.get(named.key) if name in self._records else None
@@ -208,12 +210,20 @@ class Naming:
         self._records |= records
         return records
 
-    def _follow(self) -> None:
-        for key, value, _ in self._follower.poll()[1]:
-            if (name := key.removeprefix(NAME)) in self.here:
-                self._records.pop(name, None)
-                if value is not DELETED:
-                    self._records[name] = decoded(key, NAME, value, NameRecord.from_plain)
+    def _follow(self, *, was_cut_off: bool) -> None:
+        """Read the names here again if there is news, or some may have been missed."""
+        is_first = self._news.cursor is None
+        with self._news.applying() as (is_complete, news):
+            if news or was_cut_off or (is_complete and not is_first):
+                self._records = self.names.find(self.here)
+                self._left_at.clear()
+
+    def _last_heard(self) -> dict[str, float]:
+        """Return the seconds of silence of each node, also of those whose stop the records here may not show."""
+        heard, now = self.nodes._last_heard(), time.time()
+        self._left_at |= dict.fromkeys(self._alive - heard.keys(), now)
+        self._alive = {node for node, seconds in heard.items() if seconds < SILENT_SEC}
+        return {node: max(SILENT_SEC, now - at) for node, at in self._left_at.items()} | heard
 
     def _look_at_replicas(self, named: Named, record: NameRecord, heard: Mapping[str, float]) -> frozenset[str]:
         """Replace the replicas that are gone, and return all keys that `named` has replaced."""
@@ -223,7 +233,7 @@ class Naming:
                 continue
             if other.runs_on(alive):
                 self._warn_of_twin(named, other, heard)
-            elif other.number < own.number and _last_seen(other, heard) < own.since + _OVERLAP_SEC:
+            elif own.may_replace(other, _last_seen(other, heard)):
                 record = self._replace(named, key, other) if self._joins_pools_of(named, key) else record
         former = frozenset(key for key, other in record.replicas.items() if other.heir == named.key)
         named.runtime.transport._former_ids |= former
@@ -236,8 +246,9 @@ class Naming:
         entry = named.member.config
         if isinstance(entry, ProgramAgent) and (advice := entry.source._twin_warning) is not None:
             own = self._records[named.name].replicas[named.key]
-            if _last_seen(twin, heard) >= own.since:  # else it may have died just before this one started
-                self._warn_once("%s also runs on %s: %s", named.member.name, twin.host, advice)
+            is_alive = _last_seen(twin, heard) >= own.since  # else it may have died just before this one started
+            if is_alive and self._warn_once("%s also runs on %s: %s", named.member.name, twin.host, advice):
+                _send_news(self._store, [str(twin.node)])  # so that it warns too
 
     def _replace(self, named: Named, key: str, seen: Replica) -> NameRecord:
         """Make `named` the heir of `key`, unless that has changed since it was `seen`."""
@@ -276,10 +287,11 @@ class Naming:
                 return False
         return True
 
-    def _warn_once(self, text: str, *args: object) -> None:
-        if (text, args) not in self._told:
+    def _warn_once(self, text: str, *args: object) -> bool:
+        if is_new := (text, args) not in self._told:
             self._told.add((text, args))
             _log.warning(text, *args)
+        return is_new
 
 
 def _last_seen(replica: Replica, heard: Mapping[str, float]) -> float:

@@ -1,6 +1,7 @@
 """The replicas of each name: which keys it has, which of them run, and which one answers for it in each pool.
 
 The record under `agent-name:<name>` changes by compare-and-set. It holds no private key and no public one, only ids.
+No process follows these records. A write sends news to the nodes that have to act on it, and those read theirs again.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from converge.core._names import ENDED, KEY, NAME, read_keys
 from converge.core._store.records import Records
 from converge.core._store.updates import known_fields
 from converge.core.clock import Clock, SystemClock
+from converge.network.nodes import _send_news
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 
     from converge.core.plain import Plain
     from converge.core.store import Store
@@ -25,6 +27,9 @@ HEARTBEAT_SEC: Final = 4.0
 
 SILENT_SEC: Final = 20.0
 """After this long without a heartbeat, other replicas take over."""
+
+OVERLAP_SEC: Final = 600.0
+"""A key that goes on for longer beside a newer one is its peer, and is not replaced by it."""
 
 VOTE, BID = "vote", "bid"
 """What a pool asks of its members. The record of a name says in which way its agent answers each."""
@@ -60,6 +65,10 @@ class Replica:
     def runs_on(self, nodes: Container[str]) -> bool:
         """Return whether it runs, given the ids of the live nodes."""
         return self.node is not None and self.stopped_at is None and self.node in nodes
+
+    def may_replace(self, other: Replica, last_seen: float) -> bool:
+        """Return whether it takes the place of `other`, which has not run since the Unix time `last_seen`."""
+        return other.number < self.number and last_seen < self.since + OVERLAP_SEC
 
 
 @frozen(kw_only=True)
@@ -151,7 +160,7 @@ class Names:
         def enrol(name: str, record: NameRecord | None) -> NameRecord:
             return _with(record or NameRecord(id=name, seat=seats[name], shown=name), by_name[name], now)
 
-        records = self._records.change_many(by_name, enrol)
+        records = self._change(by_name, enrol)
         links: dict[str, Plain] = {
             KEY + each.key: {"name": each.name, "seat": records[each.name].seat}
             for each in enrolments
@@ -163,7 +172,22 @@ class Names:
 
     def change(self, names: Iterable[str], move: Callable[[NameRecord], NameRecord]) -> dict[str, NameRecord]:
         """Store `move(record)` for those of `names` that exist, and return the records."""
-        return self._records.change_many(names, lambda _, record: None if record is None else move(record))
+        return self._change(names, lambda _, record: None if record is None else move(record))
+
+    def _change(
+        self, names: Iterable[str], move: Callable[[str, NameRecord | None], NameRecord | None]
+    ) -> dict[str, NameRecord]:
+        concerned: set[str | None] = set()
+
+        def move_and_note(name: str, before: NameRecord | None) -> NameRecord | None:
+            after = move(name, before)
+            if before is not None and after is not None:
+                concerned.update(each.node for each in _concerned(before, after) if each.stopped_at is None)
+            return after
+
+        records = self._records.change_many(names, move_and_note)
+        _send_news(self.store, filter(None, concerned))
+        return records
 
     def stop(self, keys: Mapping[str, str], node: str, *, alone: bool = False) -> None:
         """Record that the keys, given by name, no longer run on `node`. They stop `alone` if the node goes on."""
@@ -201,6 +225,16 @@ class Names:
     def end(self, key: str, state: str, by: str | None) -> None:
         """Retire or revoke a key, for good."""
         self.store.put(ENDED + key, {"state": state, "at": self._clock.time(), "by": by})
+
+
+def _concerned(before: NameRecord, after: NameRecord) -> Iterator[Replica]:
+    """Yield the replicas that have to act on a change. The start of a new one concerns no other."""
+    for key, old in before.replicas.items():
+        new = after.replicas.get(key)
+        if new is None or (new.heir, new.is_due) != (old.heir, old.is_due):
+            yield from (each for other, each in before.replicas.items() if other in (key, old.heir, new and new.heir))
+        elif new.stopped_at is not None and old.stopped_at is None:
+            yield from (each for each in after.replicas.values() if each.may_replace(new, new.stopped_at))
 
 
 def _with(record: NameRecord, enrolment: Enrolment, now: float) -> NameRecord:
