@@ -52,6 +52,8 @@ def test_calls_read_few_rows_whatever_the_statistics_say(server, url, schema, ro
         lanes.changes(1, 3)
         store.changes(1, "mail:")
         store.changes(0, "mail:")
+        store.changes_under(1, ["mail:a:", "mailbox:a"])
+        store.list_under(["mail:a:", "mailbox:a"])
         store.changes(store.changes()[0] - 1)
         tally = store.tally()
         tally.last(names[-1], [], 3)

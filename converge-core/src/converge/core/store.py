@@ -14,6 +14,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from enum import Enum
 from operator import itemgetter
+from os.path import commonprefix
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
 from converge.core._store.lanes import FeedLanes, LaneEntry, Lanes, lane_of
@@ -34,7 +35,7 @@ from converge.core.plain import Plain, check, pack
 
 if TYPE_CHECKING:
     import builtins
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 __all__ = [
     "DELETED",
@@ -331,6 +332,20 @@ class VersionedStore(Store):
         only. Raises `CursorExpired` when the store no longer remembers all deletions after `cursor`: take `changes()`
         as the new cursor, then list again.
         """
+
+    def changes_under(self, cursor: int, prefixes: Collection[str]) -> tuple[int, list[Change]]:
+        """Like `changes`, for the keys that start with any of `prefixes`.
+
+        This default reads all under their common start; a store on a network lets its server leave the others out.
+        """
+        wanted = tuple(prefixes)
+        cursor, changes = self.changes(cursor, commonprefix(wanted))  # noqa: RUF071  # keys are no paths
+        return cursor, [change for change in changes if change.key.startswith(wanted)]
+
+    def list_under(self, prefixes: Collection[str]) -> list[str]:
+        """Like `list`, for the keys that start with any of `prefixes`. This default filters like `changes_under`."""
+        wanted = tuple(prefixes)
+        return [key for key in self.list(commonprefix(wanted)) if key.startswith(wanted)]  # noqa: RUF071  # as above
 
     def may_have_changed(self, cursor: int) -> bool:
         """Return whether `changes(cursor)` could return anything; never False by mistake.

@@ -13,7 +13,7 @@ from converge.core.plain import check_text
 from converge.core.store import Store, Write, update, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from converge.core.plain import Plain
     from converge.core.store import Change, VersionedStore
@@ -194,21 +194,24 @@ class Follower:
             self.cursor = cursor
             raise
 
-    def poll(self) -> tuple[bool, list[Change]]:
+    def poll(self, only: Collection[str] | None = None) -> tuple[bool, list[Change]]:
         """Return whether the cache must be emptied first, and the changes to apply.
 
         The first call, the first one after a store's first write, and one after the cursor has expired return
         everything there is: they say nothing of deletions, so the cache must be emptied. When this raises, the next
-        call returns the same changes again.
+        call returns the same changes again. With `only`, it passes over the keys outside those longer prefixes.
         """
         if not self.may_have_changed():
             return False, []
         if self.cursor:
             try:
-                self.cursor, changes = self._store.changes(self.cursor, self._prefix)
+                self.cursor, changes = self._read(self.cursor, only)
             except CursorExpired:
                 pass
             else:
                 return False, changes
-        self.cursor, changes = self._store.changes(0, self._prefix)
+        self.cursor, changes = self._read(0, only)
         return True, changes
+
+    def _read(self, cursor: int, only: Collection[str] | None) -> tuple[int, list[Change]]:
+        return self._store.changes(cursor, self._prefix) if only is None else self._store.changes_under(cursor, only)
