@@ -25,6 +25,7 @@ class Proxy:
         self.on_request: list[Callable[[], bool]] = []
         self.on_answer: list[Callable[[], bool]] = []
         self.requests, self.refuses = 0, False
+        self.answered_bytes = 0
         self._sockets: list[socket.socket] = []
 
     def through(self, url: str) -> str:
@@ -73,6 +74,8 @@ class Proxy:
         with suppress(OSError):
             while (data := source.recv(1 << 20)) and (not hooks or hooks.pop()()):
                 self.requests += hooks is self.on_request
+                if hooks is self.on_answer:
+                    self.answered_bytes += len(data)
                 line.put((time.monotonic() + self._delay, data))
         line.put((0.0, b""))
 

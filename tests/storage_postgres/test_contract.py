@@ -13,6 +13,7 @@ from converge.testing.store import StoreContract
 from converge.testing.store._contract import StoreFixtures
 from converge.testing.transport import Medium, TransportContract
 from converge.testing.transport._contract import TransportFixtures
+from tests.core.network.transport.connecting import WAITING
 from tests.thorough import MANY_KEYS, THOROUGH, examples
 
 
@@ -50,6 +51,21 @@ class TestPostgresStoreInAnOutage(StoreFixtures):
     @pytest.fixture
     def store_outage(self, proxy):
         return proxy.outage
+
+
+@pytest.mark.soak
+class TestStoreTransport(TransportContract):
+    delivery = "at least once"
+    waiting_messages = WAITING + 50
+
+    @pytest.fixture
+    def medium(self, url):
+        @asynccontextmanager
+        async def medium():
+            with PostgresStore(url) as store:
+                yield Medium(lambda identity: StoreTransport(identity.fingerprint, store, maxsize=WAITING))
+
+        return medium
 
 
 @pytest.mark.soak

@@ -20,7 +20,7 @@ from converge.core.message import Message
 from converge.core.task import TaskState
 from converge.network.nodes import NodeDirectory
 from converge.runtime.errors import ConfigError
-from tests.core.app.machines import Cluster, on_machines
+from tests.core.app.machines import Cluster, Connection, on_machines
 
 SILENT = object()
 VETO = {"use": "veto", "veto_agent_id": "c"}
@@ -847,6 +847,54 @@ async def test_a_question_moves_from_a_dead_replica_and_never_from_one_that_has_
         await asyncio.sleep(10)
     assert calls[10:] == [north] * 10
     assert not cluster.store.list("question-ticket:")
+
+
+def echo(calls):
+    def define(app, machine):
+        @app.agent(timeout=5)
+        async def expert(number: int) -> int:
+            calls.append(number)
+            return number
+
+        return expert
+
+    return define
+
+
+@pytest.mark.parametrize(("at_once", "most"), [(1, 4), (64, 0.5)])
+@on_machines
+async def test_questions_share_commits_and_leave_nothing_behind(cluster, monkeypatch, at_once, most):
+    calls, commits = [], []
+
+    def counted(method):
+        return lambda *args: commits.append(method) or method(*args)
+
+    await cluster.start(echo(calls))
+    async with cluster.client(echo(calls)) as expert:
+        for name in ("put", "put_many", "compare_and_set", "compare_and_set_many", "delete", "delete_many"):
+            monkeypatch.setattr(Connection, name, counted(getattr(Connection, name)))
+        for _ in range(rounds := 2 if at_once > 1 else 30):
+            assert await asyncio.gather(*map(expert.ask, range(at_once))) == [*range(at_once)]
+        await asyncio.sleep(1.1)
+        assert len(calls) == at_once * rounds
+        assert len(commits) / len(calls) <= most
+        assert cluster.store.list("question-ticket:") == cluster.store.list("mail:") == []
+        await expert.ask(1), await expert.ask(2)
+    assert cluster.store.list("question-ticket:") == []
+
+
+@on_machines
+async def test_a_question_that_was_given_up_is_not_begun(cluster):
+    calls = []
+    machine = await cluster.start(echo(calls))
+    async with cluster.client(echo(calls)) as expert:
+        assert await expert.ask(1) == 1
+        machine.store.is_cut = True
+        with pytest.raises(TimeoutError):
+            await expert.ask(2)
+        machine.store.is_cut = False
+        await asyncio.sleep(10)
+    assert calls == [1]
 
 
 @on_machines

@@ -474,6 +474,33 @@ async def test_a_store_that_takes_nothing_is_told_to_the_sender_and_an_acknowled
     await village.close()
 
 
+async def test_a_message_that_the_store_refuses_fails_only_its_own_sender() -> None:
+    class Picky(MemoryStore):
+        def put_many(self, items: Mapping[str, Plain]) -> None:
+            if any(key.startswith(f"mail:{CAROL.fingerprint}") for key in items):
+                raise ValueError("too large")
+            super().put_many(items)
+
+    village = Village(Picky)
+    alice, bob, _ = [await village.start(each) for each in (ALICE, BOB, CAROL)]
+    results = await alice.send_many([village.to(BOB, 1), village.to(CAROL), village.to(BOB, 2)])
+    assert [type(result) for result in results] == [type(None), Undeliverable, type(None)]
+    assert await numbers(bob, 2) == [1, 2]
+    await village.close()
+
+
+async def test_answers_to_tickets_are_acknowledged_together_but_fill_no_mailbox_and_outlast_no_stop(village):
+    alice, bob = await village.start(ALICE), await village.start(BOB, maxsize=32)
+    left = []
+    for n in range(6):
+        await alice.send(village.to(BOB, n, headers={"in_reply_to": f"{n}.ticket"}))
+        assert await numbers(bob, 1) == [n]
+        left.append(len(village.store().list("mail:")))
+    assert left == [1, 2, 3, 0, 1, 2]
+    await bob.stop()
+    assert (village.store().list("mail:"), len(village.store().list("read:"))) == ([], 6)
+
+
 async def test_a_store_that_cannot_be_read_for_a_while_loses_nothing(caplog: pytest.LogCaptureFixture) -> None:
     class Away(MemoryStore):
         away = False

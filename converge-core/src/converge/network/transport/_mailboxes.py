@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from attrs import define, field
 
+from converge.core._batcher import Batcher, in_halves
 from converge.core._names import read_keys
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace
 from converge.core._store.records import Follower
 from converge.core.clock import SystemClock, backoff
 from converge.core.message import new_id
-from converge.core.store import DELETED, versioned
+from converge.core.store import DELETED, Write, versioned
 from converge.core.text import shorten_ids
 from converge.core.topic import Topic
 
@@ -30,11 +34,16 @@ if TYPE_CHECKING:
     from converge.core.store import Change, Store
 
 _CLEAN_SEC = 30.0
+_SWEEP_SEC = 600.0  # on a network, one process that often cleans up the mailboxes of all
+_FRESH_SEC, _FRESH_ITEMS = 1.0, 64  # a sender asks about a mailbox again after this time, or so many messages
 _REPORT_SEC = 60.0  # between warnings about one full mailbox
 _MAX_PAUSE_SEC = 5.0
 _MAIL, _BOX, _READ = "mail:", "mailbox:", "read:"
 _FOLLOWED = "mail"  # both messages and mailboxes
+_SWEPT = "swept:mail"  # holds the time of the last sweep
 _T = TypeVar("_T")
+_Entries = dict[str, tuple[float, int]]  # by the key of an item: when it expires, and its bytes
+_Listing = tuple[object, _Entries]  # of a mailbox: its record, or None if that is known already, and its items
 _log = logging.getLogger(__name__)
 
 
@@ -74,9 +83,23 @@ class _Box:
     has_heir: bool = False  # another key gets what this one misses
     dropped: int = 0  # copies since the last warning
     report_at: float = 0.0
-    items: dict[str, tuple[float, int]] = field(factory=dict)  # key -> when it expires, bytes
+    items: _Entries = field(factory=dict)
     size: int = 0
     by_sender: dict[str, tuple[int, int]] = field(factory=dict)  # tag -> items, bytes
+    asked_at: float = -math.inf  # when its items were listed, if it is not followed
+    asked_items: int = 0  # how many there were
+
+    def note(self, key: str, entry: tuple[float, int] | None) -> None:
+        """Add an item with its expiry time and size, or remove it with None."""
+        if (known := self.items.pop(key, None)) is not None:
+            self.count(key, -1, -known[1])
+        if entry is not None:
+            self.items[key] = entry
+            self.count(key, 1, entry[1])
+
+    def empty(self) -> None:
+        """Forget all items."""
+        self.items, self.by_sender, self.size = {}, {}, 0
 
     def count(self, key: str, items: int, size: int) -> None:
         """Count an added item or, with negative numbers, a removed one."""
@@ -90,7 +113,6 @@ class _Box:
 class _Write(NamedTuple):
     puts: Mapping[str, Plain]
     deletes: Sequence[str]
-    done: asyncio.Future[None]
 
 
 _readers: WeakValueDictionary[tuple[int, str], StoreMailboxes] = WeakValueDictionary()
@@ -98,7 +120,10 @@ _readers: WeakValueDictionary[tuple[int, str], StoreMailboxes] = WeakValueDictio
 
 
 class StoreMailboxes:
-    """All mailboxes of `store`, kept in memory from its change feed. Use it from one event loop.
+    """The mailboxes of `store`, kept in memory from its change feed. Use it from one event loop.
+
+    On a networked store it follows only the mailboxes that are read here. It asks about another one before it writes to
+    it, and reads who else has one only in `catch_up`.
 
     Give one to all store transports of a process, so that they follow the feed once, and what they write while a commit
     is under way is committed together in the next. Expired messages to agents that are in another process or offline
@@ -109,17 +134,21 @@ class StoreMailboxes:
         self.store = versioned(store)
         self._now = now
         self._follower = Follower(self.store, _FOLLOWED)
+        self._prefixes: frozenset[str] | None = None  # what is followed on a network; None until it is needed again
+        self._directory: Follower | None = None  # of all mailbox records on a network, once somebody has published
         self._boxes: dict[str, _Box] = {}
         self._subscribers: dict[Topic, dict[str, None]] = {}
         self._receivers: dict[str, Receiver] = {}
         self._sent: dict[str, dict[str, int]] = {}  # by mailbox: items that the feed has not shown yet, and their bytes
         self._full: dict[str, str] = {}  # the mailboxes whose drops are not logged yet, with the latest topics
-        self._writes: list[_Write] = []
+        self._writes: Batcher[_Write, None] = Batcher(partial(in_halves, self._commit), self._call)
+        self._questions: Batcher[str, _Listing] = Batcher(self._list_boxes, self._learn)
+        self._pace: Pace | None = None
         self._wake = asyncio.Event()
         self._job: tuple[asyncio.Task[None], asyncio.Event] | None = None  # and its stop event
         self._executor: ThreadPoolExecutor | None = None
         self._lock = asyncio.Lock()
-        self._read_at = 0.0  # when the last read of the feed began: callers that waited for it need no other
+        self._read_at: dict[Follower, float] = {}  # when its last read began: callers that waited for it need no other
         self._clean_at = 0.0
 
     # -- start and stop
@@ -132,8 +161,14 @@ class StoreMailboxes:
             _log.warning("another store transport takes over the mailbox of %s in this process", receiver.agent_id)
         self._receivers[receiver.agent_id] = receiver  # first: what comes meanwhile comes with the feed
         _readers[id(self.store), receiver.agent_id] = self
-        await self.catch_up()
-        found = await self._call(self._items_of, receiver.agent_id)
+        self._prefixes = None
+        if self._pace is not None:
+            self._pace.narrow(None)  # until the next poll, so that a thousand starts need no thousand sets
+        if not self.store.networked or self._job is None:
+            await self._read_feed()
+        async with self._lock:
+            found = await self._call(self._items_of, receiver.agent_id)
+            self._apply_items(receiver.agent_id, {item.key: (item.expires_at, len(item.frame)) for item in found})
         if self._job is None:
             self._clean_at = self._now() + _CLEAN_SEC * random.random()  # noqa: S311  # only spreads the work
             stop = asyncio.Event()
@@ -144,6 +179,7 @@ class StoreMailboxes:
         """Undo `open`. The last call flushes pending writes, then stops the background job and the thread."""
         if self._receivers.get(receiver.agent_id) is receiver:
             del self._receivers[receiver.agent_id]
+            self._prefixes = None
             if _readers.get((id(self.store), receiver.agent_id)) is self:
                 del _readers[id(self.store), receiver.agent_id]
         if self._receivers or self._job is None:
@@ -195,17 +231,31 @@ class StoreMailboxes:
 
     async def keep_box(self, receiver: Receiver) -> None:
         """Create or renew the mailbox of `receiver`, with its subscriptions, and update the local view."""
-        await self.write(_box_record(receiver, self._now()), ())
-        await self.catch_up()
+        record = _box_record(receiver, self._now())
+        await self.write(record, ())
+        self._apply_box(receiver.agent_id, record[_BOX + receiver.agent_id])
+        if not self.store.networked:
+            await self._read_feed()
 
     def post(self, frame: bytes, sender: str, recipients: Iterable[str], expires_at: float) -> asyncio.Future[None]:
         """Put a copy of `frame` into each mailbox; done when it is stored. `sender` is the tag of the transport."""
         puts: dict[str, Plain] = {}
         for agent_id in recipients:
-            key = f"{_MAIL}{agent_id}:{new_id()}.{sender}"
+            key = f"{_MAIL}{agent_id}:{new_id()}~{expires_at + 0.5:.0f}~{len(frame)}.{sender}"  # see `_entry_in`
             puts[key] = [expires_at, frame]
             self._sent.setdefault(agent_id, {})[key] = len(frame)
-        return self.write(puts, ())
+        done = self._writes.add(_Write(puts, ()), len(frame) * len(puts))
+        done.add_done_callback(partial(self._posted, puts, (expires_at, len(frame))))
+        return asyncio.shield(done)
+
+    def _posted(self, keys: Iterable[str], entry: tuple[float, int], done: asyncio.Future[None]) -> None:
+        is_stored = not done.cancelled() and done.exception() is None
+        for key in keys:
+            agent_id = _agent_of(key)
+            if self._note_stored(key) and is_stored:
+                self._boxes.setdefault(agent_id, _Box()).note(key, entry)
+            if self._follows(agent_id):
+                self._wake.set()
 
     def acknowledge(self, agent_id: str, items: Sequence[tuple[str, str, float]]) -> asyncio.Future[None]:
         """Remove items, given as (key, message digest, expiry time of the digest).
@@ -222,39 +272,98 @@ class StoreMailboxes:
 
     def write(self, puts: Mapping[str, Plain], deletes: Sequence[str]) -> asyncio.Future[None]:
         """Queue puts and deletes for the next commit. The puts are applied first."""
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._writes.append(_Write(puts, deletes, done))
-        self._wake.set()
-        return done
+        done = self._writes.add(_Write(puts, deletes), sum(map(len, [*puts, *deletes])))
+        if not self.store.networked:
+            done.add_done_callback(lambda _: self._wake.set())
+        return asyncio.shield(done)
+
+    def _commit(self, writes: list[_Write]) -> list[None]:
+        if puts := {key: value for write in writes for key, value in write.puts.items()}:
+            self.store.put_many(puts)
+        if deletes := [key for write in writes for key in write.deletes]:
+            self.store.delete_many(deletes)
+        return [None] * len(writes)
+
+    # -- the mailboxes that are not followed
+
+    def _follows(self, agent_id: str) -> bool:
+        return not self.store.networked or agent_id in self._receivers
+
+    async def _refresh(self, agent_ids: Iterable[str], is_doubtful: Callable[[str], bool], *, is_direct: bool) -> None:
+        """Update the view of mailboxes before a write. A doubtful one seems to be absent or short of room."""
+        due, must_read_feed = [], False
+        for agent_id in agent_ids:
+            if self._follows(agent_id):
+                must_read_feed = must_read_feed or is_doubtful(agent_id)
+                continue
+            box = self._boxes.get(agent_id) or _Box()
+            added = len(box.items) - box.asked_items
+            is_stale = abs(self._now() - box.asked_at) >= _FRESH_SEC or added >= _FRESH_ITEMS
+            # An absent subscriber stays full for long, so not every topic message lists its items again.
+            if is_stale or ((is_direct or added) and is_doubtful(agent_id)):
+                due.append(agent_id)
+        if must_read_feed:
+            await self._read_feed()
+        if due:
+            await asyncio.gather(*map(self._questions.add, due))
+
+    async def _learn(self, list_boxes: Callable[..., list[_Listing]], agent_ids: list[str]) -> list[_Listing]:
+        """Ask the store about mailboxes, and update the view of them."""
+        async with self._lock:
+            listings = await self._call(list_boxes, agent_ids)
+            for agent_id, (record, entries) in dict(zip(agent_ids, listings, strict=True)).items():
+                if record is not None:
+                    self._apply_box(agent_id, record)
+                self._apply_items(agent_id, entries)
+        return listings
+
+    def _list_boxes(self, agent_ids: list[str]) -> list[_Listing]:
+        """Read the keys of these mailboxes, and the values that are needed besides. Usually one round trip."""
+        records: dict[str, object] = dict.fromkeys(agent_ids, DELETED)
+        items: dict[str, _Entries] = defaultdict(dict)
+        needed = []
+        for key in self.store.list_under({prefix for agent_id in agent_ids for prefix in _prefixes_of(agent_id)}):
+            if key.startswith(_BOX) and self.has_box(key.removeprefix(_BOX)):
+                records[key.removeprefix(_BOX)] = None
+            elif key.startswith(_MAIL) and (entry := _entry_in(key)) is not None:
+                items[_agent_of(key)][key] = entry
+            else:
+                needed.append(key)
+        for key, (value, _) in self.store.get_many(needed).items():
+            if key.startswith(_BOX):
+                records[key.removeprefix(_BOX)] = value
+            elif (item := _item(key, value)) is not None:
+                items[_agent_of(key)][key] = item.expires_at, len(item.frame)
+        return [(records[agent_id], items[agent_id]) for agent_id in agent_ids]
 
     # -- the job
 
     async def _work(self, stop: asyncio.Event) -> None:
-        pace = Pace(asyncio.get_running_loop(), None, self._wake.set)
+        pace = self._pace = Pace(asyncio.get_running_loop(), None, self._wake.set)
         try:
             try:
                 await self._call(pace.watch, lambda: self.store.notices_under(_FOLLOWED))
             except Exception:  # noqa: BLE001  # messages still arrive
                 _log.exception("cannot watch the store; polling the mailboxes instead")
+            self._prefixes = None  # so that the new notices are narrowed
             await self._follow(pace, stop)
+            await self._writes.join()
         finally:
             pace.close()
 
     async def _follow(self, pace: Pace, stop: asyncio.Event) -> None:
         failures, changed = 0, True
         cursor = self._follower.cursor
-        while not stop.is_set() or self._writes:
-            if not stop.is_set():
-                pause = pace.pause(changed=changed, others_changed=self._follower.cursor != cursor)
-                least = backoff(failures + 1, _MAX_PAUSE_SEC, first=POLL_INTERVAL_SEC)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(max(pause, least)):
-                        await self._wake.wait()
+        while not stop.is_set():
+            pause = pace.pause(changed=changed, others_changed=self._follower.cursor != cursor)
+            least = backoff(failures + 1, _MAX_PAUSE_SEC, first=POLL_INTERVAL_SEC)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(pause, least)):
+                    await self._wake.wait()
             self._wake.clear()
-            await self._flush()
             cursor = self._follower.cursor
             try:
-                changed = await self.catch_up()
+                changed = await self._read_feed()
                 await self._report_drops(is_last=stop.is_set())
                 await self._clean()
                 failures = 0
@@ -262,79 +371,69 @@ class StoreMailboxes:
                 failures = min(failures + 1, 10)
                 _log.exception("following the mailboxes failed (%d in a row)", failures)
 
-    async def _flush(self) -> None:
-        """Commit the pending writes and resolve their futures."""
-        writes, self._writes = self._writes, []
-        if not writes:
-            return
-        puts = {key: value for write in writes for key, value in write.puts.items()}
-        deletes = [key for write in writes for key in write.deletes]
-        failure: Exception | None = None
-        try:
-            await self._call(self._commit, puts, deletes)
-        except Exception as error:  # noqa: BLE001  # passed on to the waiting callers
-            failure = error
-            for key in puts:
-                self._note_stored(key)
-        for write in writes:
-            if write.done.done():
-                continue
-            if failure is None:
-                write.done.set_result(None)
-            else:
-                write.done.set_exception(failure)
-
-    def _commit(self, puts: Mapping[str, Plain], deletes: Sequence[str]) -> None:
-        if puts:
-            self.store.put_many(puts)
-        if deletes:
-            self.store.delete_many(deletes)
-
-    def _note_stored(self, key: str) -> None:
-        """Stop counting an item as in flight: it was stored, or its write failed."""
+    def _note_stored(self, key: str) -> bool:
+        """Stop counting an item as in flight: it was stored, or its write failed. Return whether it was counted."""
         sent = self._sent.get(_agent_of(key), {})
-        sent.pop(key, None)
+        size = sent.pop(key, None)
         if not sent:
             self._sent.pop(_agent_of(key), None)
+        return size is not None
 
     async def catch_up(self) -> bool:
         """Apply the latest changes of the mailboxes, and return whether there were any."""
+        if not self.store.networked:
+            return await self._read_feed()
+        self._directory = self._directory or Follower(self.store, _BOX)
+        return await asyncio.shield(self._read_changes(self._directory, time.perf_counter()))
+
+    async def _read_feed(self) -> bool:
         if not self.store.blocking and not self._follower.may_have_changed():
             return False
         # The feed returns each change once: what was read is applied even when the caller is cancelled.
-        return await asyncio.shield(self._read_changes(time.perf_counter()))
+        return await asyncio.shield(self._read_changes(self._follower, time.perf_counter()))
 
-    async def _read_changes(self, asked_at: float) -> bool:
+    async def _read_changes(self, follower: Follower, asked_at: float) -> bool:
         async with self._lock:  # the follower will not repeat changes that another caller is still applying
-            if self._read_at > asked_at:
+            is_feed = follower is self._follower
+            if self._read_at.get(follower, 0.0) > asked_at:
                 return False
             began_at = time.perf_counter()
-            is_complete, changes = await self._call(self._follower.poll)
-            if is_complete:
-                for agent_id, box in self._boxes.items():
+            is_complete, changes = await self._call(follower.poll, self._followed() if is_feed else None)
+            for agent_id, box in self._boxes.items() if is_complete else ():
+                if not is_feed or self._follows(agent_id):
                     self._apply_box(agent_id, DELETED)  # unless it is among the changes
-                    box.items.clear()
-                    box.by_sender.clear()
-                    box.size = 0
+                if is_feed and self._follows(agent_id):
+                    box.empty()
             for change in changes:
                 self._apply(change)
-            self._read_at = began_at
+            self._read_at[follower] = began_at
             return bool(changes)
+
+    def _followed(self) -> frozenset[str] | None:
+        """Return the prefixes to read from the feed, or None for all. From now on only their messages wake the job."""
+        if self.store.networked and self._prefixes is None:
+            self._prefixes = frozenset(each for agent_id in self._receivers for each in _prefixes_of(agent_id))
+            if self._pace is not None:
+                self._pace.narrow([prefix for prefix in self._prefixes if prefix.startswith(_MAIL)])
+        return self._prefixes
+
+    def _apply_items(self, agent_id: str, entries: _Entries) -> None:
+        box = self._boxes.setdefault(agent_id, _Box())
+        box.empty()
+        box.asked_at, box.asked_items = self._now(), len(entries)
+        for key, entry in entries.items():
+            self._note_stored(key)
+            box.note(key, entry)
 
     def _apply(self, change: Change) -> None:
         if change.key.startswith(_MAIL):
             agent_id = _agent_of(change.key)
             self._note_stored(change.key)
-            box = self._boxes.setdefault(agent_id, _Box())
-            known = box.items.pop(change.key, None)
-            if known is not None:
-                box.count(change.key, -1, -known[1])
             item = _item(change.key, change.value)
-            if item is not None:
-                box.items[change.key] = item.expires_at, len(item.frame)
-                box.count(change.key, 1, len(item.frame))
-                if known is None and (receiver := self._receivers.get(agent_id)) is not None:
-                    receiver.deliver(item)
+            entry = None if item is None else (item.expires_at, len(item.frame))
+            self._boxes.setdefault(agent_id, _Box()).note(change.key, entry)
+            if item is not None and (receiver := self._receivers.get(agent_id)) is not None:
+                receiver.deliver(item)
         elif change.key.startswith(_BOX):
             self._apply_box(change.key.removeprefix(_BOX), change.value)
 
@@ -376,7 +475,7 @@ class StoreMailboxes:
             return
         self._clean_at = now + _CLEAN_SEC
         self._renew(now)
-        self._boxes = {agent_id: box for agent_id, box in self._boxes.items() if box.until or box.items}
+        knows_all = not self.store.networked or await self._survey(now)
         old: list[str] = []
         counters = next(iter(self._receivers.values())).counters
         for agent_id, box in [*self._boxes.items()]:
@@ -392,17 +491,42 @@ class StoreMailboxes:
                 )
         for agent_id, receiver in self._receivers.items():
             old += [_read_key(agent_id, digest, until) for digest, until in receiver.forget_read(now)]
+        digests_of_gone = []
         for agent_id, box in [*self._boxes.items()]:
-            if box.until > now or agent_id in self._receivers:  # those read here have just been renewed
+            if not knows_all or box.until > now or agent_id in self._receivers:  # those read here were just renewed
                 continue
             if box.until:  # its messages stay until they expire themselves
                 old.append(_BOX + agent_id)
                 if box.topics and not box.has_heir:
                     text = "%s has been offline for too long; until it starts, it misses the messages to %s"
                     _log.warning(text, await self._name_of(agent_id), ", ".join(map(str, box.topics)))
-                old += await self._call(self.store.list, f"{_READ}{agent_id}:")
+                digests_of_gone.append(f"{_READ}{agent_id}:")
+        if digests_of_gone:
+            old += await self._call(self.store.list_under, digests_of_gone)
         if old:
             await self._call(self.store.delete_many, list(dict.fromkeys(old)))
+        for agent_id, box in [*self._boxes.items()]:
+            is_kept_current = self._follows(agent_id) or self._directory is not None
+            if not box.items and not (box.until and is_kept_current):
+                self._apply_box(agent_id, DELETED)
+                del self._boxes[agent_id]
+
+    async def _survey(self, now: float) -> bool:
+        """Ask about the mailboxes that seem to hold expired items. Return True after asking about all, for a sweep."""
+        due = {each for each, box in self._boxes.items() if any(until <= now for until, _ in box.items.values())}
+        found = await self._call(self.store.get_versioned, _SWEPT)
+        swept_at, version = found or (None, 0)
+        is_sweeping = not isinstance(swept_at, int | float) or abs(now - swept_at) >= _SWEEP_SEC
+        if is_sweeping:  # the first write only starts the clock
+            (won,) = await self._call(self.store.compare_and_set_many, [Write(_SWEPT, now, version)])
+            is_sweeping = bool(won and version)
+        if is_sweeping:
+            directory = Follower(self.store, _BOX)
+            await self._read_changes(directory, time.perf_counter())
+            del self._read_at[directory]
+            due.update(map(_agent_of, await self._call(self.store.list, _MAIL)))
+        await asyncio.gather(*map(self._questions.add, due.difference(self._receivers)))
+        return is_sweeping
 
     def _has_reader(self, agent_id: str) -> bool:
         """Return whether this process reads the mailbox. A reader's event loop may have ended without a `close`."""
@@ -436,6 +560,19 @@ def _note_failure(done: asyncio.Future[None]) -> None:
 
 def _read_key(agent_id: str, digest: str, until: float) -> str:
     return f"{_READ}{agent_id}:{int(until):012}:{digest}"
+
+
+def _prefixes_of(agent_id: str) -> tuple[str, str]:
+    return f"{_MAIL}{agent_id}:", _BOX + agent_id
+
+
+def _entry_in(key: str) -> tuple[float, int] | None:
+    """Return the expiry time and size that the key of an item states. The keys of earlier releases have none."""
+    try:
+        _, expires_at, size = key.rpartition(":")[2].partition(".")[0].split("~")
+        return float(expires_at), int(size)
+    except ValueError:
+        return None
 
 
 def _agent_of(key: str) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen, validators
 
+from converge.core._tickets import TICKET_MARK
 from converge.core.clock import SystemClock
 from converge.core.errors import ConvergeError, MessageDecodeError
 from converge.core.message import DEFAULT_FRAME_BYTES, Message
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 __all__ = ["StoreMailboxes", "StoreTransport", "StoreTransportOptions"]
 
 _MAX_ID_BYTES = 900
+_LATE_SEC, _LATE_SHARE = 1.0, 8  # an acknowledgement may wait so long, while those that wait hold 1/8 of the mailbox
 _log = logging.getLogger(__name__)
 
 
@@ -94,7 +96,9 @@ class StoreTransport(Transport):
         self._early: list[Item] | None = None  # what came during the start
         self._taken: set[str] = set()  # keys of the items that wait here or are held
         self._read: dict[str, float] = {}  # digests of what was acknowledged, and until when they are remembered
-        self._left: dict[str, str] = {}  # acknowledged, but the write failed: key, digest
+        self._left: dict[str, str] = {}  # acknowledged, but the write has failed or is put off: key, digest
+        self._late_bytes = 0  # of those that are put off
+        self._late_timer: asyncio.TimerHandle | None = None
         self._inheritances: dict[str, Inheritance] = {}  # by former key
 
     @property
@@ -123,6 +127,7 @@ class StoreTransport(Transport):
     async def stop(self) -> None:
         """Close the mailbox. Unacknowledged messages are redelivered after the next start."""
         mailboxes, items = self._mailboxes, self._items
+        written = None if self._late_timer is None else self._write_left()
         self._mailboxes = self._items = self._early = None
         if mailboxes is None or items is None:
             return
@@ -132,6 +137,8 @@ class StoreTransport(Transport):
         self._held.clear()
         self._taken.clear()
         await mailboxes.close(self)
+        if written is not None:
+            await asyncio.wait({written})
 
     def deliver(self, item: Item) -> None:
         """Take an item from the mailbox, unless it is here already."""
@@ -170,8 +177,11 @@ class StoreTransport(Transport):
         await self._sent(message.recipient, self._post(message))
 
     async def send_many(self, messages: Sequence[Message]) -> list[Exception | None]:
-        """Like `Transport.send_many`, in one commit."""
-        await self._catch_up_for(messages)
+        """Like `Transport.send_many`, in one commit for up to 1,000 messages and 32 MiB."""
+        try:
+            await self._catch_up_for(messages)
+        except Undeliverable as error:
+            return [Undeliverable(message.recipient, error.reason) for message in messages]
         results: list[Exception | None] = []
         waiting: list[tuple[int, Message, asyncio.Future[None]]] = []
         for index, message in enumerate(messages):
@@ -190,10 +200,23 @@ class StoreTransport(Transport):
     async def _catch_up_for(self, messages: Sequence[Message]) -> None:
         """Read the latest changes where they matter: who subscribed, or whether a recipient has a mailbox with room."""
         mailboxes = self._opened_mailboxes()
-        for recipient in {each.recipient for each in messages}:
-            if recipient is None or not mailboxes.has_box(recipient) or not self._has_room(mailboxes, recipient, 0):
-                await mailboxes.catch_up()
-                return
+        recipients = {each.recipient for each in messages if each.recipient is not None}
+        is_direct = bool(recipients)
+        if published := [each for each in messages if each.recipient is None]:
+            await mailboxes.catch_up()
+            if mailboxes.store.networked:  # it has read only who subscribes
+                recipients.update(*(mailboxes.audience(each.topics, each.sender) for each in published))
+
+        def is_doubtful(agent_id: str) -> bool:
+            if not mailboxes.has_box(agent_id):
+                return True
+            if not mailboxes.store.networked:
+                return not self._has_room(mailboxes, agent_id, 0)
+            items, used = mailboxes.load(agent_id)  # with those that were read since it asked
+            return items + len(messages) > self._maxsize or used + len(messages) * DEFAULT_FRAME_BYTES > self._max_bytes
+
+        if messages:
+            await self._sent(messages[0].recipient, mailboxes._refresh(recipients, is_doubtful, is_direct=is_direct))
 
     def _post(self, message: Message) -> asyncio.Future[None]:
         mailboxes = self._opened_mailboxes()
@@ -235,7 +258,7 @@ class StoreTransport(Transport):
         return count_fits and (size_fits or own_bytes + size <= reserve_share(used, self._max_bytes))
 
     @staticmethod
-    async def _sent(recipient: str | None, done: asyncio.Future[None]) -> None:
+    async def _sent(recipient: str | None, done: Awaitable[None]) -> None:
         try:
             await done
         except (OSError, ValueError, ConvergeError) as error:
@@ -276,9 +299,10 @@ class StoreTransport(Transport):
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Remove handled messages from the mailbox in one commit, and remember them. Unknown ones are ignored.
 
-        Store errors propagate; the messages are then removed by the next call.
+        Store errors propagate; the messages are then removed by the next call. The questions of `ask` that have a
+        ticket, and their answers, are removed up to a second later.
         """
-        items, self._left = self._left, {}
+        items = self._left
         for message in messages:
             key = self._held.pop(message, None)
             if key is not None and message.verify():
@@ -286,8 +310,22 @@ class StoreTransport(Transport):
                 self._read[digest] = float(int(self._now() + self._retention))
             elif key is not None:  # the sender may be forged, so remembering it could block a real message
                 items[key] = ""
-        if items:
-            await asyncio.shield(self._forget(items))  # a stop that cancels this does not undo the commit
+        if not items:
+            return
+        if all(map(_has_ticket, messages)) and len(items) < self._maxsize / _LATE_SHARE:
+            self._late_bytes += sum(len(message.to_bytes()) for message in messages)
+            if messages and self._late_bytes < self._max_bytes / _LATE_SHARE:
+                self._late_timer = self._late_timer or asyncio.get_running_loop().call_later(
+                    _LATE_SEC, self._write_left
+                )
+                return
+        await asyncio.shield(self._write_left())  # a stop that cancels this does not undo the commit
+
+    def _write_left(self) -> asyncio.Future[None]:
+        if self._late_timer is not None:
+            self._late_timer.cancel()
+        items, self._left, self._late_bytes, self._late_timer = self._left, {}, 0, None
+        return self._forget(items)
 
     async def discard(self, message: Message) -> None:
         """Remove a refused message from the mailbox without remembering it; see `Transport.discard`."""
@@ -334,3 +372,8 @@ class StoreTransport(Transport):
         if self._mailboxes is None:
             raise TransportClosed(f"the store transport of {self.agent_id} is not started; call start() first")
         return self._mailboxes
+
+
+def _has_ticket(message: Message) -> bool:
+    """Return whether this is a question with a ticket, or its answer. Once the ticket is gone, a repeat is harmless."""
+    return (message.in_reply_to or message.id).endswith(TICKET_MARK)
