@@ -248,3 +248,11 @@ def test_rates_and_percentiles_count_tasks_that_retention_has_deleted(tmp_path):
             {"at": clock.now - 1, "in_per_sec": 0.02, "out_per_sec": 0.1, "failed_per_sec": 1 / 300}
             | {"ready": 76, "limited": 0}
         ]
+
+
+def test_the_reading_of_a_minute_does_not_read_the_agents_of_other_processes(tmp_path, monkeypatch):
+    with SQLiteStore(tmp_path / "s.db", "process") as store:
+        submit(TaskManager(store), "export", 1)
+        monkeypatch.setattr("converge.network.nodes.NodeDirectory.nodes", pytest.fail)
+        Figures(store).keep()
+        assert [[*store.get(key)["functions"]] for key in store.list("figures:")] == [["export"]]
