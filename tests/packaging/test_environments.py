@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 POSTGRES = "converge-storage-postgres"
 CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-file", "converge-storage-sqlite"
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
-DASHBOARD = "converge-dashboard"
+DASHBOARD, NATS = "converge-dashboard", "converge-nats"
 A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
 OPENAI_AGENTS = "converge-openai-agents"
 ADAPTERS = {A2A, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
@@ -31,6 +31,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core and the stores, wheels": {CORE: WHEEL, FILE: WHEEL, SQLITE: WHEEL},
     "core and cli, wheels": {CORE: WHEEL, CLI: WHEEL},
     "core and websocket, wheels": {CORE: WHEEL, WEBSOCKET: WHEEL},
+    "core and nats, wheels": {CORE: WHEEL, NATS: WHEEL},
     "core and otel, wheels": {CORE: WHEEL, OTEL: WHEEL},
     "core and mcp, wheels": {CORE: WHEEL, MCP: WHEEL},
     "core and llm, wheels": {CORE: WHEEL, LLM: WHEEL},
@@ -90,6 +91,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     POSTGRES: {"converge.extensions.storage.postgres": "PostgresStore"},
     SQLITE: {"converge.extensions.storage.sqlite": "SQLiteStore"},
     WEBSOCKET: {"converge.network.transport.websocket": "WebSocketHub WebSocketTransport"},
+    NATS: {"converge.network.transport.nats": "NatsOptions NatsTransport"},
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
     "converge-acp": {"converge.acp": "ACPAgent"},
     A2A: {"converge.a2a": "A2AAgent"},
@@ -208,7 +210,8 @@ def test_the_transports_and_commands_that_are_found_are_those_of_the_installed_d
         *["hub"] * brought,
         *["mcp", "work"] * (MCP in environment.modes),
     ]
-    assert environment.evaluate(code) == [["local", "store", *["websocket"] * brought], commands]
+    transports = ["local", *["nats"] * (NATS in environment.modes), "store", *["websocket"] * brought]
+    assert environment.evaluate(code) == [transports, commands]
 
 
 def test_the_command_is_there_when_the_cli_is_installed_and_only_then(environment: Environment) -> None:

@@ -35,6 +35,7 @@ PUBLIC = {
     "converge.mcp_server": ".",
     "converge.network": "discovery errors identity_registry network nodes replay_window",
     "converge.network.transport": "base local store",
+    "converge.network.transport.nats": ".",
     "converge.network.transport.websocket": ".",
     "converge.observability": ". errors http logging metrics replay tracing",
     "converge.openai_agents": ".",

@@ -55,6 +55,7 @@ def test_an_ending_without_text_of_its_own_still_says_who() -> None:
     [
         ("store", "sqlite", "converge-storage-sqlite"),
         ("store", "file", "converge-storage-file"),
+        ("transport", "nats", "converge-nats"),
         ("transport", "websocket", "converge-websocket"),
         ("hooks", "otel", "converge-otel"),
         ("tool", "mcp", "converge-mcp"),

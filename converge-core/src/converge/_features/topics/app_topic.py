@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, overload
 
@@ -41,6 +42,7 @@ _E = TypeVar("_E")
 _R = TypeVar("_R")
 _Each = Literal["deployment", "machine"]
 _RETRIES = 4  # five tries, as for a message
+_CACHE_SEC = 1.0  # how long a publisher uses the subscriptions that it has read from a networked store
 _TWICE = (
     "each event is handled on each machine. To handle it once, write subscribe(each='deployment'); "
     "to keep this without a warning, each='machine'"
@@ -58,6 +60,7 @@ class AppTopic(Generic[_E]):
     def __init__(self, client: Client, register: Callable[[Registered], None], name: str, kind: type[_E]) -> None:
         self.name, self._client, self._register = name, client, register
         self._own: dict[str, Subscription] = {}  # those for the deployment that this app declares, by name
+        self._cached: tuple[TaskManager | None, float, list[Subscription]] = None, 0.0, []  # from where, until when
         self._topic, self._type = Topic(name), ValueType(kind)
         self._kind = kind
         self._program: Program | None = None  # once it has a subscriber
@@ -121,7 +124,12 @@ class AppTopic(Generic[_E]):
 
     def _submit(self, tasks: TaskManager, event_id: str, event: Plain, sender: str) -> None:
         """Submit a task for each subscription in the store, and for those of this app that have not started yet."""
-        subscriptions = {*self._own.values(), *subscriptions_in(versioned(tasks.store), self.name)}
+        source, until, stored = self._cached
+        if source is not tasks or time.monotonic() >= until:
+            until, stored = time.monotonic() + _CACHE_SEC, subscriptions_in(versioned(tasks.store), self.name)
+            if getattr(tasks.store, "networked", False):  # then an event costs no statement: benchmarks/nats_topics.py
+                self._cached = tasks, until, stored
+        subscriptions = {*self._own.values(), *stored}
         if new := [each.task(event_id, event) for each in sorted(subscriptions)]:
             for task in new:
                 task.submitted_by = sender
@@ -168,7 +176,9 @@ class _Tasks(Registered):
         from converge._features.topics.backlog import follow_backlog  # only a worker needs it
 
         assert context.tasks is not None  # a worker has them
-        await context.node.caller(context.tasks)(self.subscription.save, versioned(context.tasks.store))
+        is_new = await context.node.caller(context.tasks)(self.subscription.save, versioned(context.tasks.store))
+        if is_new and getattr(context.tasks.store, "networked", False):
+            await asyncio.sleep(_CACHE_SEC)  # once it has started, every publisher knows of it
         return asyncio.create_task(follow_backlog(context, self.subscription, self._origin))
 
 

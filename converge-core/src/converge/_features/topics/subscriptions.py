@@ -44,9 +44,9 @@ class Subscription(NamedTuple):
         """What its tasks require. Two programs may use one name for subscribers of different topics."""
         return f"{self.topic}/{self.name}"
 
-    def save(self, store: VersionedStore) -> None:
-        """Store it, unless it is there."""
-        store.put_if_absent(self.key, {"topic": self.topic, "name": self.name})
+    def save(self, store: VersionedStore) -> bool:
+        """Store it, unless it is there. Return whether it is new."""
+        return store.put_if_absent(self.key, {"topic": self.topic, "name": self.name})
 
     def task(self, event_id: str, event: Plain) -> Task:
         """Return the task for an event. The same event gives the same task, wherever it is submitted."""

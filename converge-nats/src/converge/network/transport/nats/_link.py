@@ -1,0 +1,135 @@
+"""What the transports of one process share: the connection, and the job that renews mailboxes and removes old mail."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING
+
+from converge.network.transport.nats._connection import Connection
+from converge.network.transport.nats._streams import ALL, REPLACED, Streams
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from converge.network.transport.nats._options import NatsOptions
+
+_SWEEP_SEC = 30.0
+_RETRY_SEC = 1.0
+_log = logging.getLogger("converge.network.transport.nats")
+
+
+async def cancel(job: asyncio.Task[None]) -> None:
+    """Cancel a task and wait for its end. nats-py can swallow a cancellation, so this repeats it."""
+    while not job.done():
+        job.cancel()
+        await asyncio.wait({job}, timeout=0.1)
+
+
+class Link:
+    """A connection that is open while somebody uses it. For one event loop."""
+
+    def __init__(self, options: NatsOptions) -> None:
+        self._has_reconnected = asyncio.Event()
+        self.connection = Connection(options, self._has_reconnected.set)
+        self.streams = Streams(self.connection, options)
+        self.agents: dict[Callable[[], Awaitable[None]], Counter[str]] = {}
+        """For each started transport, the function that renews its mailbox, and its counters."""
+        self._renew_sec = options.retention_sec / 4
+        self._users = 0
+        self._lock = asyncio.Lock()  # for opening and closing
+        self._failure: ConnectionError | None = None  # of the last attempt to open
+        self._job: asyncio.Task[None] | None = None  # runs while it is open
+        self._known: set[str] = set()  # the mailboxes that were found since the last sweep
+        self._reported: set[str] = set()  # the full ones that were logged since then
+
+    @asynccontextmanager
+    async def opened(self) -> AsyncIterator[None]:
+        """Keep it open during the block. Raises `ConnectionError` if it cannot be opened."""
+        self._users += 1
+        try:
+            await self._open()
+            yield
+        finally:
+            self._users -= 1
+            async with self._lock:
+                if not self._users and self._job is not None:
+                    job, self._job = self._job, None
+                    await cancel(job)
+                    await self.connection.close()
+
+    async def _open(self) -> None:
+        earlier_failure = self._failure
+        async with self._lock:
+            if self._job is not None:
+                return
+            if self._failure is not earlier_failure:  # agents that start together do not each wait for the timeout
+                raise ConnectionError(str(self._failure))
+            try:
+                await self.connection.open()
+                self._has_reconnected.clear()
+                await self.streams.create()
+            except BaseException as error:
+                self._failure = error if isinstance(error, ConnectionError) else earlier_failure
+                await self.connection.close()
+                raise
+            self._job = asyncio.create_task(self._maintain(), name="converge-nats")
+
+    async def has_box(self, box: str) -> bool:
+        """Return whether there is such a mailbox."""
+        if box not in self._known and await self.streams.entry(ALL, box) is None:
+            return False
+        self._known.add(box)
+        return True
+
+    async def report_full(self, box: str) -> None:
+        """Log that a mailbox had no room for its copy of a message, at most once between two sweeps."""
+        if box not in self._reported:
+            self._reported.add(box)
+            if await self.streams.entry(REPLACED, box) is None:
+                _log.warning("the mailbox of %s is full, and it misses messages; start it, or raise maxsize", box[:8])
+
+    async def _maintain(self) -> None:
+        renewed_at = time.monotonic()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(_SWEEP_SEC, self._renew_sec / 2)):
+                    await self._has_reconnected.wait()
+            try:
+                # A server may have come back without its data.
+                if self._has_reconnected.is_set() or time.monotonic() - renewed_at >= self._renew_sec:
+                    self._has_reconnected.clear()
+                    await self._renew()
+                    renewed_at = time.monotonic()
+                await self._sweep()
+            except Exception as error:  # noqa: BLE001  # without this job, the mailboxes would expire
+                _log.warning("cannot renew the mailboxes, and tries again: %s", error)
+                self._has_reconnected.set()
+                await asyncio.sleep(_RETRY_SEC)
+
+    async def _renew(self) -> None:
+        await self.connection.open()
+        await self.streams.create()
+        for renew in [*self.agents]:
+            await renew()
+
+    async def _sweep(self) -> None:
+        """Delete the expired messages of all mailboxes. The process that deletes one counts it."""
+        self._known.clear()
+        self._reported.clear()
+        expired = Counter[str]()
+        async for item in self.streams.items("*"):
+            if item.stored_at + self.streams.retention_sec > time.time() or not self.agents:
+                break
+            counters = next(iter(self.agents.values()))
+            if await self.streams.delete(item):
+                counters["expired"] += 1
+                expired[item.box] += 1
+        for box, count in expired.items():
+            # As in a store, only a subscriber without an heir is worth a warning.
+            is_missed = await self.streams.entry(ALL, box) and await self.streams.entry(REPLACED, box) is None
+            level = logging.WARNING if is_missed else logging.INFO
+            _log.log(level, "%d messages to %s expired before it read them", count, box[:8])

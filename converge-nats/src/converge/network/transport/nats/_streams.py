@@ -1,0 +1,207 @@
+"""The three JetStream streams of a deployment, and what they hold.
+
+| stream | subject               | message                                                            |
+| MAIL   | mail.<box>.<sender>   | a frame that waits; the server announces it on bell.<box>.<sender> |
+| BOXES  | box.<group>.<box>     | the mailbox is in a group: that of a topic, `ALL` or `REPLACED`    |
+| READ   | read.<box>.<digest>   | the mailbox's agent has acknowledged that message                  |
+
+A mailbox is a subject and not a consumer: a replicated consumer is a Raft group, which is too much for each agent.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from base64 import b64decode
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from converge.core.errors import MessageDecodeError
+from converge.core.message import Message, new_id
+from converge.network.transport.nats._connection import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from converge.network.transport.nats._connection import Connection
+    from converge.network.transport.nats._options import NatsOptions
+
+ALL: Final = "all"
+"""The group of all mailboxes. An entry lists the other groups of its mailbox."""
+REPLACED: Final = "replaced"
+"""The group of the mailboxes that have an heir. What they drop is not worth a warning."""
+
+_NO_MESSAGE = {10037}
+_ALREADY_DELETED = {10043, 10057}
+_NO_STREAM = {10059}
+_TOO_FEW_SERVERS = {10005, 10023, 10074}
+_NOT_STORED = 10077
+_NANOSECONDS = 10**9
+_log = logging.getLogger("converge.network.transport.nats")
+
+
+class Item(NamedTuple):
+    """A message in a mailbox. `message` is None if `frame` is not one. `stream` tells recreated streams apart."""
+
+    stream: str
+    sequence: int
+    box: str
+    sender: str
+    stored_at: float
+    frame: bytes
+    message: Message | None
+
+
+def token_of(text: str) -> str:
+    """Return a part of a subject for any text. The id of a real agent stays as it is, so that logs can name it."""
+    if re.fullmatch("[0-9a-f]{64}", text):
+        return text
+    return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()
+
+
+def digest_of(message: Message) -> str:
+    """Return the token that identifies a message, and all its copies."""
+    return token_of(f"{message.sender}\0{message.id}")
+
+
+class Streams:
+    """The operations on the streams. Each raises `ConnectionError` when NATS has failed for too long."""
+
+    def __init__(self, connection: Connection, options: NatsOptions) -> None:
+        self._connection = connection
+        self._options = options
+        self._prefix = f"converge.{options.namespace or '_'}"
+        self._mail, self._boxes, self._read = (
+            name if options.namespace is None else f"{name}_{options.namespace}" for name in ("MAIL", "BOXES", "READ")
+        )
+        self._created = ""  # when the stream of the mail was made
+        self.retention_sec = options.retention_sec
+        """The longest retention that a process has asked for."""
+
+    async def create(self) -> None:
+        """Create the streams that are missing, and raise the limits of the others to those of the options."""
+        retention = int(self._options.retention_sec * _NANOSECONDS)
+        mail = await self._create(
+            self._mail,
+            "mail",
+            max_age=2 * retention,  # processes delete and count what has expired; this is for when none runs
+            max_msgs_per_subject=self._options.maxsize,
+            discard="new",
+            discard_new_per_subject=True,
+            republish={"src": f"{self._prefix}.mail.>", "dest": f"{self._prefix}.bell.>", "headers_only": True},
+        )
+        self._created = mail["created"]
+        self.retention_sec = mail["config"]["max_age"] / 2 / _NANOSECONDS
+        await self._create(self._boxes, "box", max_age=retention * 3 // 2, max_msgs_per_subject=1)
+        await self._create(self._read, "read", max_age=retention, max_msgs_per_subject=1)
+
+    async def _create(self, name: str, kind: str, **settings: object) -> dict[str, Any]:
+        subjects, replicas = [f"{self._prefix}.{kind}.>"], self._options.replicas
+        wanted: dict[str, Any] = {"name": name, "subjects": subjects, "num_replicas": replicas, **settings}
+        try:
+            found = await self._connection.api(f"STREAM.INFO.{name}", {}, absent=_NO_STREAM)
+            found = found or await self._connection.api(f"STREAM.CREATE.{name}", wanted)
+            assert found is not None  # no error counts as absent
+            config = found["config"]
+            if config.get("subjects") != subjects:
+                raise ConnectionError(f"NATS has a stream {name} that is not Converge's; set the option namespace")
+            # Limits only rise: a script with the defaults must not take replicas or messages from a deployment.
+            limits = {key: max(config[key], wanted[key]) for key in ("num_replicas", "max_age", "max_msgs_per_subject")}
+            if name == self._mail and not self._created and wanted | limits != wanted:
+                text = "the NATS stream %s keeps its higher replicas, maxsize or retention_sec; see docs/nats.md"
+                _log.warning(text, name)
+            if config | limits != config:
+                await self._connection.api(f"STREAM.UPDATE.{name}", config | limits)
+        except Refused as error:
+            if error.code not in _TOO_FEW_SERVERS or replicas == 1:
+                raise
+            advice = f"replicas = {replicas} needs a cluster of {replicas} running servers; start them, or lower it"
+            raise ConnectionError(f"{error}; {advice}") from None
+        return found | {"config": config | limits}
+
+    # Mail
+
+    def bell_of(self, box: str) -> str:
+        """Return the subjects on which new mail for `box` is announced."""
+        return f"{self._prefix}.bell.{box}.*"
+
+    async def post(self, box: str, sender: str, frame: bytes) -> bool:
+        """Store a frame in a mailbox. Return False if that holds `maxsize` messages of this sender."""
+        once = {"Nats-Msg-Id": new_id()}  # a retry stores no second copy
+        try:
+            answer = await self._connection.request(f"{self._prefix}.mail.{box}.{sender}", frame, once)
+        except Refused as error:
+            if error.code == _NOT_STORED and "per subject" in str(error):  # a full disk has the same code
+                return False
+            raise
+        if answer and answer.get("duplicate"):  # the server that stored it may have failed before it rang
+            await self._connection.notify(f"{self._prefix}.bell.{box}.{sender}")
+        return True
+
+    async def items(self, box: str, after: Item | None = None) -> AsyncIterator[Item]:
+        """Yield the items of a mailbox, oldest first; for the box `*`, those of all."""
+        while True:
+            stream = self._created
+            first = after.sequence + 1 if after is not None and after.stream == stream else 1
+            found = await self._get(self._mail, seq=first, next_by_subj=f"{self._prefix}.mail.{box}.*")
+            if found is None:
+                return
+            frame = b64decode(found.get("data", ""))
+            try:
+                message = Message.from_bytes(frame)
+            except MessageDecodeError:
+                message = None
+            owner, sender = found["subject"].split(".")[-2:]
+            stored_at = datetime.fromisoformat(found["time"]).timestamp()
+            after = Item(stream, found["seq"], owner, sender, stored_at, frame, message)
+            yield after
+
+    async def delete(self, item: Item) -> bool:
+        """Delete an item. Return False if it was gone."""
+        if item.stream != self._created:  # its number now belongs to another message
+            return False
+        body = {"seq": item.sequence, "no_erase": True}
+        return await self._connection.api(f"STREAM.MSG.DELETE.{self._mail}", body, absent=_ALREADY_DELETED) is not None
+
+    async def mark_read(self, box: str, message: Message) -> None:
+        """Remember for `retention_sec` that the agent of `box` has acknowledged a message."""
+        await self._connection.request(f"{self._prefix}.read.{box}.{digest_of(message)}", b"")
+
+    async def has_read(self, box: str, message: Message) -> bool:
+        """Return whether `mark_read` was called for this message."""
+        return await self._get(self._read, last_by_subj=f"{self._prefix}.read.{box}.{digest_of(message)}") is not None
+
+    # Groups of mailboxes
+
+    async def join(self, group: str, box: str, note: str = "") -> None:
+        """Put a mailbox into a group, for one and a half times `retention_sec`."""
+        await self._connection.request(f"{self._prefix}.box.{group}.{box}", note.encode())
+
+    async def entry(self, group: str, box: str) -> str | None:
+        """Return the note with which a mailbox has joined a group, or None if it is not in it."""
+        found = await self._get(self._boxes, last_by_subj=f"{self._prefix}.box.{group}.{box}")
+        return None if found is None else b64decode(found.get("data", "")).decode()
+
+    async def set_topics(self, box: str, topics: set[str]) -> None:
+        """Create or renew a mailbox, in the groups of these topics and no others."""
+        for topic in {*(await self.entry(ALL, box) or "").split()} - topics:
+            await self._connection.api(f"STREAM.PURGE.{self._boxes}", {"filter": f"{self._prefix}.box.{topic}.{box}"})
+        await self.join(ALL, box, " ".join(topics))
+        for topic in topics:
+            await self.join(topic, box)
+
+    async def members(self, group: str) -> list[str]:
+        """Return the mailboxes in a group."""
+        boxes: list[str] = []
+        while True:
+            body = {"subjects_filter": f"{self._prefix}.box.{group}.*", "offset": len(boxes)}
+            page = await self._connection.api(f"STREAM.INFO.{self._boxes}", body) or {}
+            subjects = page["state"].get("subjects", ())
+            boxes += [subject.rpartition(".")[2] for subject in subjects]
+            if not subjects or len(boxes) >= page.get("total", 0):
+                return boxes
+
+    async def _get(self, stream: str, **query: object) -> dict[str, Any] | None:
+        answer = await self._connection.api(f"STREAM.MSG.GET.{stream}", query, absent=_NO_MESSAGE)
+        return None if answer is None else answer["message"]

@@ -1,0 +1,213 @@
+"""`NatsTransport`: at-least-once messaging through mailboxes in JetStream."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+from typing import TYPE_CHECKING, ClassVar, Self, cast
+
+from converge.core.message import Message
+from converge.network.errors import TransportClosed, Undeliverable
+from converge.network.replay_window import ReplayWindow
+from converge.network.transport.base import Transport, frame_of
+from converge.network.transport.nats._inheritance import Inheritance
+from converge.network.transport.nats._link import Link, cancel
+from converge.network.transport.nats._options import NatsOptions
+from converge.network.transport.nats._reader import MAX_AHEAD_SEC, Reader
+from converge.network.transport.nats._streams import ALL, REPLACED, token_of
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Sequence
+
+    from converge.core.topic import Topic
+    from converge.network.transport.nats._streams import Item
+
+_COPIES_AT_ONCE = 64  # more would time out behind each other
+
+
+class NatsTransport(Transport):
+    """Connects an agent with all others that use the same NATS servers and namespace, each through a mailbox.
+
+    Delivery is at least once, and in order for each sender. `send` returns when JetStream has stored the message. It
+    stays there until it is acknowledged, or until it is older than `retention_sec` or its `ttl_ms`; then it is counted
+    as `expired`. A mailbox and its subscriptions outlive their agent by at least `retention_sec`.
+
+    A mailbox holds `maxsize` messages from each sender. Beyond that, a direct message is `Undeliverable`, and a copy of
+    a topic message or broadcast is dropped, logged and counted as `dropped_mailbox_full`.
+
+    The transports of a run share one connection in each process. When NATS is not available for `timeout_sec`, `send`
+    raises `Undeliverable`, and the other methods `ConnectionError`.
+    """
+
+    converge_options: ClassVar[type[NatsOptions]] = NatsOptions
+    redelivers = True
+
+    def __init__(self, agent_id: str, options: NatsOptions | None = None) -> None:
+        super().__init__(agent_id)
+        self._options = options or NatsOptions()
+        self.replay_window = ReplayWindow(self._options.retention_sec, MAX_AHEAD_SEC, started_at=0)
+        self._box = token_of(agent_id)
+        self._link = Link(self._options)
+        self._reader: Reader | None = None  # set between start and stop
+        self._started = AsyncExitStack()  # what `stop` undoes
+        self._sending = asyncio.Lock()  # a retry must not fall behind the next message
+        self._renewing = asyncio.Lock()
+        self._held: dict[Message, list[Item]] = {}  # received and not acknowledged; a replay is a second item
+        self._to_delete: set[Item] = set()  # acknowledged, but NATS has not confirmed that
+        self._inheritances: dict[str, Inheritance] = {}  # by former mailbox, since the start
+
+    @classmethod
+    def from_options(cls, options: NatsOptions, agent_id: str) -> Self:
+        """Build the transport that `[transport]` describes."""
+        return cls(agent_id, options)
+
+    def bind_shared(self, shared: dict[object, object]) -> None:
+        self._link = cast("Link", shared.setdefault(self._options, self._link))
+
+    @property
+    def waiting(self) -> int:
+        return 0 if self._reader is None else len(self._reader.inbox)
+
+    async def start(self) -> None:
+        if self._reader is not None:
+            return
+        link, reader = self._link, Reader(self._link.streams, self._box, self._options, self.counters)
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(link.opened())
+            stack.push_async_callback(link.connection.stop_listening, reader.bell.ring)
+            await link.connection.listen(link.streams.bell_of(self._box), reader.bell.ring)
+            await self._renew()
+            link.agents[self._renew] = self.counters
+            stack.callback(link.agents.pop, self._renew, None)
+            stack.push_async_callback(cancel, asyncio.create_task(reader.run(), name="converge-nats-reader"))
+            self._reader, self._started = reader, stack.pop_all()
+
+    async def stop(self) -> None:
+        reader, self._reader = self._reader, None
+        if reader is None:
+            return
+        reader.inbox.close()
+        for message in self._held:
+            self.replay_window.forget(message)
+        self._held.clear()
+        self._inheritances.clear()
+        await self._started.aclose()
+
+    async def subscribe(self, topic: Topic) -> None:
+        self.subscriptions.add(topic)
+        if self._reader is not None:
+            await self._renew()
+
+    async def unsubscribe(self, topic: Topic) -> None:
+        self.subscriptions.discard(topic)
+        if self._reader is not None:
+            await self._renew()
+
+    async def _renew(self) -> None:
+        async with self._renewing:
+            await self._link.streams.set_topics(self._box, {_group_of(topic) for topic in self.subscriptions})
+            for former in [*self._inheritances]:
+                await self._link.streams.join(REPLACED, former)
+
+    async def send(self, message: Message) -> None:
+        self._started_reader()
+        frame = frame_of(message)
+        try:
+            async with self._sending:
+                if message.recipient is None:
+                    refusal = await self._send_copies(message, frame)
+                else:
+                    refusal = await self._send_to(token_of(message.recipient), frame)
+        except ConnectionError as error:
+            raise Undeliverable(message.recipient, str(error)) from error
+        if refusal is not None:
+            raise Undeliverable(message.recipient, refusal)
+
+    async def _send_to(self, box: str, frame: bytes) -> str | None:
+        if not await self._link.has_box(box):
+            return "no agent of that id has a mailbox in NATS; start it with the same url and namespace, or fix the id"
+        if not await self._link.streams.post(box, self._box, frame):
+            return f"its mailbox is full ({self._options.maxsize} messages from this sender)"
+        return None
+
+    async def _send_copies(self, message: Message, frame: bytes) -> str | None:
+        streams, groups = self._link.streams, [_group_of(topic) for topic in message.topics] or [ALL]
+        audience = [*{box for group in groups for box in await streams.members(group)} - {self._box}]
+        if not audience:
+            self.counters["no_subscriber" if message.topics else "no_audience"] += 1
+            return None
+        full = []
+        for start in range(0, len(audience), _COPIES_AT_ONCE):
+            boxes = audience[start : start + _COPIES_AT_ONCE]
+            stored = await asyncio.gather(*(streams.post(box, self._box, frame) for box in boxes))
+            full += [box for box, is_stored in zip(boxes, stored, strict=True) if not is_stored]
+        for box in full:
+            self.counters["dropped_mailbox_full"] += 1
+            await self._link.report_full(box)
+        return f"the mailboxes of all {len(full)} agents it is for are full" if full == audience else None
+
+    async def receive(self, timeout: float | None = None) -> Message:
+        item = await self._started_reader().get(timeout)
+        message = item.message or Message.from_bytes(item.frame)  # which raises the error of a malformed frame
+        self._held.setdefault(message, []).append(item)
+        return message
+
+    async def acknowledge(self, messages: Sequence[Message]) -> None:
+        """Delete handled messages, and remember them. After a `ConnectionError`, the next call deletes them."""
+        for message in messages:
+            self._to_delete.update(self._held.pop(message, ()))
+        await asyncio.gather(*(self._finish(item) for item in [*self._to_delete]))
+
+    async def _finish(self, item: Item) -> None:
+        # The sender of an unverified message may be forged, so remembering it could block a real message.
+        if item.message is not None and item.message.verify():
+            await self._link.streams.mark_read(self._box, item.message)
+        await self._delete(item)
+        self._to_delete.discard(item)
+
+    async def discard(self, message: Message) -> None:
+        if items := self._held.get(message):
+            item = items.pop()
+            if not items:
+                del self._held[message]
+            with suppress(ConnectionError):  # it is refused again after a restart, or expires
+                await self._delete(item)
+
+    async def _delete(self, item: Item) -> None:
+        await self._link.streams.delete(item)
+        if self._reader is not None:
+            self._reader.unfinished.discard(item)
+
+    async def inherit(
+        self,
+        former_id: str,
+        *,
+        topics: Collection[Topic],
+        peers: Collection[str] = (),
+        into: Callable[[list[Message]], Awaitable[None]] | None = None,
+    ) -> int:
+        link, former, peers = self._link, token_of(former_id), [token_of(peer) for peer in peers]
+        if self._reader is None or into is not None:
+            async with link.opened():
+                await link.streams.join(REPLACED, former)
+                return await Inheritance(link.streams, former, self._box, self._reader).move(topics, peers, into)
+        if (inheritance := self._inheritances.get(former)) is None:
+            inheritance = self._inheritances[former] = Inheritance(link.streams, former, self._box, self._reader)
+            self._started.push_async_callback(link.connection.stop_listening, inheritance.bell.ring)
+            await link.connection.listen(link.streams.bell_of(former), inheritance.bell.ring)
+            await link.streams.join(REPLACED, former)
+        return await inheritance.move(topics, peers, None) if inheritance.bell.is_due else 0
+
+    async def forget(self, agent_id: str) -> None:
+        async with self._link.opened():
+            if await self._link.streams.entry(ALL, token_of(agent_id)):
+                await self._link.streams.set_topics(token_of(agent_id), set())
+
+    def _started_reader(self) -> Reader:
+        if self._reader is None:
+            raise TransportClosed(f"the NATS transport of {self.agent_id} is not started; call start() first")
+        return self._reader
+
+
+def _group_of(topic: Topic) -> str:
+    return token_of(f"topic {topic}")

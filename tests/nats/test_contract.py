@@ -1,0 +1,48 @@
+"""The contract of transports, on a real NATS server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import nats
+import pytest
+from attrs import evolve
+from local_nats import LocalNats
+
+from converge.core.message import Message
+from converge.network.transport.nats import NatsOptions
+from converge.testing.transport import Medium, OpenMedium, TransportContract
+from tests.nats.connecting import connect
+
+
+class TestNatsTransport(TransportContract):
+    delivery = "at least once"
+    crosses_processes = True
+    waiting_messages = 300
+    patience = 30.0
+
+    @pytest.fixture
+    def medium(self, server: LocalNats, options: NatsOptions) -> OpenMedium:
+        async def inject(agent_id: str, frame: bytes) -> None:
+            async with await nats.connect(server.url) as client:
+                await client.jetstream().publish(f"converge.{options.namespace}.mail.{agent_id}.somebody", frame)
+
+        async def misdeliver(agent_id: str, message: Message) -> None:
+            await inject(agent_id, message.to_bytes())
+
+        @asynccontextmanager
+        async def outage() -> AsyncIterator[None]:
+            server.crash()
+            try:
+                yield
+            finally:
+                await asyncio.to_thread(server.start)
+
+        @asynccontextmanager
+        async def medium() -> AsyncIterator[Medium]:
+            yield Medium(partial(connect, evolve(options, maxsize=250)), misdeliver, inject, outage)
+
+        return medium
