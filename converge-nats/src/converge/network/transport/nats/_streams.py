@@ -99,6 +99,7 @@ class Streams:
     async def _create(self, name: str, kind: str, **settings: object) -> dict[str, Any]:
         subjects, replicas = [f"{self._prefix}.{kind}.>"], self._options.replicas
         wanted: dict[str, Any] = {"name": name, "subjects": subjects, "num_replicas": replicas, **settings}
+        advice = f"replicas = {replicas} needs a cluster of {replicas} running servers; start them, or lower it"
         try:
             found = await self._connection.api(f"STREAM.INFO.{name}", {}, absent=_NO_STREAM)
             found = found or await self._connection.api(f"STREAM.CREATE.{name}", wanted)
@@ -106,6 +107,8 @@ class Streams:
             config = found["config"]
             if config.get("subjects") != subjects:
                 raise ConnectionError(f"NATS has a stream {name} that is not Converge's; set the option namespace")
+            if replicas > 1 and "name" not in found.get("cluster", ()):  # a single server would accept the update
+                raise ConnectionError(f"NATS is a single server; {advice}")
             # Limits only rise: a script with the defaults must not take replicas or messages from a deployment.
             limits = {key: max(config[key], wanted[key]) for key in ("num_replicas", "max_age", "max_msgs_per_subject")}
             if name == self._mail and not self._created and wanted | limits != wanted:
@@ -116,7 +119,6 @@ class Streams:
         except Refused as error:
             if error.code not in _TOO_FEW_SERVERS or replicas == 1:
                 raise
-            advice = f"replicas = {replicas} needs a cluster of {replicas} running servers; start them, or lower it"
             raise ConnectionError(f"{error}; {advice}") from None
         return found | {"config": config | limits}
 
