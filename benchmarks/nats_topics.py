@@ -3,13 +3,17 @@
 Run: `python benchmarks/nats_topics.py [--events N] [--subscribers N]`; it needs PostgreSQL and `nats-server`. One app
 publishes, and each subscriber is an app with its own connections and keys, all in this process. The server logs every
 statement. A figure is the number of those while the events are sent and handled, less those of an equally long time in
-which the apps are idle, for each event. Exit code 1 when a bar is missed.
+which one event a second is, for each further event. Exit code 1 when a bar is missed.
+
+Both times have the heartbeats and polls, and that a publisher reads the topic's subscriptions once a second. Events for
+`each="deployment"` are tasks, and cost what those do.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import re
 import sys
 import tempfile
@@ -51,7 +55,9 @@ async def measure(server: LocalPostgres, transport: dict[str, object], each: Eac
             if number < apps:  # the last one only publishes
                 prices.subscribe(update, each=each)
             await stack.enter_async_context(app.workers() if number < apps else app)
+        await prices.publish(-1)  # a subscriber writes a record before its first message
         await asyncio.sleep(SETTLE_SEC)
+        handled.clear()
 
         before, began = statements(server), time.monotonic()
         for price in range(events):
@@ -62,12 +68,13 @@ async def measure(server: LocalPostgres, transport: dict[str, object], each: Eac
         seconds, busy = time.monotonic() - began, statements(server) - before
 
         await asyncio.sleep(SETTLE_SEC)
-        before = statements(server)
-        await asyncio.sleep(seconds)
-        idle = statements(server) - before
+        before, few = statements(server), math.ceil(seconds)
+        for price in range(few):
+            await asyncio.gather(prices.publish(price), asyncio.sleep(min(1, seconds - price)))
+        quiet = statements(server) - before
     bar = ROUNDING if (transport["use"], each) == ("nats", "machine") else None
     name = f"{transport['use']}, each={each!r}, {events / seconds:.0f} events/s"
-    return Figure(name, busy, idle, (busy - idle) / events, bar, at_most=True)
+    return Figure(name, busy, quiet, (busy - quiet) / (events - few), bar, at_most=True)
 
 
 def main() -> int:
@@ -82,7 +89,7 @@ def main() -> int:
             ({"use": "store"}, "machine"),
             (on_nats, "deployment"),
         ]
-        print(f"{'case':60}{'busy':>11}{'idle':>11}{'each':>8}{'bar':>8}")
+        print(f"{'case':60}{'busy':>11}{'quiet':>11}{'each':>8}{'bar':>8}")
         figures = report(asyncio.run(measure(server, *case, given.events, given.subscribers)) for case in cases)
     return summary("nats_topics", figures)
 

@@ -195,6 +195,8 @@ class _Subscription(Registered):
 
 
 class _Subscriber(Agent):
+    _looks_at_tasks = False
+
     def __init__(self, identity: Identity, topic: AppTopic[Any], callee: Callee) -> None:
         super().__init__(identity)
         self.topics = [topic._topic]

@@ -138,7 +138,7 @@ class TaskSource:
 
     async def look(self) -> tuple[list[Task], bool]:
         """Return the tasks to show, those that the agent holds first; and whether there is something new among them."""
-        if self._tasks is None:
+        if self._tasks is None or not self._agent._looks_at_tasks:
             return self.view.look([], [])
         held, pending, place = await self.parts.on_store(as_of_now(self._list_tasks), self._tasks)
         self._note_listed(self._tasks, held)
