@@ -1,9 +1,11 @@
 """pgqueuer: asyncpg, uvloop, durable tables, batches of 100 (default 10). Plain functions go through `to_thread`.
 
-It stores no results, and buffers the status for about 100 ms, so compare its time to the start, too.
+It buffers the status for about 100 ms, so compare its time to the start, too. It stores no results; with RACE_RESULTS,
+its functions store their own, and share commits.
 """
 
 import asyncio
+import os
 from datetime import timedelta
 
 import asyncpg
@@ -13,6 +15,23 @@ from pgqueuer import AsyncpgDriver, Job, Queries, QueueManager
 from pgqueuer.core.completion import CompletionWatcher
 
 BYTES = PAYLOAD.encode()
+KEEP = "INSERT INTO results SELECT *, now() FROM unnest($1::bigint[], $2::bytea[], $3::int[]) ON CONFLICT DO NOTHING"
+
+
+class Results:
+    """Stores the results that have become ready during a commit in the next."""
+
+    def __init__(self, connection: asyncpg.Connection) -> None:
+        self._connection = connection
+        self._lock = asyncio.Lock()
+        self._rows: dict[int, tuple[int, bytes | None, int]] = {}
+
+    async def keep(self, job: Job, result: int) -> None:
+        self._rows[job.id] = job.id, job.payload, result
+        async with self._lock:
+            if job.id in self._rows:
+                rows, self._rows = self._rows, {}
+                await self._connection.execute(KEEP, *zip(*rows.values(), strict=True))
 
 
 async def _queries() -> Queries:
@@ -20,20 +39,26 @@ async def _queries() -> Queries:
 
 
 async def setup() -> None:
-    await (await _queries()).install()
+    await (queries := await _queries()).install()
+    await queries.driver.execute("CREATE TABLE results (id int8 PRIMARY KEY, input bytea, result int, at timestamptz)")
 
 
 def worker() -> None:
     async def work() -> None:
         manager = QueueManager(await _queries())
+        results = Results(await asyncpg.connect(STORE)) if "RACE_RESULTS" in os.environ else None
 
         @manager.entrypoint("coro")
         async def coro(job: Job) -> None:
-            mark(job.payload or b"")
+            result = mark(job.payload or b"")
+            if results is not None:
+                await results.keep(job, result)
 
         @manager.entrypoint("plain")
         async def plain(job: Job) -> None:
-            await asyncio.to_thread(mark, job.payload or b"")
+            result = await asyncio.to_thread(mark, job.payload or b"")
+            if results is not None:
+                await results.keep(job, result)
 
         await manager.run(batch_size=100)
 

@@ -1,0 +1,165 @@
+"""What agents cost on PostgreSQL: streams of tokens beside Redis, and turns and crowds beside LangGraph. Linux only.
+
+    python benchmarks/agents.py [--only streams,far,turn,crowd,leases]
+
+streams  200 tasks send 30 tokens a second each to a reading process, and then stay open and silent. Needs redis-server
+far      the same with 200 tasks and with 3, when a round trip to the database takes 10 ms
+turn     sessions of 10 turns; each turn has 10 tool calls with results of 2 kB
+crowd    2,000 agents wait for a model at once
+leases   5,000 agents wait for a model for longer than a lease; none may call it twice
+
+Processor time is that of all processes but the model's stand-in, database included. For a turn and a crowd, that of
+a run without load is subtracted. The last line is JSON. Exit code 1 when a bar is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from _rig import HERE, Entrant, cpu, postgres
+from entrants._agents import AGENTS_PER_CLIENT, SILENT_SEC, TALK_SEC, TOKENS_PER_SEC
+from figures import Figure, header, report, summary
+from latency import delayed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from _rig import Measures
+    from local_postgres import LocalPostgres
+
+STREAMS, TURNS, CROWD, LARGE_CROWD = 200, 30, 2_000, 5_000
+START_SEC = 8  # for the reader to start and the tasks to begin
+SLOWING_SEC = 5
+
+
+@contextmanager
+def serving(command: Callable[[str], list[str]]) -> Iterator[int]:
+    """Run the server of `command(port)`, and yield the port."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with subprocess.Popen(command(str(port)), stdout=subprocess.DEVNULL) as process:
+        try:
+            time.sleep(1)
+            yield port
+        finally:
+            process.kill()
+
+
+def stream(entrant: Entrant, count: int) -> Measures:
+    """Return the delay and the processor time of a token, and the share of a core while all streams are silent."""
+    entrant.start()
+    start = time.monotonic() + START_SEC
+
+    def used_until(moment: float) -> float:
+        time.sleep(start + moment - time.monotonic())
+        return cpu([os.getpid()]) - time.process_time()  # the servers and the entrant are children of this process
+
+    with ThreadPoolExecutor(1) as thread:
+        reading = thread.submit(entrant.call, "read", count, start)
+        times = [0, TALK_SEC + 1, TALK_SEC + SLOWING_SEC, TALK_SEC + SILENT_SEC - 1]
+        before, talked, slowed, ended = map(used_until, times)
+        found = reading.result()
+    if found["last_at"] > start + times[1]:
+        print(f"{entrant.name} was not done in time, so its processor time is too low", file=sys.stderr)
+    return {
+        "delay_ms": found["delay_ms"],
+        "token_ms": 1000 * (talked - before) / (count * TOKENS_PER_SEC * TALK_SEC),
+        "silent_percent": 100 * (ended - slowed) / (times[3] - times[2]),
+    }
+
+
+def streams(server: LocalPostgres) -> Iterator[Figure]:
+    with Entrant("converge_streams", server) as entrant:
+        ours = stream(entrant, STREAMS)
+    yield Figure("% of a core for 200 silent streams", ours["silent_percent"], 0, ours["silent_percent"], 3, True)
+    if (redis := shutil.which("redis-server")) is None:
+        print("SKIPPED: Redis; install redis-server", file=sys.stderr)
+        return
+    with (
+        serving(lambda port: [redis, "--bind", "127.0.0.1", "--port", port, "--save", ""]) as port,
+        Entrant("redis_streams", None, redis=port) as entrant,
+    ):
+        theirs = stream(entrant, STREAMS)
+    for title, row, bar in ("ms until a token is read", "delay_ms", 1), ("processor ms a token", "token_ms", 0.5):
+        yield Figure(f"{title} / Redis", ours[row], theirs[row], ours[row] / theirs[row], bar, True)
+
+
+def far(server: LocalPostgres) -> Iterator[Figure]:
+    delays = []
+    with delayed(server, 0.01) as far_server:
+        for count in (STREAMS, 3):
+            with Entrant("converge_streams", far_server) as entrant:
+                delays.append(stream(entrant, count)["delay_ms"])
+    yield Figure("ms until a token is read, 10 ms away: 200 streams / 3", *delays, delays[0] / delays[1], 3, True)
+
+
+@contextmanager
+def agents(name: str, server: LocalPostgres, crowd: int = 0, hold_sec: int = 0) -> Iterator[Entrant]:
+    model = [sys.executable, str(HERE / "entrants/_model.py")]
+    with serving(lambda port: [*model, port, str(crowd), str(hold_sec)]) as port, Entrant(name, server) as entrant:
+        entrant.env["RACE_MODEL"] = f"http://127.0.0.1:{port}/v1"
+        yield entrant
+
+
+def cost_ms(entrant: Entrant, function: str, count: int, *more: int) -> float:
+    """Return the processor time for each of `count`."""
+    used = []
+    for load in (0, count):
+        before = sum(os.times()[2:4]) + cpu([entrant.server_pid])
+        entrant.call(function, load, *more)
+        used.append(sum(os.times()[2:4]) + cpu([entrant.server_pid]) - before)
+    return 1000 * (used[1] - used[0]) / count
+
+
+def beside_langgraph(title: str, server: LocalPostgres, function: str, count: int, *more: int) -> Figure:
+    costs = []
+    for name in ("converge_agents", "langgraph_agents"):
+        with agents(name, server, count) as entrant:
+            costs.append(cost_ms(entrant, function, count, *more))
+    return Figure(f"processor ms {title} / LangGraph", *costs, costs[0] / costs[1], 1, True)
+
+
+def turn(server: LocalPostgres) -> Iterator[Figure]:
+    yield beside_langgraph("a turn with 10 tools", server, "turns", TURNS)
+
+
+def crowd(server: LocalPostgres) -> Iterator[Figure]:
+    yield beside_langgraph("an agent among 2,000", server, "crowd", CROWD, CROWD // AGENTS_PER_CLIENT)
+
+
+def leases(server: LocalPostgres) -> Iterator[Figure]:
+    with agents("converge_agents", server, LARGE_CROWD, hold_sec=30) as entrant:
+        entrant.call("crowd", LARGE_CROWD, LARGE_CROWD // AGENTS_PER_CLIENT, timeout=600)
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        calls = int(opener.open(entrant.env["RACE_MODEL"], timeout=30).read())
+    yield Figure("repeated model calls of 5,000 agents", calls, LARGE_CROWD, calls - LARGE_CROWD, 0, True)
+
+
+def main() -> int:
+    races = {race.__name__: race for race in (streams, far, turn, crowd, leases)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--only", default=",".join(races), help=f"some of {','.join(races)}")
+    names = parser.parse_args().only.split(",")
+    if unknown := {*names} - {*races}:
+        parser.error(f"unknown: {', '.join(unknown)}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    load = os.getloadavg()[0]
+    print(header(""))
+    with postgres() as server:
+        figures = report(figure for name in names for figure in races[name](server))
+    return summary("agents", figures, load=load, cpus=os.cpu_count())
+
+
+if __name__ == "__main__":
+    sys.exit(main())

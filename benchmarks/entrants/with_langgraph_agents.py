@@ -1,0 +1,76 @@
+"""LangGraph with its PostgreSQL checkpointer, which stores each step before the next.
+
+It calls the SDK in its cheapest way: without LangChain, without a stream, and without the SDK's walk over the messages.
+"""
+
+import json
+import operator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from itertools import cycle
+from typing import Annotated, Any, TypedDict
+
+import _agents
+import httpx2
+import openai
+from _common import STORE
+from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver
+from langgraph.graph import END, START, StateGraph
+
+PARAMETERS = {"type": "object", "properties": {"number": {"type": "integer"}}, "required": ["number"]}
+TOOLS = [{"type": "function", "function": {"name": "lookup", "description": "Look it up.", "parameters": PARAMETERS}}]
+
+
+class State(TypedDict):
+    messages: Annotated[list[Any], operator.add]  # cheaper than add_messages
+
+
+def _clients(count: int) -> list[openai.AsyncOpenAI]:
+    limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)  # as Converge's for http://
+    options = {"limits": limits, "verify": httpx2.create_ssl_context(), "trust_env": False}
+    return [
+        openai.AsyncOpenAI(base_url=_agents.MODEL, api_key="-", timeout=600, http_client=httpx2.AsyncClient(**options))
+        for _ in range(count)
+    ]
+
+
+@asynccontextmanager
+async def _graph(clients: int, **request: object) -> AsyncIterator[Callable[[str, str], Awaitable[str]]]:
+    sdks = cycle(_clients(clients))
+
+    async def think(state: State) -> State:
+        body = {"messages": state["messages"], **request}
+        reply = await next(sdks).chat.completions.create(model="m", messages=[], extra_body=body)
+        return {"messages": [reply.choices[0].message.model_dump(exclude_none=True)]}
+
+    async def act(state: State) -> State:
+        call = state["messages"][-1]["tool_calls"][0]
+        found = _agents.look_up(**json.loads(call["function"]["arguments"]))
+        return {"messages": [{"role": "tool", "tool_call_id": call["id"], "content": found}]}
+
+    builder = StateGraph(State).add_node(think).add_node(act).add_edge(START, "think").add_edge("act", "think")
+    builder.add_conditional_edges("think", lambda state: "act" if "tool_calls" in state["messages"][-1] else END)
+    async with AsyncPostgresSaver.from_conn_string(STORE) as saver:
+        graph = builder.compile(saver)
+
+        async def turn(session: str, text: str) -> str:
+            config = {"configurable": {"thread_id": session}, "recursion_limit": 100}
+            state = await graph.ainvoke({"messages": [{"role": "user", "content": text}]}, config, durability="sync")
+            return state["messages"][-1]["content"]
+
+        yield turn
+
+
+async def setup() -> None:
+    async with AsyncPostgresSaver.from_conn_string(STORE) as saver:
+        await saver.setup()
+
+
+async def turns(count: int) -> None:
+    async with _graph(1, tools=TOOLS) as turn:
+        await _agents.turns(count, turn)
+
+
+async def crowd(count: int, clients: int) -> None:
+    async with _graph(clients) as turn:
+        await _agents.crowd(count, lambda text: turn(text, text))
