@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from contextvars import Context
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 MAX_TOGETHER: Final = 1_000
 """The most requests in one commit."""
@@ -90,6 +92,15 @@ class Batcher(Generic[_Request, _Result]):
             if not (waiting := self._waiting.popleft()).answer.done():
                 batch.append(waiting)
         return batch
+
+
+def commit_ranges(sizes: list[int]) -> Iterator[slice]:
+    """Divide consecutive items of these `sizes` in bytes into as few commits as `MAX_COMMIT_BYTES` allows."""
+    ends, start = [0, *accumulate(sizes)], 0
+    while start < len(sizes):
+        end = max(start + 1, bisect_right(ends, ends[start] + MAX_COMMIT_BYTES) - 1)
+        yield slice(start, end)
+        start = end
 
 
 def in_halves(

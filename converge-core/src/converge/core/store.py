@@ -360,6 +360,13 @@ class VersionedStore(Store):
         """The number of lost server connections. After each, task holders get time to renew. Never blocks."""
         return 0
 
+    def clock_error(self) -> float:
+        """Return how many seconds this machine's clock is ahead of that of the store's server; negative if behind.
+
+        0 if they differ by at most 5 s, as in this default for a store without a server. A store logs other results.
+        """
+        return 0.0
+
     def notices(self) -> Notices | None:
         """Return a new object that signals each write by any process that shares the store; the caller closes it.
 

@@ -103,6 +103,8 @@ class NodeRecord:
     renewed_at: float = field(default=0.0, validator=_check_seconds)
     ttl_sec: float = field(default=60.0, validator=[_check_seconds, validators.gt(0)])
     build: str | None = field(default=None, validator=_optional_text)
+    clock_error: float = field(default=0.0, validator=validators.instance_of((int, float)))
+    """As `VersionedStore.clock_error` said at the last heartbeat."""
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as it is stored."""
@@ -182,7 +184,7 @@ class NodeDirectory:
         Call it more often than `ttl_sec`, e.g. three times. Also deletes a few records of processes that died long ago.
         Store errors propagate.
         """
-        record = evolve(record, renewed_at=self._clock.time())
+        record = evolve(record, renewed_at=self._clock.time(), clock_error=self._store.clock_error())
         key, roster_key = _PREFIX + record.id, _ROSTER + record.id
         with self._lock:
             agents, written_at = self._written.get(record.id, (None, -math.inf))

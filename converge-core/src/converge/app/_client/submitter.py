@@ -13,7 +13,9 @@ from converge.app._client.opened import NotOpen
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
+from converge.core._batcher import commit_ranges
 from converge.core._budgets import inherit_budgets
+from converge.core._store.packing import task_sizes
 from converge.core._user_code import describe
 from converge.core.tools import current_call
 from converge.observability.tracing import get_current_traceparent
@@ -21,7 +23,7 @@ from converge.runtime._main_guard import check_main_guard
 from converge.runtime._work.job import Attempt
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from converge.coordination.task_manager import Move, MoveResult
     from converge.core.plain import Plain
@@ -57,8 +59,7 @@ class Submitter:
         """Like `submit`, in batches. Raises `NotStored` for the batch that fails here and for those after it."""
         self._prepare(tasks)
         would_block = self._would_block()
-        for start in range(0, len(tasks), BATCH_SIZE):
-            batch = tasks[start : start + BATCH_SIZE]
+        for start, batch in _batches(tasks, by_size=not would_block):  # the background divides its commits itself
             if would_block:
                 self._submit_in_background(batch)
                 continue
@@ -192,3 +193,11 @@ class Submitter:
             self.background.stop()
             if self._app_store.stranded is not None:
                 self._app_store.stranded.report(is_exiting=True)
+
+
+def _batches(tasks: Sequence[Task], *, by_size: bool) -> Iterator[tuple[int, Sequence[Task]]]:
+    """Yield the tasks of each commit, with the index of the first."""
+    for start in range(0, len(tasks), BATCH_SIZE):
+        batch = tasks[start : start + BATCH_SIZE]
+        for part in commit_ranges(task_sizes(batch)) if by_size else [slice(0, None)]:
+            yield start + part.start, batch[part]

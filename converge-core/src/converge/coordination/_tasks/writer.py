@@ -5,9 +5,12 @@ from __future__ import annotations
 import errno
 from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 from converge.coordination.errors import UnknownTask
+from converge.core._batcher import commit_ranges
+from converge.core._store.packing import task_sizes
 from converge.core.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -98,7 +101,8 @@ class TaskWriter:
             elif not is_first:
                 results[place] = Changed(before, version, stored=False)
         changed: list[tuple[TaskRecord, int]] = []
-        for place, (record, version), new in zip(places, writes, self._write(writes, as_one=as_one), strict=True):
+        versions = self._write(writes, as_one=as_one) if as_one or len(writes) <= 1 else self._write_by_size(writes)
+        for place, (record, version), new in zip(places, writes, versions, strict=True):
             if isinstance(new, int):
                 if version:  # nobody holds a new task, and its Task object is handled by the submission
                     changed.append((record, new))
@@ -110,6 +114,11 @@ class TaskWriter:
         if changed:
             self._cache.note_stored(changed)
         return results
+
+    def _write_by_size(self, writes: list[tuple[TaskRecord, int]]) -> list[int | Exception | None]:
+        """Like `_write`, in as many commits as the size of the records asks for."""
+        sizes = task_sizes(map(itemgetter(0), writes))
+        return [version for part in commit_ranges(sizes) for version in self._write(writes[part], as_one=False)]
 
     def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> Sequence[int | Exception | None]:
         """Write the records. For each, return its new version, None after a conflict, or the error.
