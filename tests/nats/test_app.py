@@ -14,6 +14,7 @@ from local_nats import free_port
 
 from converge.app import App
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.network.transport.nats import NatsTransport
 from tests.nats.connecting import until
 
 
@@ -99,3 +100,22 @@ async def test_converge_send_uses_the_transport_of_the_config_file(app_on, optio
     assert failed.returncode == 1
     assert "is not available" in failed.stderr
     assert "Traceback" not in failed.stderr
+
+
+async def test_a_subscriber_that_restarts_misses_no_event_while_it_starts(app_on, monkeypatch):
+    seen = []
+    async with app_on("disk", subscriber(seen, "machine")):
+        pass
+    async with app_on("web", publisher) as prices:
+
+        async def start_and_publish(transport, start=NatsTransport.start):
+            await start(transport)
+            published.append(len(published))
+            await prices.publish(published[-1])
+
+        published = []
+        monkeypatch.setattr(NatsTransport, "start", start_and_publish)
+        async with app_on("disk", subscriber(seen, "machine")):
+            await prices.publish(-1)
+            await until(lambda: -1 in seen)
+    assert seen == [*published, -1]

@@ -93,7 +93,7 @@ class Link:
                 _log.warning("the mailbox of %s is full, and it misses messages; start it, or raise maxsize", box[:8])
 
     async def _maintain(self) -> None:
-        renewed_at = time.monotonic()
+        renewed_at, is_failing = time.monotonic(), False
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(_SWEEP_SEC, self._renew_sec / 2)):
@@ -105,8 +105,11 @@ class Link:
                     await self._renew()
                     renewed_at = time.monotonic()
                 await self._sweep()
+                is_failing = False
             except Exception as error:  # noqa: BLE001  # without this job, the mailboxes would expire
-                _log.warning("cannot renew the mailboxes, and tries again: %s", error)
+                level = logging.DEBUG if is_failing else logging.WARNING
+                _log.log(level, "cannot renew the mailboxes, and tries again: %s", error)
+                is_failing = True
                 self._has_reconnected.set()
                 await asyncio.sleep(_RETRY_SEC)
 

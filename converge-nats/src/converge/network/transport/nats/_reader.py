@@ -77,6 +77,7 @@ class Reader:
 
     async def run(self) -> None:
         """Fetch until cancelled."""
+        is_failing = False
         while True:
             self.bell.reset()
             try:
@@ -87,10 +88,14 @@ class Reader:
                     while len(self.inbox) >= 2 * self._options.maxsize:
                         self._has_room.clear()
                         await self._has_room.wait()
-            except ConnectionError as error:
-                _log.debug("cannot read the mailbox of %s: %s", self._box[:8], error)  # the link logs an outage
+            except Exception as error:  # noqa: BLE001  # without this job, the agent would get no messages
+                is_outage = type(error) is ConnectionError  # which is logged once for the process
+                level = logging.DEBUG if is_failing or is_outage else logging.WARNING
+                _log.log(level, "cannot read the mailbox of %s, and tries again: %r", self._box[:8], error)
+                is_failing = True
                 await asyncio.sleep(_RETRY_SEC)
             else:
+                is_failing = False
                 await self.bell.wait()
 
     async def get(self, timeout: float | None) -> Item:
