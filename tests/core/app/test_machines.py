@@ -475,7 +475,7 @@ async def test_a_deploy_makes_no_bystander_read_the_names(cluster, monkeypatch):
     await asyncio.sleep(5)
     assert cluster.store.get("agent-name:a")["replicas"][key_of(peer, "a")]["heir"] == key_of(successor, "a")
     assert read
-    assert [key for key in read if key.startswith(("agent", "roster:"))] == []
+    assert [key for key in read if key.startswith(("agent", "node-roster:"))] == []
 
 
 @on_machines

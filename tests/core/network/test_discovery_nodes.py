@@ -151,7 +151,7 @@ def test_records_of_agents_that_are_long_gone_are_deleted_by_others(world: World
     assert len(world.store.list("agent:")) == 3
     world.pass_time(200, two)
     assert world.store.list("agent:") == [f"agent:{BOB.fingerprint}"]
-    assert {*map(world.store.get, world.store.list("listed:"))} == {BOB.fingerprint}
+    assert {*map(world.store.get, world.store.list("agent-listing:"))} == {BOB.fingerprint}
 
 
 def test_an_agent_that_comes_back_while_it_is_deleted_stays() -> None:

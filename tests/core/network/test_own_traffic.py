@@ -78,7 +78,7 @@ def test_a_query_follows_agents_that_change_and_leave(store):
     assert here.query(DiscoveryQuery(capabilities=["any"]), refresh_from_store=True) == [changed]
     there.unregister("a")
     there.unregister("b")
-    assert store.list("listed:") == []
+    assert store.list("agent-listing:") == []
 
 
 def test_a_refresh_for_some_agents_also_counts_for_the_others(store):
@@ -91,7 +91,7 @@ def test_a_refresh_for_some_agents_also_counts_for_the_others(store):
 def test_the_descriptors_of_an_older_store_are_found_before_and_after_its_migration(store):
     identity = Identity.generate()
     DiscoveryService(store).register(AgentDescriptor(identity.fingerprint, capabilities=["any"]), identity=identity)
-    store.delete_many(store.list("listed:"))
+    store.delete_many(store.list("agent-listing:"))
     store.put("agent:junk", "x")
     lower_format(store, 2)
     before = found(DiscoveryService(store), capabilities=["any"])
@@ -103,13 +103,13 @@ def test_a_heartbeat_reads_no_other_process_and_writes_its_agents_only_when_they
     here, there = DiscoveryService(store), NodeDirectory(store)
     here.nodes.write(NODE)
     here.register(AgentDescriptor("own"), node_id="here")
-    written = store.versions_of(["roster:here"])
+    written = store.versions_of(["node-roster:here"])
     there.write(evolve(NODE, id="there"))
     store.read.clear()
     here.nodes.write(NODE)
     here.restore("here")
-    assert (store.read, store.versions_of(["roster:here"])) == ([], written)
-    store.delete("roster:here")
+    assert (store.read, store.versions_of(["node-roster:here"])) == ([], written)
+    store.delete("node-roster:here")
     here.nodes.write(NODE)
     assert [node.agents for node in there.nodes()] == [NODE.agents, NODE.agents]
     here.nodes.write(evolve(NODE, agents=()))

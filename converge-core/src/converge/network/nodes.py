@@ -1,7 +1,7 @@
 """The processes that share a store, each with a heartbeat and the agents that it runs.
 
-`node:<id>` is the heartbeat. `roster:<id>` lists the agents: it is written when it changes, and only `nodes` reads it.
-Others write `news:<id>` to have the process read the records of its agents' names again.
+`node:<id>` is the heartbeat. `node-roster:<id>` lists the agents: it is written when it changes, and only `nodes`
+reads it. Others write `node-news:<id>` to have the process read the records of its agents' names again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AgentStatus", "NodeDirectory", "NodeRecord"]
 
-_PREFIX, _ROSTER, _NEWS = "node:", "roster:", "news:"
+_PREFIX, _ROSTER, _NEWS = "node:", "node-roster:", "node-news:"
 _KEPT_LIFETIMES = 10  # a process that was paused finds its record again when it goes on
 _DELETE_BATCH_SIZE = 16
 _OWN_BEATS_KEPT = 64  # a lifetime, at one heartbeat a second

@@ -1,8 +1,8 @@
 """The index by which discovery finds descriptors without reading them all. Plain data, so a migration can use it.
 
-An agent is listed under each of its terms: `listed:<term>:<agent>` holds its id. Both parts are digests, since names
-and ids may be as long as a key. An entry is written with each write of the descriptor. It is only a hint: readers
-check the descriptor itself.
+An agent is listed under each of its terms: `agent-listing:<term>:<agent>` holds its id. Both parts are digests,
+since names and ids may be as long as a key. An entry is written with each write of the descriptor. It is only a hint:
+readers check the descriptor itself.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CAPABILITY, NAMESPACE, NODE, LEASE = "capability", "namespace", "node", "lease"
 
 def listing(kind: str, name: str = "") -> str:
     """Return the prefix of the entries for one term."""
-    return f"listed:{_digest(f'{kind} {name}')}:"
+    return f"agent-listing:{_digest(f'{kind} {name}')}:"
 
 
 def entries(fields: Mapping[str, Any], lifetime: int | str | None) -> set[str]:
