@@ -4,8 +4,8 @@
 
 Each process is a `converge run` with its own keys. Their agents have different names, or with `--replicas` the same.
 The last to start, the bystander, reaches the server through a link that counts the bytes of answers and notifications.
-It is measured for 24 s, after its start has settled. A deploy is the start and the stop of one more process, less what
-the bystander reads in that time when idle. The last line is JSON. Exit code 1 when a bar is missed.
+It is measured for 24 s, after its start has settled. A deploy is the start and the stop of one more process; it stands
+beside what the bystander reads in that time when idle. The last line is JSON. Exit code 1 when a bar is missed.
 """
 
 from __future__ import annotations
@@ -89,7 +89,8 @@ class Link:
 class Fleet:
     """Processes of `agents` agents each, which stop with `stack`."""
 
-    def __init__(self, stack: ExitStack, agents: int, *, replicas: bool) -> None:
+    def __init__(self, server: LocalPostgres, stack: ExitStack, agents: int, *, replicas: bool) -> None:
+        self._store = stack.enter_context(PostgresStore(server.url))
         self._stack, self._agents, self._replicas = stack, agents, replicas
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cluster-")))
 
@@ -104,14 +105,15 @@ class Fleet:
         (folder / "site_app.py").write_text(SITE)
         env = os.environ | {"CONVERGE_STORE": url, "AGENTS": str(self._agents), "PREFIX": self.prefix(machine)}
         command = [str(Path(sys.executable).with_name("converge")), "run", "site_app.py"]
+        expected = len(self._store.list("agent:")) + self._agents
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen(command, cwd=folder, env=env, stdout=log, stderr=log)
         self._stack.callback(stop, process)
         deadline = time.monotonic() + 180
-        while ": running" not in (text := (folder / "log").read_text()):
+        while len(self._store.list("agent:")) < expected:
             if process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"{machine} did not start: {text[-1500:]}")
-            time.sleep(0.1)
+                raise RuntimeError(f"{machine} did not start: {(folder / 'log').read_text()[-1500:]}")
+            time.sleep(0.25)
         return process
 
 
@@ -135,7 +137,7 @@ def idle_rate(link: Link) -> float:
 def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure]:
     """Yield the figures, in kB or kB a second."""
     with postgres(max_connections=str(5 * processes + 50)) as server, ExitStack() as stack:
-        link, fleet = Link(server, stack), Fleet(stack, agents, replicas=replicas)
+        link, fleet = Link(server, stack), Fleet(server, stack, agents, replicas=replicas)
         fleet.start("m1", server.url)
         bystander = fleet.start("early", link.url)
         few = idle_rate(link)
@@ -155,7 +157,7 @@ def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure]:
             time.sleep(3)
 
         size, seconds = link.during(deploy)
-        yield Figure("another process's deploy", size - many * seconds, 0, 0, None)
+        yield Figure("another process's deploy / that time idle", size, many * seconds, size / many / seconds, None)
 
         link = Link(server, stack)
         discovery = DiscoveryService(stack.enter_context(PostgresStore(link.url)))
