@@ -136,12 +136,12 @@ class StoreMailboxes:
         self._follower = Follower(self.store, _FOLLOWED)
         self._prefixes: frozenset[str] | None = None  # what is followed on a network; None until it is needed again
         self._directory: Follower | None = None  # of all mailbox records on a network, once somebody has published
-        self._boxes: dict[str, _Box] = {}
+        self._boxes: dict[str, _Box] = defaultdict(_Box)
         self._subscribers: dict[Topic, dict[str, None]] = {}
         self._receivers: dict[str, Receiver] = {}
         self._sent: dict[str, dict[str, int]] = {}  # by mailbox: items that the feed has not shown yet, and their bytes
         self._full: dict[str, str] = {}  # the mailboxes whose drops are not logged yet, with the latest topics
-        self._writes: Batcher[_Write, None] = Batcher(partial(in_halves, self._commit), self._call)
+        self._writes: Batcher[_Write, None] = Batcher(partial(in_halves, self._commit), self._run_commit)
         self._questions: Batcher[str, _Listing] = Batcher(self._list_boxes, self._learn)
         self._pace: Pace | None = None
         self._wake = asyncio.Event()
@@ -232,7 +232,7 @@ class StoreMailboxes:
     async def keep_box(self, receiver: Receiver) -> None:
         """Create or renew the mailbox of `receiver`, with its subscriptions, and update the local view."""
         record = _box_record(receiver, self._now())
-        await self.write(record, ())
+        await asyncio.shield(self.write(record, ()))
         self._apply_box(receiver.agent_id, record[_BOX + receiver.agent_id])
         if not self.store.networked:
             await self._read_feed()
@@ -246,15 +246,16 @@ class StoreMailboxes:
             self._sent.setdefault(agent_id, {})[key] = len(frame)
         done = self._writes.add(_Write(puts, ()), len(frame) * len(puts))
         done.add_done_callback(partial(self._posted, puts, (expires_at, len(frame))))
-        return asyncio.shield(done)
+        return done
 
     def _posted(self, keys: Iterable[str], entry: tuple[float, int], done: asyncio.Future[None]) -> None:
         is_stored = not done.cancelled() and done.exception() is None
+        if is_stored and not self.store.networked:
+            return  # the feed will show them
         for key in keys:
-            agent_id = _agent_of(key)
             if self._note_stored(key) and is_stored:
-                self._boxes.setdefault(agent_id, _Box()).note(key, entry)
-            if self._follows(agent_id):
+                self._boxes[_agent_of(key)].note(key, entry)
+            if _agent_of(key) in self._receivers:
                 self._wake.set()
 
     def acknowledge(self, agent_id: str, items: Sequence[tuple[str, str, float]]) -> asyncio.Future[None]:
@@ -271,11 +272,14 @@ class StoreMailboxes:
         return {key.rpartition(":")[2]: _until(key) for key in keys}
 
     def write(self, puts: Mapping[str, Plain], deletes: Sequence[str]) -> asyncio.Future[None]:
-        """Queue puts and deletes for the next commit. The puts are applied first."""
-        done = self._writes.add(_Write(puts, deletes), sum(map(len, [*puts, *deletes])))
+        """Queue puts and deletes for the next commit, puts first. Cancelling the result may withdraw them."""
+        return self._writes.add(_Write(puts, deletes))
+
+    async def _run_commit(self, commit: Callable[[list[_Write]], _T], writes: list[_Write]) -> _T:
+        results = await self._call(commit, writes)
         if not self.store.networked:
-            done.add_done_callback(lambda _: self._wake.set())
-        return asyncio.shield(done)
+            self._wake.set()
+        return results
 
     def _commit(self, writes: list[_Write]) -> list[None]:
         if puts := {key: value for write in writes for key, value in write.puts.items()}:
@@ -373,10 +377,11 @@ class StoreMailboxes:
 
     def _note_stored(self, key: str) -> bool:
         """Stop counting an item as in flight: it was stored, or its write failed. Return whether it was counted."""
-        sent = self._sent.get(_agent_of(key), {})
+        agent_id = _agent_of(key)
+        sent = self._sent.get(agent_id, {})
         size = sent.pop(key, None)
         if not sent:
-            self._sent.pop(_agent_of(key), None)
+            self._sent.pop(agent_id, None)
         return size is not None
 
     async def catch_up(self) -> bool:
@@ -387,8 +392,8 @@ class StoreMailboxes:
         return await asyncio.shield(self._read_changes(self._directory, time.perf_counter()))
 
     async def _read_feed(self) -> bool:
-        if not self.store.blocking and not self._follower.may_have_changed():
-            return False
+        if not self.store.blocking:  # nothing waits, so no cancellation can come between reading and applying
+            return self._follower.may_have_changed() and await self._read_changes(self._follower, time.perf_counter())
         # The feed returns each change once: what was read is applied even when the caller is cancelled.
         return await asyncio.shield(self._read_changes(self._follower, time.perf_counter()))
 
@@ -418,7 +423,7 @@ class StoreMailboxes:
         return self._prefixes
 
     def _apply_items(self, agent_id: str, entries: _Entries) -> None:
-        box = self._boxes.setdefault(agent_id, _Box())
+        box = self._boxes[agent_id]
         box.empty()
         box.asked_at, box.asked_items = self._now(), len(entries)
         for key, entry in entries.items():
@@ -431,14 +436,14 @@ class StoreMailboxes:
             self._note_stored(change.key)
             item = _item(change.key, change.value)
             entry = None if item is None else (item.expires_at, len(item.frame))
-            self._boxes.setdefault(agent_id, _Box()).note(change.key, entry)
+            self._boxes[agent_id].note(change.key, entry)
             if item is not None and (receiver := self._receivers.get(agent_id)) is not None:
                 receiver.deliver(item)
         elif change.key.startswith(_BOX):
             self._apply_box(change.key.removeprefix(_BOX), change.value)
 
     def _apply_box(self, agent_id: str, record: object) -> None:
-        box = self._boxes.setdefault(agent_id, _Box())
+        box = self._boxes[agent_id]
         for topic in box.topics:
             agents = self._subscribers.get(topic, {})
             agents.pop(agent_id, None)

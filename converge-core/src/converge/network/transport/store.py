@@ -200,23 +200,28 @@ class StoreTransport(Transport):
     async def _catch_up_for(self, messages: Sequence[Message]) -> None:
         """Read the latest changes where they matter: who subscribed, or whether a recipient has a mailbox with room."""
         mailboxes = self._opened_mailboxes()
+        if mailboxes.store.networked and messages:
+            await self._sent(messages[0].recipient, self._ask_about(mailboxes, messages))
+            return
+        for recipient in {each.recipient for each in messages}:
+            if recipient is None or not mailboxes.has_box(recipient) or not self._has_room(mailboxes, recipient, 0):
+                await mailboxes.catch_up()
+                return
+
+    async def _ask_about(self, mailboxes: StoreMailboxes, messages: Sequence[Message]) -> None:
         recipients = {each.recipient for each in messages if each.recipient is not None}
         is_direct = bool(recipients)
         if published := [each for each in messages if each.recipient is None]:
             await mailboxes.catch_up()
-            if mailboxes.store.networked:  # it has read only who subscribes
-                recipients.update(*(mailboxes.audience(each.topics, each.sender) for each in published))
+            recipients.update(*(mailboxes.audience(each.topics, each.sender) for each in published))
 
         def is_doubtful(agent_id: str) -> bool:
-            if not mailboxes.has_box(agent_id):
-                return True
-            if not mailboxes.store.networked:
-                return not self._has_room(mailboxes, agent_id, 0)
             items, used = mailboxes.load(agent_id)  # with those that were read since it asked
-            return items + len(messages) > self._maxsize or used + len(messages) * DEFAULT_FRAME_BYTES > self._max_bytes
+            count_fits = items + len(messages) <= self._maxsize
+            size_fits = used + len(messages) * DEFAULT_FRAME_BYTES <= self._max_bytes
+            return not (mailboxes.has_box(agent_id) and count_fits and size_fits)
 
-        if messages:
-            await self._sent(messages[0].recipient, mailboxes._refresh(recipients, is_doubtful, is_direct=is_direct))
+        await mailboxes._refresh(recipients, is_doubtful, is_direct=is_direct)
 
     def _post(self, message: Message) -> asyncio.Future[None]:
         mailboxes = self._opened_mailboxes()
