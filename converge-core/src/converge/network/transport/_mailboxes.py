@@ -148,6 +148,7 @@ class StoreMailboxes:
         self._job: tuple[asyncio.Task[None], asyncio.Event] | None = None  # and its stop event
         self._executor: ThreadPoolExecutor | None = None
         self._lock = asyncio.Lock()
+        self._turn = asyncio.Lock()  # commits and rounds of the job alternate, so a cleanup sees all earlier writes
         self._read_at: dict[Follower, float] = {}  # when its last read began: callers that waited for it need no other
         self._clean_at = 0.0
 
@@ -276,7 +277,8 @@ class StoreMailboxes:
         return self._writes.add(_Write(puts, deletes))
 
     async def _run_commit(self, commit: Callable[[list[_Write]], _T], writes: list[_Write]) -> _T:
-        results = await self._call(commit, writes)
+        async with self._turn:
+            results = await self._call(commit, writes)
         if not self.store.networked:
             self._wake.set()
         return results
@@ -367,9 +369,10 @@ class StoreMailboxes:
             self._wake.clear()
             cursor = self._follower.cursor
             try:
-                changed = await self._read_feed()
-                await self._report_drops(is_last=stop.is_set())
-                await self._clean()
+                async with self._turn:
+                    changed = await self._read_feed()
+                    await self._report_drops(is_last=stop.is_set())
+                    await self._clean()
                 failures = 0
             except Exception:  # noqa: BLE001  # the store may be down; log it and retry with backoff
                 failures = min(failures + 1, 10)
