@@ -3,12 +3,13 @@
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
 
-from converge.app import Member, TaskFailed, Worker
+from converge.app import AnswerFailed, Member, TaskFailed, Worker
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import PoolBallots, recount
 from converge.coordination.bidding import AuctionType, BiddingProtocol
@@ -847,6 +848,45 @@ async def test_a_question_moves_from_a_dead_replica_and_never_from_one_that_has_
         await asyncio.sleep(10)
     assert calls[10:] == [north] * 10
     assert not cluster.store.list("question-ticket:")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+@on_machines
+async def test_the_answer_to_a_question_from_before_a_restart_is_not_taken_for_one(cluster, caplog, ending, fails):
+    calls = []
+
+    def define(app, machine):
+        @app.agent
+        async def back(**anything: int) -> str:
+            calls.append(anything)
+            await asyncio.sleep(2)
+            if fails:
+                raise ValueError("out of stock")
+            return "ok"
+
+        @app.agent(timeout=120)
+        async def front(number: int) -> str:
+            with suppress(AnswerFailed):
+                await back.ask(number=number)
+            return "done"
+
+        app.keep_identity(front)
+        app.keep_identity(back)
+        return front
+
+    machine = await cluster.start(define)
+    async with cluster.client(define) as front:
+        asking = asyncio.ensure_future(front.ask(1))
+        await asyncio.sleep(1)
+        await getattr(machine, ending)()
+        await asyncio.sleep(40)
+        await cluster.start(define, disk=machine.disk)
+        assert await asking == "done"
+        await asyncio.sleep(10)
+    assert calls == [{"number": 1}] * 3  # interrupted, begun again, and asked again
+    assert "has no parameter" not in caplog.text
+    assert cluster.store.list("mail:") == []
 
 
 def echo(calls):
