@@ -10,7 +10,7 @@ from converge.core._store.records import Follower
 from converge.core.errors import MessageDecodeError
 from converge.core.message import Message
 from converge.core.store import DELETED, update
-from converge.network.transport._mailboxes import _BOX, _MAIL, _READ, _item
+from converge.network.transport._mail_format import _BOX, _MAIL, _READ, _item
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
     from converge.core.topic import Topic
-    from converge.network.transport._mailboxes import Item
+    from converge.network.transport._mail_format import Item
 
 _T = TypeVar("_T")
 

@@ -21,10 +21,24 @@ from converge.core._names import read_keys
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace
 from converge.core._store.records import Follower
 from converge.core.clock import SystemClock, backoff
-from converge.core.message import new_id
 from converge.core.store import DELETED, Write, versioned
 from converge.core.text import shorten_ids
 from converge.core.topic import Topic
+from converge.network.transport._mail_format import (
+    _BOX,
+    _MAIL,
+    _READ,
+    Item,
+    _agent_of,
+    _box_of,
+    _entry_in,
+    _item,
+    _item_key,
+    _prefixes_of,
+    _read_key,
+    _sender_of,
+    _until,
+)
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -38,26 +52,12 @@ _SWEEP_SEC = 600.0  # on a network, one process that often cleans up the mailbox
 _FRESH_SEC, _FRESH_ITEMS = 1.0, 64  # a sender asks about a mailbox again after this time, or so many messages
 _REPORT_SEC = 60.0  # between warnings about one full mailbox
 _MAX_PAUSE_SEC = 5.0
-_MAIL, _BOX, _READ = "mail:", "mailbox:", "read:"
 _FOLLOWED = "mail"  # both messages and mailboxes
 _SWEPT = "swept:mail"  # holds the time of the last sweep
 _T = TypeVar("_T")
 _Entries = dict[str, tuple[float, int]]  # by the key of an item: when it expires, and its bytes
 _Listing = tuple[object, _Entries]  # of a mailbox: its record, or None if that is known already, and its items
 _log = logging.getLogger(__name__)
-
-
-class Item(NamedTuple):
-    """A message in a mailbox."""
-
-    key: str
-    expires_at: float
-    frame: bytes
-
-    @property
-    def sender(self) -> str:
-        """The tag of the transport that sent it."""
-        return _sender_of(self.key)
 
 
 class Receiver(Protocol):
@@ -242,7 +242,7 @@ class StoreMailboxes:
         """Put a copy of `frame` into each mailbox; done when it is stored. `sender` is the tag of the transport."""
         puts: dict[str, Plain] = {}
         for agent_id in recipients:
-            key = f"{_MAIL}{agent_id}:{new_id()}~{expires_at + 0.5:.0f}~{len(frame)}.{sender}"  # see `_entry_in`
+            key = _item_key(agent_id, sender, expires_at, len(frame))
             puts[key] = [expires_at, frame]
             self._sent.setdefault(agent_id, {})[key] = len(frame)
         done = self._writes.add(_Write(puts, ()), len(frame) * len(puts))
@@ -564,53 +564,3 @@ def _box_record(receiver: Receiver, now: float) -> dict[str, Plain]:
 def _note_failure(done: asyncio.Future[None]) -> None:
     if not done.cancelled() and (error := done.exception()) is not None:
         _log.warning("failed to renew a mailbox, will retry: %s", error)
-
-
-def _read_key(agent_id: str, digest: str, until: float) -> str:
-    return f"{_READ}{agent_id}:{int(until):012}:{digest}"
-
-
-def _prefixes_of(agent_id: str) -> tuple[str, str]:
-    return f"{_MAIL}{agent_id}:", _BOX + agent_id
-
-
-def _entry_in(key: str) -> tuple[float, int] | None:
-    """Return the expiry time and size that the key of an item states. The keys of earlier releases have none."""
-    try:
-        _, expires_at, size = key.rpartition(":")[2].partition(".")[0].split("~")
-        return float(expires_at), int(size)
-    except ValueError:
-        return None
-
-
-def _agent_of(key: str) -> str:
-    return key.removeprefix(_MAIL).rpartition(":")[0]
-
-
-def _sender_of(key: str) -> str:
-    return key.rpartition(":")[2].partition(".")[2]
-
-
-def _until(key: str) -> float:
-    text = key.rpartition(":")[0].rpartition(":")[2]
-    return float(text) if text.isdecimal() else 0.0
-
-
-def _item(key: str, value: object) -> Item | None:
-    """Return the item in a stored value, or None if it is deleted or malformed."""
-    match value:
-        case [int() | float() as expires_at, bytes(frame)]:
-            return Item(key, expires_at, frame)
-    if value is not DELETED:
-        _log.warning("the value of %r is not a message; it is left alone", key)
-    return None
-
-
-def _box_of(record: object) -> tuple[tuple[Topic, ...], float]:
-    match record:
-        case {"topics": [*topics], "until": int() | float() as until}:
-            try:
-                return tuple(Topic(*fields) for fields in topics), float(until)
-            except (TypeError, ValueError):
-                _log.warning("a mailbox has invalid topics: %r", topics)
-    return (), 0.0

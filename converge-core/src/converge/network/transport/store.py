@@ -19,7 +19,8 @@ from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.replay_window import ReplayWindow
 from converge.network.transport._fairness import reserve_share
 from converge.network.transport._inheritance import Inheritance, _digest, change_mailbox
-from converge.network.transport._mailboxes import Item, StoreMailboxes
+from converge.network.transport._mail_format import Item  # noqa: TC001  # the hints of `deliver` name it
+from converge.network.transport._mailboxes import StoreMailboxes
 from converge.network.transport.base import Mailbox, Transport, frame_of
 
 if TYPE_CHECKING:
