@@ -1,4 +1,4 @@
-"""Conditional writes of many coroutines in one commit: pages of streams and journals, and tickets."""
+"""Conditional writes of many coroutines in one commit: pages of streams and journals."""
 
 from __future__ import annotations
 

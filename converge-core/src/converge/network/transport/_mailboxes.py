@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from converge.core.store import Change, Store
 
 _CLEAN_SEC = 30.0
-_SWEEP_SEC = 600.0  # on a network, one process that often cleans up the mailboxes of all
+_SWEEP_SEC = 600.0  # on a networked store, the time between two cleanups of all mailboxes, by any one process
 _FRESH_SEC, _FRESH_ITEMS = 1.0, 64  # a sender asks about a mailbox again after this time, or so many messages
 _REPORT_SEC = 60.0  # between warnings about one full mailbox
 _MAX_PAUSE_SEC = 5.0
