@@ -21,6 +21,7 @@ submitted again under the same id shares none with the earlier one.
   edges in that lane cancel a subtask, wake a parent or withdraw an approval; see `Dependents`.
 - `child:<parent>:<call>:<token>` lists a subtask under its parent.
 - `find:<token>:<n>`, in the lane `find/<digest of a field and its value>`, lets a search find the task.
+- `find:<token>:session`, in its `session_lane`, does the same for a task of a session, whichever agent was asked.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
 `failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
@@ -134,6 +135,7 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
     if "session" in rules:
         lane = session_name(task.get("required_capabilities", []), rules["session"])
         sides[TURN + token] = {"task": task["id"], LANE: [lane, 0]}
+        sides[session_link_key(token)] = session_link(task, rules["session"])
     if sides:
         task["token"] = token
     return sides
@@ -196,6 +198,21 @@ def wake_up(task_id: str) -> tuple[str, dict[str, Any]]:
 def session_name(capabilities: list[str], session: Plain) -> str:
     """Return the key of a session's state, which also names its lane."""
     return SESSION + digest([*capabilities], session)
+
+
+def session_lane(session: str) -> str:
+    """Return the lane that lists the tasks of a session."""
+    return find_lane("$session", session)
+
+
+def session_link_key(token: str) -> str:
+    """Return the key of a task's `session_link`."""
+    return f"{FIND}:{token}:session"
+
+
+def session_link(task: Mapping[str, Any], session: str) -> dict[str, Any]:
+    """Return the side record by which a search finds a task in `session`."""
+    return {"task": task["id"], LANE: [session_lane(session), milliseconds(task["submitted_at"])]}
 
 
 def owned(family: str, task_id: str) -> str:
