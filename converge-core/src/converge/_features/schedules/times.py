@@ -89,6 +89,8 @@ class Schedule:
 
     def times_in(self, text: str, now: float) -> list[float]:
         """Return the scheduled times of a date, a time or `FIRST..LAST`. Raises `ValueError` unless all have passed."""
+        if text == "now":  # an extra run
+            return [now // 1]
         first, dots, last = text.partition("..")
         start, end = self._span(first, now)[0], self._span(last if dots else first, now)[1]
         if start > end:

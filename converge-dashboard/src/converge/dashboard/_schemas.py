@@ -1,0 +1,159 @@
+"""The requests and responses of the API. Their docstrings are shown in its OpenAPI document."""
+
+from typing import Annotated, Any, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from converge.inspection import Status
+
+# Without the keyword, generators of clients take it for an object that is always empty.
+Object = Annotated[dict[str, Any], Meta(extra_json_schema={"additionalProperties": True})]
+Text = Annotated[str, Meta(min_length=1)]
+Ids = Annotated[list[str], Meta(max_length=1_000)]
+
+
+class Strict(Struct, forbid_unknown_fields=True):
+    """A request. Unknown fields are refused."""
+
+
+class Wait(Strict):
+    wait: Annotated[float, Meta(ge=0, le=300, description="Seconds to wait for the task to end.")] = 0
+
+
+class Submit(Wait):
+    pool: Text | UnsetType = UNSET
+    priority: int = 0
+
+
+class Ask(Submit):
+    ask: Annotated[Text, Meta(description="The question for an agent.")] | UnsetType = UNSET
+    session: Annotated[Text, Meta(description="The conversation that the agent continues.")] | UnsetType = UNSET
+
+
+class Listing(Strict):
+    name: Text | UnsetType = UNSET
+    status: tuple[Status, ...] = ()
+    session: Text | UnsetType = UNSET
+    where: Annotated[tuple[str, ...], Meta(description="Inputs, such as customer=c42.")] = ()
+    cause: Text | UnsetType = UNSET
+    since: Annotated[str, Meta(description="An age such as 2h, or an ISO time.")] | UnsetType = UNSET
+    until: Annotated[str, Meta(description="Like `since`.")] | UnsetType = UNSET
+    host: Text | UnsetType = UNSET
+    build: Text | UnsetType = UNSET
+    pool: Text | UnsetType = UNSET
+    limit: Annotated[int, Meta(ge=1, le=200)] = 50
+    after: Annotated[str, Meta(pattern=r"^\d+\.\d+:", description="The `next` of the page before.")] | UnsetType = UNSET
+
+
+class Reason(Strict):
+    reason: str | None = None
+
+
+class Change(Reason):
+    """With `attempt`, a task that is at another attempt is left alone."""
+
+    attempt: int | None = None
+
+
+class Bulk(Change):
+    """Either `ids`, or a `selector` such as "--name export --since 2h". With `preview`, nothing is changed."""
+
+    ids: Ids | None = None
+    selector: str | None = None
+    preview: bool = False
+
+
+class Scope(Strict):
+    name: str | None = None
+    where: tuple[str, str] | None = None
+    host: str | None = None
+    build: str | None = None
+
+
+class Control(Scope):
+    """What to pause or resume. `where` is an input and its value. A pause ends after `seconds`."""
+
+    seconds: float | None = None
+    reason: str | None = None
+
+
+class Task(Struct):
+    """`why` explains the state to people, and `why_code` to programs. `objective` is a function or a question."""
+
+    id: str
+    state: Literal["pending", "assigned", "completed", "failed", "cancelled"]
+    why: str
+    why_code: str
+    result: Any
+    error: str | None
+    attempt: int
+    assigned_to: str | None
+    submitted_by: str | None
+    objective: Any
+    inputs: Object
+    constraints: Object
+    pool_id: str | None
+    priority: int
+    required_capabilities: list[str]
+    depends_on: list[str]
+    history: list[Object]
+
+
+class Tasks(Struct):
+    """For more, pass `next` as `after`. If it `is_partial`, so many match that some were skipped: select fewer."""
+
+    tasks: list[Task]
+    next: str | None
+    is_partial: bool
+
+
+class Approval(Struct):
+    """A decision that waits until `needs` people have approved it. Times are Unix seconds."""
+
+    id: str
+    about: str
+    decision: Object
+    agent_id: str
+    task_id: str | None
+    asked_at: float
+    deadline: float
+    needs: int
+    approved_by: list[str]
+
+
+class Schedule(Struct):
+    name: str
+    next_at: float
+
+
+class Done(Struct):
+    message: str
+
+
+class Retried(Done):
+    id: Annotated[str, Meta(description="The task that runs now.")]
+
+
+class Outcome(Struct):
+    """A bulk action answers with a `message`, and its preview with a `question` and some `examples`."""
+
+    count: int
+    message: str | UnsetType = UNSET
+    question: str | UnsetType = UNSET
+    examples: list[str] | UnsetType = UNSET
+
+
+class Error(Struct):
+    """After a bulk action that has changed only `count` tasks, `left` says why for up to 1,000 others, by id."""
+
+    error: str
+    count: int | UnsetType = UNSET
+    left: dict[str, str] | UnsetType = UNSET
+
+
+class Refused(Exception):
+    """A request is answered with this status, these headers and an `Error`."""
+
+    def __init__(self, status: int, text: str, headers: dict[str, str] | None = None, **details: Any) -> None:
+        super().__init__(text)
+        self.status, self.headers, self.answer = status, headers, Error(text, **details)
