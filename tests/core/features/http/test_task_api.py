@@ -15,12 +15,17 @@ from converge._features.http import task_api as _task_api
 from converge._features.http.server import MAX_BODY_BYTES, Address, HttpServer
 from converge._features.http.task_api import TaskApi
 from converge._features.supervisor.supervisor import run
+from converge.app._typed_function import TypedFunction
 from converge.application.application import check
 from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
+from converge.core._shapes import PARAMETERS
+from converge.core.capability import Capability
 from converge.core.errors import StoreUnavailable
+from converge.core.identity import Identity
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
+from converge.network.discovery import AgentDescriptor, DiscoveryService
 from converge.runtime.errors import ConfigError
 from tests.core.features.streams.test_task_io import append, events
 from tests.core.runtime.conftest import until
@@ -247,3 +252,53 @@ async def test_dollar_keys_come_back_as_sent_and_bad_numbers_and_depths_are_reje
         for path in ("find", f"{task['id']}/events/e"):
             status, answer = await call(url, f"POST /tasks/{path}", f'{{"a": {value}}}')
             assert (status, len(answer["error"]) < 120) == (400, True)
+
+
+async def test_an_agent_is_asked_in_the_query_or_in_the_body(url: str, tasks: TaskManager) -> None:
+    _, first = await call(url, "POST /tasks/support?ask=Where%3F&session=ann", '{"order": 7}')
+    _, second = await call(url, "POST /tasks/support?session=ann", '"When?"', Idempotency_Key="k")
+    asked = [(each["objective"], each["inputs"], each["constraints"]["session"]) for each in (first, second)]
+    assert asked == [("Where?", {"order": 7}, "ann"), ("When?", {}, "ann")]
+    for query, status in (("?session=ann", 202), ("?session=bob", 409), ("", 409)):
+        assert (await call(url, f"POST /tasks/support{query}", '"When?"', Idempotency_Key="k"))[0] == status
+    for query, body in (("ask=a", '"b"'), ("ask=", None), ("ask=a&session=", None), ("session=ann", '""')):
+        assert (await call(url, f"POST /tasks/support?{query}", body))[0] == 400, query
+    assert len(tasks.list_tasks()) == 2
+
+
+async def test_an_action_on_a_task_is_refused_and_other_names_with_a_slash_are_not(
+    url: str, tasks: TaskManager
+) -> None:
+    tasks.submit(Task("shipped"))
+    for path in ("shipped/cancel", "shipped/a/b", "shipped/"):
+        status, answer = await call(url, f"POST /tasks/{path}")
+        assert (status, "`converge cancel`" in answer["error"]) == (400, True)
+    assert [each.state.value for each in tasks.list_tasks()] == ["pending"]
+    offer(tasks, Capability("shipped/invoice"))
+    for name in ("shipped/invoice", "unknown/cancel", "shipped", "x" * 3000 + "/y"):
+        assert (await call(url, f"POST /tasks/{name}"))[0] == 202
+
+
+async def test_inputs_are_refused_only_if_every_running_worker_would(url: str, tasks: TaskManager) -> None:
+    async def status_of(body: str, query: str = "", **headers: str) -> int:
+        return (await call(url, f"POST /tasks/add{query}", body, **headers))[0]
+
+    def old(a: int) -> None: ...
+    def new(a: str, b: int = 0) -> None: ...
+
+    assert await status_of('{"c": 1}', Idempotency_Key="before") == 202
+    for function in (old, new):
+        offer(tasks, Capability("add", constraints={PARAMETERS: TypedFunction(function).describe()}))
+    for body in ('{"a": 1}', '{"a": "x", "b": 1}', '{"a": 1, "$positional": 1}'):
+        assert await status_of(body) == 202
+    for body in ("{}", '{"a": 1, "b": 1}', '{"a": null}', '{"c": 1}', '"a question"'):
+        assert await status_of(body) == 400
+    assert await status_of('{"a": 1}', "?session=ann") == 400
+    assert await status_of('{"c": 1}', Idempotency_Key="before") == 202
+    assert len(tasks.list_tasks()) == 4
+    offer(tasks, Capability("add"))  # it does not say what it takes
+    assert await status_of('{"c": 1}') == 202
+
+
+def offer(tasks: TaskManager, capability: Capability) -> None:
+    DiscoveryService(tasks.store).register(AgentDescriptor(Identity.generate().fingerprint, [], [capability]))

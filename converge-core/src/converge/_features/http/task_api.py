@@ -38,7 +38,8 @@ _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
 _KEEP_ALIVE_SEC: Final = 15.0
 _STREAM, _EVENT = "a stream", "an event"
-_PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority"), _STREAM: ("wait", "after"), _EVENT: ()}
+_SUBMITTING: Final = ("wait", "pool", "priority", "ask", "session")
+_PARAMETERS: Final = {"GET": ("wait",), "POST": _SUBMITTING, _STREAM: ("wait", "after"), _EVENT: ()}
 _log = logging.getLogger("converge.application._task_api")
 
 
@@ -134,8 +135,18 @@ class TaskApi:
 
     def _submit(self, request: Request, body: bytes) -> str:
         inputs = _parsed(body or b"{}", as_object=True)
+        question, session = request.query.get("ask"), request.query.get("session")
+        if isinstance(inputs, str):
+            if question is not None:
+                raise ValueError("the question is given twice; send it as the body or as ask, not both")
+            question, inputs = inputs, {}
         if not isinstance(inputs, dict):
-            raise ValueError('the body must be a JSON object with the inputs by name, such as {"a": 2, "b": 3}')
+            raise ValueError(
+                'the body must be a JSON object with the inputs by name, such as {"a": 2, "b": 3}, '
+                "or a JSON string with a question for an agent"
+            )
+        if "" in (question, session):
+            raise ValueError(f"the {'session' if session == '' else 'question'} is empty")
         priority = request.query.get("priority", "0")
         if not priority.removeprefix("-").isdecimal():
             raise ValueError(f"priority must be an integer, not {priority!r}")
@@ -146,6 +157,9 @@ class TaskApi:
             priority=int(priority),
             key=request.headers.get("idempotency-key") or None,
             by="http",
+            objective=question,
+            session=session,
+            check=True,
         )
 
     def _show(self, task_id: str) -> Response:
@@ -226,7 +240,7 @@ def _openapi() -> dict[str, Any]:
         "why": {**text, "description": "The state and its reason, as a sentence for people."},
         "why_code": {**text, "description": "The same as a word for programs."},
         "result": {"description": "What the function returned, once the task is completed."},
-        "objective": {"description": "The name of the function."},
+        "objective": {"description": "The name of the function, or the question for an agent."},
         **dict.fromkeys(("error", "assigned_to", "submitted_by", "pool_id"), optional_text),
         **{name: {"type": "integer"} for name in ("attempt", "priority")},
         **{name: {"type": "object"} for name in ("inputs", "constraints")},
@@ -249,11 +263,17 @@ def _openapi() -> dict[str, Any]:
             wait,
             parameter("query", "pool", "Only for agents in this pool.", type="string"),
             parameter("query", "priority", "Tasks with a higher one are taken first.", type="integer"),
+            parameter("query", "ask", "The question for an agent.", type="string", minLength=1),
+            parameter("query", "session", "The conversation in which it is asked.", type="string", minLength=1),
             parameter("header", "Idempotency-Key", "Requests with the same key submit one task.", type="string"),
         ],
-        "requestBody": {"description": "The inputs.", "content": {"application/json": {"schema": {"type": "object"}}}},
+        "requestBody": {
+            "description": "The inputs, or in place of `ask` the question.",
+            "content": {"application/json": {"schema": {"type": ["object", "string"]}}},
+        },
         "responses": {
             **responses,
+            "400": response("The request is wrong, or no running worker of the function takes these inputs."),
             "409": response("The key was used for a different task."),
             "413": {"description": "The body is larger than 1 MiB."},
         },
