@@ -29,8 +29,9 @@ from converge.app import App, Worker, current_journal, emit, receive
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.extensions.storage.memory import MemoryStore
-from converge.inspection import unreadable_records
+from converge.inspection import Selector, StoreView, unreadable_records
 from converge.observability.http import Address
+from converge.ops import Operator
 
 State = types.TaskState
 SKILLS = ("add", "count", "order", "pay", "shaped", "memo", "idle")
@@ -284,6 +285,16 @@ async def test_a_context_is_a_session_of_one_caller():
         second = await served.send("memo", parts=parts, contextId=first["contextId"])
         assert result(second) == [["one", {}], ["two", {"n": 2, "attachments": [b"\0"]}]]
         assert result(await served.send("memo", "his", "bob", contextId=first["contextId"])) == [["his", {}]]
+
+
+async def test_a_context_can_be_erased():
+    async with serving() as served:
+        context = (await served.send("memo", "Mulberry"))["contextId"]
+        store = served.tasks.store
+        [task] = StoreView(store).select(Selector(name="memo"))
+        assert (task.session, Operator(store).forget(Selector(session=task.session)).left) == (f"a2a:ann:{context}", {})
+        assert "Mulberry" not in repr([store.get(key) for key in store.list("")])
+        assert result(await served.send("memo", "two", contextId=context)) == [["two", {}]]
 
 
 async def test_arguments_and_results_arrive_whole_or_are_refused():

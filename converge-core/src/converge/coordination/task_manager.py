@@ -670,6 +670,15 @@ class TaskManager:
         """
         return self._forgetting.forget_work(task_ids)
 
+    def forget_session(self, session: str, *, agents: Iterable[str] = ()) -> tuple[int, int, dict[str, str]]:
+        """Erase a conversation: its tasks as by `forget_work`, and the history of each agent, also behind handoffs.
+
+        Returns how many tasks and histories it has deleted, and why it has left others. While a turn is open, it
+        deletes nothing. A history that an earlier release saved, and whose tasks have expired, is found only if
+        `agents` has the name of the agent that was asked.
+        """
+        return self._forgetting.forget_session(session, agents)
+
     def forget_ended(self, older_than_sec: float, *, state: TaskState | None = None, limit: int | None = None) -> int:
         """Delete tasks that ended over `older_than_sec` seconds ago, in `state` if given, and return the count.
 

@@ -56,6 +56,8 @@ CHILDREN, JOURNAL, EVENTS, STREAM, MEMO = "child:", "journal:", "event:", "strea
 LIMITED, SLOTS = WAITING + "limit/", "task-slots:"
 WANTED: Final = "task-wanted:"
 TURN, SESSION = "task-turn:", "agent-session:"
+HANDOFF: Final = "handoff "
+"""Begins the name of a session in which a specialist goes on with the session of its task's parent."""
 CONTROL: Final = "task-control:"
 CONTROLS: Final = "controls"  # their lane
 FIND: Final = "find"
@@ -203,6 +205,11 @@ def session_name(capabilities: list[str], session: Plain) -> str:
 def session_lane(session: str) -> str:
     """Return the lane that lists the tasks of a session."""
     return find_lane("$session", session)
+
+
+def history_lane(session: str) -> str:
+    """Return the lane that lists the states of a session: that of each agent, also behind handoffs."""
+    return find_lane("$history", session)
 
 
 def session_link_key(token: str) -> str:
