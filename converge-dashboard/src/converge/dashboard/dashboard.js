@@ -3,6 +3,7 @@
 const RECONNECT_MS = 500;
 const SEARCH_DELAY_MS = 150;
 const TOAST_MS = 6000;
+const CHAT_END_PX = 120; // a reader who is this near the end of a chat stays there when it grows
 const SHORTCUTS = { a: "approve", d: "deny", r: "retry", l: "release", c: "cancel" };
 
 const $ = (selector) => document.querySelector(selector);
@@ -24,8 +25,8 @@ function navigate(focus = "main") {
   follow(() => {
     const search = $("[type=search]");
     if (search) search.value = search.defaultValue;
-    $(focus).focus();
-    scrollTo(0, 0);
+    $(focus).focus({ preventScroll: true });
+    scrollTo(0, $(".chat") ? document.body.scrollHeight : 0);
   });
 }
 
@@ -73,8 +74,10 @@ async function* events(response) {
 function show(html) {
   const next = new DOMParser().parseFromString(html, "text/html").body;
   const focused = document.activeElement;
+  const followsChat = $(".chat") && innerHeight + scrollY >= document.body.scrollHeight - CHAT_END_PX;
   showTimes(next);
   patchChildren($("#page"), next);
+  if (followsChat) scrollTo(0, document.body.scrollHeight);
   if (focused !== document.activeElement) focused.focus({ preventScroll: true }); // moving an element blurs it
   document.title = `${$("h1").textContent} · Converge`;
 }
@@ -94,6 +97,7 @@ function patch(node, next) {
   if (!node) return next;
   if (node.isEqualNode(next)) return node;
   if (node.nodeType === Node.TEXT_NODE) return Object.assign(node, { data: next.data });
+  if (node.nodeName === "DETAILS") next.open = node.open; // the reader's choice
   for (const name of node.getAttributeNames()) if (!next.hasAttribute(name)) node.removeAttribute(name);
   for (const { name, value } of next.attributes) node.setAttribute(name, value);
   patchChildren(node, next);
@@ -124,8 +128,8 @@ function setText(element, text) {
 // -- actions
 
 async function act(button) {
-  const action = JSON.parse(button.dataset.action); // read now: the page may change behind the dialog
-  const route = "ids" in action ? "actions" : "operations";
+  const route = button.dataset.post; // read now: the page may change behind the dialog
+  const action = JSON.parse(button.dataset.body);
   let question = `${button.ariaLabel ?? button.textContent}?`;
   let consequence = button.dataset.confirm;
   if (!consequence) return send(route, action);
@@ -134,40 +138,100 @@ async function act(button) {
     const page = location.hash;
     isCounting = true;
     toast("Counting…", true, { stays: true });
-    const preview = await post("operations", { ...action, preview: true });
+    const preview = await post(route, JSON.stringify({ ...action, preview: true }));
     isCounting = false;
-    if (!preview.ok) return toast(preview.text, false);
+    if (preview.error) return toast(preview.error, false);
     toast("", true);
     if (page !== location.hash) return;
-    const answer = JSON.parse(preview.text);
-    question = answer.question;
-    consequence = [consequence, "", ...answer.examples].join("\n");
+    question = preview.question;
+    consequence = [consequence, "", ...preview.examples].join("\n");
   }
-  const canExpire = action.name === "pause";
+  const canExpire = route === "controls/pause";
+  const hasReason = !["release", "resume", "run"].includes(button.name);
   $("#question").textContent = question;
   $("#consequence").textContent = consequence;
   $("#confirm").textContent = `Yes, ${button.name}`;
   $("#confirm").onclick = () => {
     const expiry = canExpire ? { seconds: Number($("#seconds").value) || null } : {};
-    send(route, { ...action, ...expiry, reason: $("#reason").value || null });
+    send(route, { ...action, ...expiry, ...($("#reason").value && { reason: $("#reason").value }) });
   };
-  Object.assign($("#reason"), { value: "", hidden: ["release", "resume"].includes(button.name) });
+  Object.assign($("#reason"), { value: "", hidden: !hasReason });
   Object.assign($("#seconds"), { value: "", hidden: !canExpire });
   $("dialog").showModal();
 }
 
 async function send(route, action) {
   if ("selector" in action) toast("Working… This goes on if you leave; Audit shows how far it is.", true, { stays: true });
-  const { text, ok } = await post(route, action);
-  toast(text, ok);
+  const answer = await post(route, JSON.stringify(action));
+  if (route.startsWith("schedules/") && !answer.error) return showTask(answer.id);
+  toast(answer.error ?? answer.message, !answer.error);
 }
 
-async function post(route, action) {
+// Returns the answer of the API. It has an `error` only if the request failed; that of a failed task is left out.
+async function post(route, body, headers = {}) {
   try {
-    const response = await fetch(route, { method: "POST", headers: authorization(), body: JSON.stringify(action) });
-    return { text: await response.text(), ok: response.ok };
+    const response = await fetch(route, { method: "POST", headers: { ...authorization(), ...headers }, body });
+    const isJson = response.headers.get("Content-Type")?.includes("json"); // a proxy's refusal may not be
+    const answer = isJson ? await response.json() : { error: await response.text() };
+    return { ...answer, error: response.ok && isJson ? null : (answer.error || `The answer was ${response.status}.`) };
   } catch {
-    return { text: "The dashboard did not answer. When it is back, check whether this took effect.", ok: false };
+    return { error: "The dashboard did not answer. When it is back, check whether this took effect." };
+  }
+}
+
+function showTask(id) {
+  location.hash = `#/task?${new URLSearchParams({ id })}`;
+}
+
+function showSession(name) {
+  location.hash = `#/session?${new URLSearchParams({ name })}`;
+}
+
+// -- forms
+
+const requestKeys = new WeakMap(); // by form: sending the same again, after a lost answer, starts nothing twice
+
+async function submit(form) {
+  if (form.getAttribute("name") === "find") return showSession(form.elements.name.value);
+  const invalid = $$("[data-json]", form).find((field) => field.value && !isJson(field.value));
+  if (invalid) {
+    invalid.setCustomValidity('This is not JSON. Write a number as 1.5, a text as "text", and a list as [1, 2].');
+    return invalid.reportValidity();
+  }
+  const { route, body, session } = requestOf(form);
+  if (!requestKeys.has(form)) requestKeys.set(form, crypto.getRandomValues(new Uint32Array(4)).join("-"));
+  const key = requestKeys.get(form);
+  const answer = await post(route, body, { "Idempotency-Key": key });
+  if (answer.error) return toast(answer.error, false);
+  if (requestKeys.get(form) === key) form.reset(); // unless the next message is being typed
+  requestKeys.delete(form);
+  if (form.name === "event") toast(answer.message, true);
+  else if (!session) showTask(answer.id);
+  else if (!$(".chat")) showSession(session);
+}
+
+// JSON is passed on as it was typed, because JavaScript would round long numbers.
+function requestOf(form) {
+  const route = form.dataset.post;
+  if (form.name === "event") return { route, body: form.querySelector("input").value };
+  if (form.name === "ask") {
+    const { question, inputs, session: field } = form.elements;
+    const session = field.type === "hidden" ? decodeURIComponent(field.value) : field.value;
+    const query = new URLSearchParams({ ...(session && { session }), ...(inputs?.value && { ask: question.value }) });
+    return { route: `${route}?${query}`, body: inputs?.value || JSON.stringify(question.value), session };
+  }
+  const pairs = $$("[data-name]", form)
+    .filter((field) => field.value)
+    .map(({ dataset, value }) => `${JSON.stringify(dataset.name)}: ${"json" in dataset ? value : JSON.stringify(value)}`);
+  return { route, body: form.querySelector("[data-all]")?.value ?? `{${pairs.join(", ")}}` };
+}
+
+function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
   }
 }
 
@@ -183,7 +247,8 @@ function onKey(event) {
   const { key, target } = event;
   if ($("dialog").open && key === "Enter" && event.repeat) event.preventDefault(); // a held key confirms nothing
   if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || $("dialog").open) return;
-  const rows = $$(".row");
+  if (target.form) return onKeyInForm(event);
+  const rows = $$(".row").filter((each) => each.checkVisibility());
   const row = target.closest(".row");
   if (target.matches("input")) {
     if (!["Enter", "ArrowDown", "Escape"].includes(key)) return;
@@ -192,10 +257,11 @@ function onKey(event) {
   } else if (key === "j" || key === "k") {
     rows[Math.max(0, rows.indexOf(row) + (key === "j" ? 1 : -1))]?.focus();
   } else if (key === "Enter" && target === row) {
+    if (row.matches("summary")) return; // the browser opens it
     (row.querySelector("[data-open]") ?? row.querySelector("a"))?.click();
   } else if (key in SHORTCUTS) {
     row?.querySelector(`button[name=${SHORTCUTS[key]}]`)?.click();
-  } else if (/^[1-7]$/.test(key)) {
+  } else if (/^[1-9]$/.test(key)) {
     $$("nav a")[key - 1]?.click();
   } else if (key === "/") {
     focusSearch();
@@ -203,6 +269,13 @@ function onKey(event) {
     return;
   }
   event.preventDefault();
+}
+
+function onKeyInForm(event) {
+  if (event.key === "Escape") $("main").focus({ preventScroll: true });
+  if (event.key !== "Enter" || event.shiftKey || event.target.name !== "question") return;
+  event.preventDefault();
+  event.target.form.requestSubmit();
 }
 
 function focusSearch() {
@@ -232,8 +305,17 @@ function finishTyping() {
 }
 
 addEventListener("keydown", onKey);
-addEventListener("click", ({ target }) => target.matches("[data-action]") && act(target));
-addEventListener("input", ({ target }) => target.type === "search" && search(target.value));
+addEventListener("click", ({ target }) => target.matches("button[data-post]") && act(target));
+addEventListener("input", ({ target }) => {
+  if (target.type === "search") search(target.value);
+  target.setCustomValidity("");
+  requestKeys.delete(target.form); // it is another request now
+});
+addEventListener("submit", (event) => {
+  if (event.target.closest("dialog")) return;
+  event.preventDefault();
+  submit(event.target);
+});
 addEventListener("hashchange", () => navigate());
 document.addEventListener("visibilitychange", () => follow());
 setInterval(() => showTimes(document), 1000);

@@ -1,0 +1,75 @@
+"""What the Agents page shows: each process with its agents, and the last twenty minutes of each agent."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from itertools import groupby, zip_longest
+from typing import TYPE_CHECKING, Any
+
+from converge.dashboard._map import draw_map
+from converge.dashboard._now import pauses_only
+from converge.inspection import Level, StoreView, TaskSummary
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+_SLOTS, _SLOT_SEC = 240, 5  # of a lane
+
+
+def agents_page(view: StoreView, history: int) -> dict[str, Any]:
+    """Return the arguments of the macro `agents`. The view lists `history` tasks of each final state."""
+    tasks, nodes = view.tasks(), view.nodes()
+    bars, held, running_on = _lanes(tasks, view), _by_holder(tasks), Counter[str]()
+    for node in nodes:
+        running_on[node.host] += sum(len(held[agent.id]) for agent in node.agents)
+    controls = [each for each in view.controls() if each.host is not None or each.build is not None]
+    ends = (
+        [task.changed_at for task in tasks if task.state == state] for state in ("completed", "failed", "cancelled")
+    )
+    complete_since = max((each[-1] for each in ends if len(each) >= history), default=0)
+    return {
+        "nodes": nodes,
+        "held": held,
+        "controls": controls,
+        "drained": {each.host for each in controls if pauses_only(each, "host")},
+        "running_on": running_on,
+        "running": {agent.id for node in nodes for agent in node.agents},
+        "lanes": sorted(bars.items(), key=lambda lane: (view.name(lane[0]), lane[0])),
+        "complete_since": complete_since if complete_since > view.now - _SLOTS * _SLOT_SEC else None,
+        "drawn": draw_map(view, tasks),
+    }
+
+
+def _by_holder(tasks: Iterable[TaskSummary]) -> defaultdict[str | None, list[TaskSummary]]:
+    held = defaultdict(list)
+    for task in tasks:
+        if task.state == "assigned":
+            held[task.assigned_to].append(task)
+    return held
+
+
+def _lanes(tasks: Iterable[TaskSummary], view: StoreView) -> dict[str, list[tuple[float, float, Level]]]:
+    """The bars of each agent as start, width (both in percent) and level. Where attempts overlap, the worst shows."""
+    origin = (view.now // _SLOT_SEC + 1 - _SLOTS) * _SLOT_SEC
+    lanes: defaultdict[str, list[int]] = defaultdict(lambda: [-1] * _SLOTS)
+    for task in tasks:
+        if not task.attempt or (task.changed_at < origin and task.state != "assigned"):
+            continue
+        events = task.events(readable=True)
+        for start, end in zip_longest(events, events[1:]):
+            if start.event not in ("claimed", "started", "resumed"):
+                continue
+            if end is None:
+                until, level = view.now, view.why(task).level
+            else:
+                until, level = end.at, Level.FAILED if end.event in ("failed", "timed out", "expired") else Level.ENDED
+            first, last = (int((at - origin) // _SLOT_SEC) for at in (start.at, until))
+            for slot in range(max(first, 0), min(last + 1, _SLOTS)):
+                lane = lanes[start.agent_id or ""]
+                lane[slot] = max(lane[slot], level)
+    return {agent_id: _bars(lane) for agent_id, lane in lanes.items()}
+
+
+def _bars(lane: list[int]) -> list[tuple[float, float, Level]]:
+    runs = ((level, [*slots]) for level, slots in groupby(range(_SLOTS), lane.__getitem__) if level >= 0)
+    return [(100 * slots[0] / _SLOTS, 100 * len(slots) / _SLOTS, Level(level)) for level, slots in runs]

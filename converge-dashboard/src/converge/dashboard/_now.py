@@ -1,0 +1,115 @@
+"""What the first page shows: what needs a person, the functions that have work, and the charts."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from converge.dashboard._charts import DAY_SEC, HOUR_SEC, charts
+from converge.inspection import Level, Reason, Selector, StoreView, TaskSummary, Time
+from converge.ops import selector_text
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.coordination.controls import Control
+
+_SIGNS_OF_WORK = (
+    "controls",
+    "ready",
+    "limited",
+    "delayed",
+    "asleep",
+    "blocked",
+    "running",
+    "in_per_sec",
+    "out_per_sec",
+)
+
+
+class _Group(NamedTuple):
+    """Tasks that are where they are for one reason, and how many others wait for them.
+
+    `tasks` has all of them, or else only one. `query` finds them, and no others if the group `is_whole`.
+    """
+
+    reason: Reason
+    tasks: list[TaskSummary]
+    size: int
+    blocked: int
+    query: dict[str, str]
+    is_whole: bool = False
+    cause: dict[str, Any] | None = None  # of failed tasks, as in `StoreView.causes`
+
+
+def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
+    """Return the arguments of the macro `now`."""
+    groups = _groups(view, view.tasks(), view.causes())
+    stuck = [group for group in groups if group.reason.level >= Level.STUCK and group.reason.code != "approval"]
+    agents = [agent for node in view.nodes() for agent in node.agents]
+    controls, functions = view.controls(), view.functions()
+    busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
+    is_day = "day" in query
+    return {
+        "counts": view.counts(),
+        "agent_count": len(agents),
+        "asked": view.approvals(),
+        "unable": [*{agent.name: agent for agent in agents if agent.last_error}.values()],  # one for all replicas
+        "stuck": stuck,
+        "waiting": [group for group in groups if group.reason.level is Level.WAITING],
+        "busy": sorted(busy, key=lambda row: (not row["controls"], -row["ready"] - row["limited"] - row["running"])),
+        "idle": [row for row in functions if not any(map(row.get, _SIGNS_OF_WORK))],
+        "paused": {each.name for each in controls if pauses_only(each, "name")},
+        "controls": [
+            each for each in controls if not each.name or (each.kind == "pause" and not pauses_only(each, "name"))
+        ],
+        "charts": charts(view.chart(last_hour=not is_day), view.now, DAY_SEC if is_day else HOUR_SEC),
+        "is_day": is_day,
+        "polls": view.describe_polls(limit=0),
+    }
+
+
+def tasks_query(
+    status: str = "", *, name: str | None = None, cause: str | None = None, session: str | None = None
+) -> dict[str, str]:
+    """The query of the Tasks page for a function, a cause or a session."""
+    return {"q": selector_text(Selector(name=name, cause=cause, session=session)), "status": status}
+
+
+def pauses_only(control: Control, field: str) -> bool:
+    """Return whether a control is a pause whose scope has this field and no other."""
+    given = [name for name in ("name", "where", "host", "build") if getattr(control, name) is not None]
+    return control.kind == "pause" and given == [field]
+
+
+def _groups(view: StoreView, listed: list[TaskSummary], causes: list[dict[str, Any]]) -> list[_Group]:
+    """The groups of the view, the most urgent last. Tasks behind a stuck task are counted with that one."""
+    members = defaultdict(list)
+    for task in reversed(listed):
+        if task.state == "assigned" or (task.is_open and view.has_all_open):
+            members[_group_key(task, view.why(task))].append(task)
+    groups, blocked = [], Counter[str]()
+    for task, size in reversed(view.groups()):
+        reason, status = view.why(task), view.status(task)
+        tasks = members.get(_group_key(task, reason), [])
+        query = tasks_query(status, name=next(iter(task.required_capabilities), ""))
+        if status == "failed":
+            cause = next((each for each in causes if Selector(cause=each["id"]).matches(task)), None)
+            query = tasks_query(status, cause=None if cause is None else cause["id"])
+            groups.append(_Group(reason, [task], size, 0, query, cause=cause))
+        elif reason.blocker is not None and reason.level is Level.STUCK and view.has_all_open:
+            blocked[reason.blocker] += size
+        elif status == "running":  # each is released by itself
+            groups += [_Group(view.why(each), [each], 1, 0, query) for each in tasks]
+        else:
+            groups.append(_Group(reason, tasks if len(tasks) == size else [task], size, 0, query))
+    whole = {tasks_query(cause=each["id"])["q"] for each in causes if not each["messages"]}
+    groups = [
+        each._replace(blocked=sum(blocked[task.id] for task in each.tasks), is_whole=each.query["q"] in whole)
+        for each in groups
+    ]
+    return sorted(groups, key=lambda each: (each.reason.level, -each.size))
+
+
+def _group_key(task: TaskSummary, reason: Reason) -> tuple[object, ...]:
+    return *task.required_capabilities, reason.code, *(part for part in reason.parts if not isinstance(part, Time))

@@ -1,0 +1,96 @@
+"""What the pages of sessions show: the latest conversations, and the turns of one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from markdown_it import MarkdownIt
+from markupsafe import Markup
+
+from converge.core.text import printable
+from converge.dashboard._timeline import Timeline, is_handoff
+from converge.inspection import Selector
+
+if TYPE_CHECKING:
+    from converge.inspection import StoreView, TaskSummary
+
+_MAX_TURNS = 200
+_MAX_ANCESTORS = 20
+_MAX_CACHED = 2_000  # turns
+
+
+class _Events(NamedTuple):
+    """What happened in a turn. An event is a kind ("tool" or "handoff"), a name, and the arguments of a tool."""
+
+    events: list[tuple[str, str, Any]]
+    usage: dict[str, Any]
+    seconds: float
+
+
+class Sessions:
+    """Reads the sessions of `view`, and remembers the turns that have ended. For one thread at a time."""
+
+    def __init__(self, view: StoreView) -> None:
+        self._view = view
+        self._ended: dict[tuple[str, float], _Events] = {}  # by the id of the task and the time of its end
+
+    def recent(self) -> list[TaskSummary]:
+        """Return the latest turn of each session among the open and the recent tasks, newest first."""
+        latest: dict[str, TaskSummary] = {}
+        for task in self._view.tasks():
+            if task.session is not None and not is_handoff(task) and not task.is_cleanup:
+                latest.setdefault(task.session, task)
+        return [*latest.values()]
+
+    def page(self, name: str) -> dict[str, Any]:
+        """Return the arguments of the macro `session`."""
+        view = self._view
+        found = view.select(Selector(session=name)) if name else ()
+        # A retry stands for the turn that it repeats, and has its model calls.
+        tasks = [task for task in found if view.status(task) != "retried" and not task.is_cleanup]
+        tasks.sort(key=lambda task: task.events()[0].at)
+        if len(self._ended) > _MAX_CACHED:
+            self._ended.clear()
+        turns, total = [], Counter[str]()
+        for task in tasks[-_MAX_TURNS:]:
+            timeline = None if (task.id, task.changed_at) in self._ended else Timeline(view, task)
+            happened = self._ended[task.id, task.changed_at] if timeline is None else _events_of(timeline)
+            if not task.is_open:
+                self._ended[task.id, task.changed_at] = happened
+            turns.append((task, happened, timeline if task.is_open else None))
+            total.update(happened.usage)
+        return {"name": name, "turns": turns, "total": total, "omitted": len(tasks) - len(turns)}
+
+
+def session_of(view: StoreView, task_id: str | None) -> str | None:
+    """Return the session of a task, or else of the nearest task above it that a customer's session has."""
+    for _ in range(_MAX_ANCESTORS):
+        if task_id is None or (task := view.task(task_id)) is None:
+            break
+        if task.session is not None and not is_handoff(task):
+            return task.session
+        task_id = task.parent_id
+    return None
+
+
+def _events_of(timeline: Timeline) -> _Events:
+    events: list[tuple[str, str, Any]] = []
+    for span in timeline.spans:
+        events += [("tool", name, arguments) for name, arguments in span.calls if not name.startswith("transfer_to_")]
+        if span.kind == "handoff":
+            events.append(("handoff", span.name, None))
+    return _Events(events, timeline.work["usage"], timeline.seconds)
+
+
+class _Markdown(MarkdownIt):
+    def validateLink(self, url: str) -> bool:  # noqa: N802  # the library's name
+        return url.startswith(("https://", "http://"))  # a relative link would lead into the dashboard
+
+
+_MARKDOWN = _Markdown("js-default", {"breaks": True}).disable("image")  # this preset has HTML off
+
+
+def markdown(text: str) -> Markup:
+    """Return the answer of a model as HTML. A model repeats what strangers tell it, so it gets no HTML or images."""
+    return Markup(printable(_MARKDOWN.render(text.expandtabs(4)), lines=True))  # noqa: S704  # rendering has escaped it

@@ -1,0 +1,148 @@
+"""The timeline of a task: its attempts, steps and subtasks as spans of time, each with what a reader can open."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from attrs import Factory, define
+
+from converge.core.text import readable_json
+from converge.inspection import TaskSummary
+
+if TYPE_CHECKING:
+    from converge.inspection import StoreView
+
+_MAX_ITEMS = 100  # steps, and subtasks, of one task
+_MAX_UNFOLDED = 12  # subtasks whose own steps are shown too; each costs several reads of the store
+_ATTEMPT_STATUSES = {
+    **dict.fromkeys(("claimed", "started", "resumed"), "running"),
+    **dict.fromkeys(("failed", "timed out", "expired"), "failed"),
+    "completed": "done",
+}
+
+
+@define
+class Span:
+    """One row. `key` stays the same when the page changes, and `texts` has by heading what opening the row shows."""
+
+    key: str
+    kind: str
+    name: str
+    status: str
+    start: float
+    end: float
+    depth: int
+    task: TaskSummary  # the one that it belongs to, or the subtask that it stands for
+    note: str = ""
+    texts: dict[str, str] = Factory(dict)
+    calls: list[tuple[str, Any]] = Factory(list)  # the tools that a model has asked for, with their arguments
+
+
+class Timeline:
+    """The spans of `task` in the order of their start, with those of each subtask below that subtask."""
+
+    def __init__(self, view: StoreView, task: TaskSummary) -> None:
+        self._view = view
+        self._may_unfold = _MAX_UNFOLDED
+        self.work = view.describe_work(task, limit=_MAX_ITEMS)
+        self.omitted = 0  # steps and subtasks
+        self.spans = [*self._attempts(task), *self._inside(task, self.work, depth=0)]
+        self.start = min(span.start for span in self.spans)
+        self.seconds = max(span.end for span in self.spans) - self.start
+        task_ids = {span.task.id for span in self.spans}
+        self.approvals = [approval for approval in view.approvals() if approval.task_id in task_ids]
+        self.awaited = [span for span in self.spans if span.kind == "event" and span.status == "waiting"]
+
+    def _attempts(self, task: TaskSummary) -> list[Span]:
+        """Return a span for the time before the first attempt, and one for each attempt."""
+        events = task.events(readable=True)
+        began = next((event.at for event in events if event.attempt), None)
+        status = self._view.status(task) if began is None else "done"
+        spans = [Span("queue", "wait", "for a worker", status, events[0].at, began or self._end_of(task), 0, task)]
+        for attempt in self.work["attempts"]:
+            if own := [event for event in events if event.attempt == attempt["attempt"]]:  # a long history loses some
+                last, name = own[-1], f"attempt {attempt['attempt']}"
+                status = _ATTEMPT_STATUSES.get(last.event, last.event)
+                end = self._end_of(task) if status in ("running", "waiting") else last.at
+                place = [attempt["host"] and f"on {attempt['host']}", attempt["build"] and f"build {attempt['build']}"]
+                span = Span(name, "", name, status, own[0].at, end, 0, task, " · ".join(filter(None, place)))
+                span.texts = _given({"Reason": last.reason, "Traceback": attempt["traceback"], "Log": attempt["log"]})
+                spans.append(span)
+        return spans
+
+    def _inside(self, task: TaskSummary, work: dict[str, Any], depth: int) -> list[Span]:
+        """Return the spans of the steps and the subtasks of a task."""
+        self.omitted += work["steps"]["omitted"] + work["subtasks"]["omitted"]
+        children = self._view.tasks_by_id([item["id"] for item in work["subtasks"]["items"] if not item["depth"]])
+        unfolds = len(children) <= self._may_unfold  # all of them, or none
+        self._may_unfold -= len(children) if unfolds else 0
+        groups = [[self._step(task, step, _traceback(work), depth)] for step in work["steps"]["items"]]
+        groups += [self._subtask(child, depth, unfolds=unfolds) for child in children]
+        return [span for group in sorted(groups, key=lambda group: group[0].start) for span in group]
+
+    def _subtask(self, task: TaskSummary, depth: int, *, unfolds: bool) -> list[Span]:
+        kind, status = "handoff" if is_handoff(task) else "subtask", self._view.status(task)
+        span = Span(task.id, kind, function_of(task), status, task.events()[0].at, self._end_of(task), depth, task)
+        work = self._view.describe_work(task, limit=_MAX_ITEMS) if unfolds else None
+        whole = task.to_task()
+        result = _text(whole.result) if status == "done" else None
+        span.texts = _given({"Task": task.title, "Result": result, "Error": whole.error})
+        if work is None:
+            return [span]
+        span.texts |= _given({"Traceback": _traceback(work) if status == "failed" else None})
+        return [span, *self._inside(task, work, depth + 1)]
+
+    def _step(self, task: TaskSummary, step: dict[str, Any], traceback: str | None, depth: int) -> Span:
+        start, end = step["at"] or task.events()[0].at, step["ended_at"] or self._end_of(task)
+        span = Span(f"{task.id} {step['number']}", step["kind"], step["name"], step["status"], start, end, depth, task)
+        match step:
+            case {"error": str(error)}:
+                has_failed_task = error in (task.to_task().error or "")  # only then is its traceback stored
+                span.texts = _given({"Error": error, "Traceback": traceback if has_failed_task else None})
+            case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()} as reply}:
+                _describe_reply(span, reply)
+            case {"result": {"status": "failed" | "denied", "value": _, "error": str(error)}}:  # of a model's tool
+                span.status, span.texts = "failed", {"Error": error}
+            case {"result": {"status": "done", "value": result, "error": None}} | {"result": result}:
+                span.texts = {} if result is None else {"Result": _text(result)}
+        poll, _, pool = span.name.partition(" in ")
+        if span.kind == "step" and poll in ("vote", "auction") and pool:
+            span.kind, span.name = poll, pool
+        return span
+
+    def _end_of(self, task: TaskSummary) -> float:
+        return self._view.now if task.is_open else task.changed_at
+
+
+def function_of(task: TaskSummary) -> str:
+    """Return the name of the function or agent that a task is for."""
+    return ", ".join(task.required_capabilities) or "any agent"
+
+
+def is_handoff(task: TaskSummary) -> bool:
+    """Return whether a task continues a conversation that another agent has handed over."""
+    return task.parent_id is not None and (task.session or "").startswith("handoff ")
+
+
+def _describe_reply(span: Span, reply: dict[str, Any]) -> None:
+    usage = reply["usage"]
+    span.kind, span.name = "model", reply.get("model") or "call"
+    span.note = f"{usage.get('input_tokens', 0):,} tokens in · {usage.get('output_tokens', 0):,} out"
+    if reply.get("cost") is not None:
+        span.note += f" · cost {reply['cost']:.4f}"
+    span.calls = [(call["name"], call["arguments"]) for call in reply["tool_calls"]]
+    sent = "\n\n".join(f"{message['role']}: {message['text']}" for message in reply["sent"])
+    calls = "\n".join(f"{name} {readable_json(arguments)}" for name, arguments in span.calls)
+    span.texts = _given({"Sent": sent, "Answer": reply.get("text"), "Tool calls": calls})
+
+
+def _traceback(work: dict[str, Any]) -> str | None:
+    return work["attempts"][-1]["traceback"] if work["attempts"] else None
+
+
+def _text(value: Any) -> str:  # noqa: ANN401  # plain data
+    return value if isinstance(value, str) else readable_json(value)
+
+
+def _given(texts: dict[str, str | None]) -> dict[str, str]:
+    return {heading: text for heading, text in texts.items() if text}
