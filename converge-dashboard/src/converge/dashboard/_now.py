@@ -13,18 +13,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from converge.coordination.controls import Control
+    from converge.network.nodes import AgentStatus
 
-_SIGNS_OF_WORK = (
-    "controls",
-    "ready",
-    "limited",
-    "delayed",
-    "asleep",
-    "blocked",
-    "running",
-    "in_per_sec",
-    "out_per_sec",
-)
+_FIRST_NEEDS = 5  # rows that show without a click
+_OPEN_STATES = ("ready", "limited", "running", "blocked", "delayed", "asleep")
+_SIGNS_OF_WORK = ("controls", "in_per_sec", "out_per_sec", *_OPEN_STATES)
 
 
 class _Group(NamedTuple):
@@ -45,19 +38,17 @@ class _Group(NamedTuple):
 def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     """Return the arguments of the macro `now`."""
     groups = _groups(view, view.tasks(), view.causes())
-    stuck = [group for group in groups if group.reason.level >= Level.STUCK and group.reason.code != "approval"]
     agents = [agent for node in view.nodes() for agent in node.agents]
     controls, functions = view.controls(), view.functions()
     busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
     is_day = "day" in query
     return {
         "counts": view.counts(),
+        "first": _FIRST_NEEDS,
         "agent_count": len(agents),
-        "asked": view.approvals(),
-        "unable": [*{agent.name: agent for agent in agents if agent.last_error}.values()],  # one for all replicas
-        "stuck": stuck,
+        "needs": _needs(view, agents, groups),
         "waiting": [group for group in groups if group.reason.level is Level.WAITING],
-        "busy": sorted(busy, key=lambda row: (not row["controls"], -row["ready"] - row["limited"] - row["running"])),
+        "busy": sorted(busy, key=lambda row: [-bool(row["controls"]), *(-row[state] for state in _OPEN_STATES)]),
         "idle": [row for row in functions if not any(map(row.get, _SIGNS_OF_WORK))],
         "paused": {each.name for each in controls if pauses_only(each, "name")},
         "controls": [
@@ -67,6 +58,27 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
         "is_day": is_day,
         "polls": view.describe_polls(limit=0),
     }
+
+
+def _needs(view: StoreView, agents: list[AgentStatus], groups: list[_Group]) -> list[tuple[str, object]]:
+    """Return what needs a person, each with its kind. The first have some of each kind, so that none hides another."""
+    approvals = view.approvals()
+    asking = {approval.task_id for approval in approvals}
+    stuck = [
+        group
+        for group in groups
+        if group.reason.level is Level.STUCK and group.reason.code != "approval"
+        if group.reason.blocker is None or group.reason.blocker not in asking
+    ]
+    kinds: list[list[tuple[str, object]]] = [
+        [("approval", approval) for approval in approvals],
+        [("agent", agent) for agent in {agent.name: agent for agent in agents if agent.last_error}.values()],
+        [("tasks", group) for group in stuck],
+        [("tasks", group) for group in groups if group.reason.level is Level.FAILED],
+    ]
+    in_turns = sorted((rank, kind) for kind, needs in enumerate(kinds) for rank in range(len(needs)))
+    first = sorted(in_turns[:_FIRST_NEEDS], key=lambda place: place[1])
+    return [kinds[kind][rank] for rank, kind in first + in_turns[_FIRST_NEEDS:]]
 
 
 def tasks_query(
