@@ -70,6 +70,19 @@ class Browser:
             key, code = KEYS.get(text, (text, 0))
             self.call("Input.dispatchKeyEvent", type="keyDown", key=key, text=text, windowsVirtualKeyCode=code)
 
+    def click(self, selector: str) -> None:
+        wait_until(lambda: self.count(selector), lambda: f"no {selector} in:\n{self.text()}")
+        self.evaluate(f"document.querySelector({selector!r}).click()")
+
+    def count(self, selector: str) -> int:
+        return int(self.evaluate(f"document.querySelectorAll({selector!r}).length"))
+
+    def type(self, selector: str, text: str) -> None:
+        """Replace the text of a field, which keeps the focus."""
+        wait_until(lambda: self.count(selector), lambda: f"no {selector} in:\n{self.text()}")
+        self.evaluate(f"field = document.querySelector({selector!r}); field.focus(); field.select()")
+        self.call("Input.insertText", text=text)
+
     def emulate(self, width: int, height: int, scheme: str) -> None:
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])

@@ -111,20 +111,21 @@ async def test_a_person_follows_the_tree_to_a_step_and_approves_it(browser: Brow
         browser.see("1 thing needs you")
         browser.open(f"{url}#/task?id={task_id}")
         browser.see("which waits for your approval of pay(euros=40", ".why")
-        browser.see("refund(euros=40)", "[data-depth='1']")
-        browser.press("jjj\r")
+        browser.click("[data-kind=subtask][data-depth='1'] summary")
+        browser.see("refund(euros=40)", ".spans [open]")
+        browser.click(".spans [open] a")
         browser.see("order(number=7)", "[data-key=parent]")
-        browser.see("1 done · 1 failed · 2 waiting", "[data-key=steps]")
-        for part in ("steps", "progress"):
+        browser.click(".spans .failed summary")
+        for part in ("timeline", "progress"):
             browser.see(HOSTILE[:18], f"[data-key={part}]")
         assert browser.evaluate("document.querySelectorAll('img, [onerror]').length") == 0
         assert browser.evaluate("document.documentElement.scrollWidth") <= 360
-        browser.press("jjjjj\r")
+        browser.click(".awaited a")
         browser.see("needs approval for pay(euros=40", "article")
         browser.press("ja\r")
         browser.see("Approved by carol")
         browser.open(f"{url}#/task?id={task_id}")
-        browser.see("1 done", "[data-key=subtasks] h2")
+        browser.see("order", "[data-kind=subtask].ended")
         assert "on attempt" not in browser.text()
 
     store = TaskManager().store
@@ -149,11 +150,13 @@ async def test_a_person_approves_a_refund_beside_the_request(browser: Browser) -
         browser.open(f"{url}#key={KEY}")
         browser.see("1 thing needs you")
         browser.open(f"{url}#/task?id={task_id}")
-        for text in (HOSTILE[:18], "refund(euros=40)", "Needs your approval"):
-            browser.see(text, "[data-key=conversation]")
+        browser.see("Needs your approval: refund(euros=40)", ".awaited")
+        browser.click("[data-kind=model] summary")
+        browser.see(HOSTILE[:18], ".spans [open]")
         browser.press("jja\r")
-        browser.see("approved by carol", "[data-key=conversation]")
-        browser.see("2 calls · 150 tokens in (0 cached) · 15 out · cost 0.1500", "[data-key=usage]")
+        browser.click("[data-kind=approval] summary")
+        browser.see("carol", "[data-kind=approval]")
+        browser.see("2 model calls · 150 tokens in · 15 out · cost 0.1500", "[data-key=usage]")
         assert browser.evaluate("document.querySelectorAll('img, [onerror]').length") == 0
 
     with serving(app.tasks.store) as url:
@@ -167,11 +170,14 @@ def test_a_deploy_is_not_drawn_as_a_failure(browser: Browser) -> None:
     tasks.release_claims("deployed")
     with serving(tasks.store) as url:
         browser.open(f"{url}#key={KEY}")
+        browser.see("need")
+        browser.press("3")
         browser.see("deployed", ".timeline")
         assert browser.evaluate("[...document.querySelectorAll('.lane rect')].map(bar => bar.classList[0])") == [
             "ended"
         ]
-        browser.press("j\r")
+        browser.open(f"{url}#/task?id=t")
+        browser.see("attempt 1 stopped", ".spans")
         browser.see("Stopped · deployed", "[data-key=history]")
 
 
@@ -216,7 +222,7 @@ def test_an_open_page_survives_a_restart_of_the_run_and_misses_nothing(browser: 
     (tmp_path / "greeter.py").write_text(GREETER)
     with run(tmp_path, "127.0.0.1:0") as (_, link):
         browser.open(link)
-        browser.see("greeter")
+        browser.see("1 agent")
         browser.press("2")
         browser.see("No tasks found.")
     assert (tmp_path / ".converge/dashboard.key").stat().st_mode & 0o777 == 0o600
@@ -243,7 +249,7 @@ def test_members_ballots_and_auctions_are_shown_by_name(browser: Browser) -> Non
     browser.emulate(360, 640, "light")
     with serving(board.store) as url:
         browser.open(f"{url}#key={KEY}")
-        browser.see("Open auctions")
+        browser.see("Open ballots and auctions: 2")
         browser.press("5")
         for text in ("c1c1c1c1 on north · holds the seat", "c2c2c2c2 on south", "trust 0.75"):
             browser.see(text, ".member")

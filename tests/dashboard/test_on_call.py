@@ -213,18 +213,13 @@ def store(browser, tmp_path, monkeypatch):
         with serving(store) as url:
             browser.emulate(360, 640, "light")
             browser.open(f"{url}#key={KEY}")
-            browser.see("charge_card", "[data-key=functions]")
+            browser.see("charge_card", "[data-key=needs]")
             yield store
             assert browser.evaluate("document.documentElement.scrollWidth") <= 360
 
 
-def click(browser, selector):
-    wait_until(lambda: browser.evaluate(f"!!document.querySelector({selector!r})"), lambda: browser.text())
-    browser.evaluate(f"document.querySelector({selector!r}).click()")
-
-
 def confirm(browser, button, question, reason=""):
-    click(browser, button)
+    browser.click(button)
     browser.see(question, "dialog[open] h2")
     browser.press(f"{reason}\r")
 
@@ -239,7 +234,7 @@ def search(browser, text):
 @pytest.mark.soak
 @in_chromium
 def test_a_person_pauses_a_function_and_cancels_the_backlog_of_a_tenant(browser, store):
-    click(browser, "[data-key=export] [name=pause]")
+    browser.click("[data-key=export] [name=pause]")
     browser.evaluate("document.querySelector('#seconds').value = '3600'")
     browser.press("disk is full\r")
     browser.see("paused by carol until", "[data-key=export]")
@@ -258,11 +253,12 @@ def test_a_person_pauses_a_function_and_cancels_the_backlog_of_a_tenant(browser,
 @in_chromium
 @pytest.mark.soak
 def test_a_person_finds_the_traceback_of_a_cause_and_retries_its_failures(browser, store):
-    browser.see("(build 41 only)", "[data-key=causes]")
-    click(browser, "[data-key=causes] a")
-    click(browser, ".bulk ~ .rows a")
+    browser.see("(build 41 only)", "[data-key=needs]")
+    browser.click("[data-key=needs] .failed [data-open]")
+    browser.click(".bulk ~ .rows a")
+    browser.click(".spans .failed summary")
     for text in ('raise ValueError("the bank is down")', "asking the bank for 5 euros", "build 41"):
-        browser.see(text, "[data-key=attempts]")
+        browser.see(text, ".spans [open]")
     assert browser.evaluate("document.documentElement.scrollWidth") <= 360
     browser.evaluate("history.back()")
     confirm(browser, ".bulk [name=retry]", "Retry 6 tasks?")

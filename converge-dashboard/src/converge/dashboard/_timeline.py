@@ -57,7 +57,7 @@ class Timeline:
         """Return a span for the time before the first attempt, and one for each attempt."""
         events = task.events(readable=True)
         began = next((event.at for event in events if event.attempt), None)
-        status = self._view.status(task) if began is None else "done"
+        status: str = self._view.status(task) if began is None else "done"
         spans = [Span("queue", "wait", "for a worker", status, events[0].at, began or self._end_of(task), 0, task)]
         for attempt in self.work["attempts"]:
             if own := [event for event in events if event.attempt == attempt["attempt"]]:  # a long history loses some
