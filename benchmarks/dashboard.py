@@ -1,4 +1,4 @@
-"""The dashboard: what Now and a search cost as the store grows, its memory, and what watching costs a worker.
+"""The dashboard: what each page and a search cost as the store grows, its memory, and what watching costs a worker.
 
 `--tasks` is the size of the large store, which is compared with one of 10,000; `--keep FOLDER` reuses the stores.
 """
@@ -11,7 +11,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -42,7 +43,18 @@ PAGES = (
     "pools",
     "messages",
     "audit",
+    "sessions",
+    "start",
 )
+GROWING_PAGES = {  # each with a text that it must have
+    "now": "has expired",
+    "tasks": "All <small>",
+    "task?id=turn-0": "Timeline",
+    "agents": "Who works on what",
+    "sessions": "Question 19",
+    "session?name=ann": "20 turns",
+    "start": "Schedules",
+}
 SMALL = 10_000
 MAX_MEGABYTES = 150
 
@@ -147,24 +159,39 @@ def page_after_a_write(store: Store, link: str, page: str, text: str) -> float:
     return (time.perf_counter() - began) * 1000
 
 
+def chat(store: Store) -> None:
+    """Store a session of 20 turns, which are the latest tasks."""
+    with closing(TaskManager(store)) as tasks:
+        for number in range(20):
+            turn = Task(f"turn-{number}", f"Question {number}", constraints={"session": "ann"})
+            tasks.forget_work([turn.id])  # of an earlier run on a kept store
+            tasks.claim("support", tasks.submit(turn))
+            tasks.report("support", turn.id, f"**Answer** {number}")
+
+
 def growth(kind: str, count: int, keep: Path | None) -> Iterator[Figure]:
     with ExitStack() as stack:
         names = [stack.enter_context(filled(kind, size, keep)) for size in (count, SMALL)]
         stores = [stack.enter_context(named_store(name).open(create=False)) for name in names]
+        for store in stores:
+            chat(store)
         servers = [stack.enter_context(serving(name)) for name in names]
 
-        def now(side: int) -> float:
-            return page_after_a_write(stores[side], servers[side][1], "now", "Causes of failure")
+        def show(page: str, side: int) -> float:
+            return page_after_a_write(stores[side], servers[side][1], page, GROWING_PAGES[page])
 
         def search(side: int) -> float:
             page = f"tasks?q={quote(SEARCH)}&again={time.time()}"  # a new search, not the result of the last one
             return page_after_a_write(stores[side], servers[side][1], page, f"All <small>{MATCHES}<")
 
         sizes = f"{count:,} against {SMALL:,}"
-        yield compare(f"{kind}: refresh of Now, {sizes}", 2, 9, lambda: now(0), lambda: now(1), at_most=True)
+        for page in GROWING_PAGES:
+            yield compare(
+                f"{kind}: {page}, {sizes}", 2, 9, partial(show, page, 0), partial(show, page, 1), at_most=True
+            )
         yield compare(f"{kind}: indexed search, {sizes}", 2, 9, lambda: search(0), lambda: search(1), at_most=True)
         pid, link = servers[0]
-        for page in ("tasks", "tasks?q=--name+export", "agents", "approvals", "pools", "messages", "audit"):
+        for page in ("tasks?q=--name+export", "approvals", "pools", "messages", "audit"):
             yield within_a_second(f"{kind}: page {page}", page_after_a_write(stores[0], link, page, "<h1>") / 1000)
         page_after_a_write(stores[0], link, "tasks?q=tenant%3Dacme", "All <small>")  # a scan of the backlog
         peak = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
