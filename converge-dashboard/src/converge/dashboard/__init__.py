@@ -1,4 +1,4 @@
 """`converge dashboard`: a live view of a store in the browser.
 
-`_pages` renders `templates` from the store, `_server` streams the result, and `dashboard.js` patches it into the page.
+`_pages` renders `_templates` from the store, `_server` streams the result, and `dashboard.js` patches it into the page.
 """

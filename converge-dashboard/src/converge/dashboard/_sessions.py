@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from converge.inspection import StoreView, TaskSummary
 
 _MAX_TURNS = 200
-_MAX_ANCESTORS = 20
 _MAX_CACHED = 2_000  # turns
 
 
@@ -61,17 +60,6 @@ class Sessions:
             turns.append((task, happened, timeline if task.is_open else None))
             total.update(happened.usage)
         return {"name": name, "turns": turns, "total": total, "omitted": len(tasks) - len(turns)}
-
-
-def session_of(view: StoreView, task_id: str | None) -> str | None:
-    """Return the session of a task, or else of the nearest task above it that a customer's session has."""
-    for _ in range(_MAX_ANCESTORS):
-        if task_id is None or (task := view.task(task_id)) is None:
-            break
-        if task.session is not None and not is_handoff(task):
-            return task.session
-        task_id = task.parent_id
-    return None
 
 
 def _events_of(timeline: Timeline) -> _Events:
