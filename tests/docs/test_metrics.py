@@ -33,6 +33,7 @@ def source_of(package: str) -> str:
 
 def metrics_in_the_code() -> set[str]:
     templates = {
+        "agent_llm_{amount}_total": ("requests", "input_tokens", "output_tokens", "money"),
         "decisions_{status}_total": get_args(get_type_hints(Outcome)["status"]),
         "function_{metric}": ("oldest_ready_seconds", "workers", "paused"),
         "function_{metric}_seconds_bucket": ("wait", "run"),

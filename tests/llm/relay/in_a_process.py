@@ -29,3 +29,12 @@ def shop(base_url: str, folder: str) -> str:
     if current_call().epoch == 1:
         os.kill(os.getpid(), 9)
     return reply["content"]
+
+
+greeter = App("memory")
+
+
+@greeter.task(retries=0, isolation="process")
+def greet(base_url: str) -> None:
+    with relay(base_url) as url, httpx2.Client(verify=False, base_url=url) as http:
+        http.post("/chat/completions", json={"model": "gpt-4o", "messages": []})

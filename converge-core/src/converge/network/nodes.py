@@ -55,6 +55,7 @@ class AgentStatus:
     """An agent and its current work: `task_id` (None if idle), held from `since` (Unix seconds).
 
     `idle_since`, in Unix seconds, is set when it holds the task and shows no sign of working on it.
+    `blocked` is "waiting" or "stuck" while it cannot work; then `last_error` says why, and `blocked_until` how long.
     """
 
     id: str = field(validator=_text)
@@ -67,6 +68,8 @@ class AgentStatus:
     idle_since: float | None = field(default=None, validator=validators.optional(_check_seconds))
     last_error: str | None = field(default=None, validator=_optional_text)
     _journal_kind: str | None = field(default=None, validator=_optional_text, alias="_journal_kind", repr=False)
+    blocked: str | None = field(default=None, validator=_optional_text)
+    blocked_until: float | None = field(default=None, validator=validators.optional(_check_seconds))
 
 
 def _status(value: object) -> AgentStatus:

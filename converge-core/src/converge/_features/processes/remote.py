@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from converge._features.processes.frames import CANCELLED, encode, receive
 from converge.runtime._budget_records import access
-from converge.runtime._work.job import NO_TASK, Attempt, Job, RemoteJob, access_memo, current_job
+from converge.runtime._work.job import NO_TASK, Attempt, Job, RemoteJob, access_memo, current_job, report
 
 if TYPE_CHECKING:
     import mmap
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-REQUESTS = ("emit", "budget", "memo", "wait")
+REQUESTS = ("emit", "budget", "memo", "wait", "report")
 
 
 class ChannelJob(RemoteJob):
@@ -74,6 +74,8 @@ async def serve_request(kind: str, *arguments: Any) -> bytes:
             return encode(["ok", await writer.run(access_memo, Attempt.current(), *arguments)])
         if kind == "wait":
             job.follow_wait(*arguments)
+        elif kind == "report":
+            report(*arguments)
         else:
             writer.add(arguments[0])
     except Exception as error:  # noqa: BLE001  # raised in the worker

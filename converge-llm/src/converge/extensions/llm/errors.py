@@ -42,6 +42,8 @@ class ProviderError(ConvergeError):
     request.
     """
 
+    _is_about_credit = False  # as the body of the response says, whatever its message
+
     def __init__(self, text: str, *, status: int | None = None) -> None:
         super().__init__(text)
         self.status = status

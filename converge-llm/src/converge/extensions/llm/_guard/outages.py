@@ -1,0 +1,41 @@
+"""Tells operators when a vendor keeps an agent from working.
+
+The reasons leave out the vendor's own words, which the log has: those may quote a key, and differ from call to call.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.app import report_blocked
+from converge.extensions.llm._guard.pauses import MAX_PAUSE_SEC
+from converge.extensions.llm._providers.vendor_errors import has_no_credit
+from converge.extensions.llm.errors import KeyMissing, Overloaded, RateLimited
+
+if TYPE_CHECKING:
+    from converge.core.agent import Agent
+    from converge.extensions.llm.errors import ProviderError
+
+
+def report_outage(failure: ProviderError | None, agent: Agent | None = None) -> None:
+    """Report `failure`, unless other requests may well succeed."""
+    if failure is None:
+        return
+    status, is_temporary = f" (HTTP {failure.status})" if failure.status else "", False
+    if failure._is_about_credit or has_no_credit(failure):
+        reason = f"its account with the model's vendor has no credit left{status}; add credit"
+    elif isinstance(failure, KeyMissing):
+        reason = "it has no API key for its model; set one, and restart the run"
+    elif failure.status in (401, 403):
+        reason = f"the model's vendor refuses its API key{status}; check the key and its permissions"
+    elif failure.status == 404:
+        reason = f"the vendor does not know its model{status}; check the model's name and the base URL"
+    elif isinstance(failure, RateLimited):
+        reason, is_temporary = f"it has reached the rate limit of the model's vendor{status}", True
+    elif isinstance(failure, Overloaded):
+        reason, is_temporary = f"the model's vendor is overloaded or cannot be reached{status}", True
+    else:
+        return
+    wait_sec = getattr(failure, "retry_after", None)
+    is_long = isinstance(wait_sec, int | float) and wait_sec > MAX_PAUSE_SEC
+    report_blocked(reason, for_sec=wait_sec if is_long else None, is_temporary=is_temporary, agent=agent)
