@@ -7,7 +7,7 @@ ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents conve
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 
-.PHONY: demo demo-frameworks test check soak releases lowest clients frameworks wine docs screenshots bench build clean
+.PHONY: demo demo-frameworks test check soak releases lowest clients frameworks api wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
@@ -54,6 +54,12 @@ frameworks: $(VENV)/developing  ## the programs of docs/any-framework.md, each w
 		-e ./converge-core -e ./converge-cli -e ./converge-storage-sqlite -e ./converge-llm || exit; done
 	npm install --silent --prefix $(VENV)/frameworks/node openai
 	FRAMEWORK_ENVIRONMENTS=$(VENV)/frameworks $(BIN)/python -m pytest -n auto tests/other_frameworks
+
+api: $(VENV)/developing  ## a generated TypeScript client and Schemathesis against the dashboard's API; needs npm
+	$(PYTHON) -m venv $(VENV)/api
+	$(VENV)/api/bin/python -m pip install --quiet 'schemathesis>=4,<5'
+	npm install --silent --prefix $(VENV)/api openapi-typescript@7 openapi-fetch typescript@5 @types/node
+	API_TOOLS=$(VENV)/api $(BIN)/python -m pytest tests/dashboard/test_api_clients.py
 
 wine: $(VENV)/developing  ## every command, and the quick tests of core and SQLite, on a Windows Python under Wine
 	VENV=$(VENV) scripts/wine.sh -m pytest tests/cli/test_every_command.py
