@@ -270,27 +270,31 @@ PROXIED = {"allow_submit": True, "user_header": "X-User", "operators": ["ann"]}
 
 
 @pytest.mark.parametrize(
-    ("options", "user", "allowed", "hint"),
+    ("options", "users"),
     [
-        ({"read_only": True}, "ann", READS, "read-only"),
-        ({}, "ann", READS + ACTS, "converge dashboard --allow-submit"),
-        (PROXIED, "ann", READS + ACTS + SUBMITS, ""),
-        (PROXIED, "eve", READS, "--operators"),
-        (PROXIED, "", READS, "X-User"),
+        ({"read_only": True}, [("ann", READS, "read-only")]),
+        ({}, [("ann", READS + ACTS, "converge dashboard --allow-submit")]),
+        (PROXIED, [("ann", READS + ACTS + SUBMITS, ""), ("eve", READS, "--operators"), ("", READS, "X-User")]),
     ],
 )
-def test_each_route_needs_its_rights(options, user, allowed, hint):
+def test_each_route_needs_its_rights(options, users):
     assert len(READS + ACTS + SUBMITS) == len(_operations.OPERATIONS)
     TaskManager(store := MemoryStore()).submit(Task("open"))
     with client(store, **options) as api:
-        for route in READS + ACTS + SUBMITS:
-            status, answer = api(route, X_User=user)
-            assert (status != 403) if route in allowed else (status, hint in answer["error"]) == (403, True), route
-        for route, body in [("/actions", {"ids": []}), ("/operations", {"selector": "--name f"})]:
-            with api.request(f"POST {route}", body | {"name": "cancel"}, X_User=user) as connection:
-                assert connection.getresponse().status == (403 if allowed == READS else 200)
-        with api.request("GET /events/task?id=open", X_User=user) as connection:
-            assert (b"Cancel" in connection.getresponse().readline()) == (allowed != READS)
+        for user, allowed, hint in users:
+            check_rights(api, user, allowed, hint)
+
+
+def check_rights(api, user, allowed, hint):
+    for route in READS + ACTS + SUBMITS:
+        status, answer = api(route, X_User=user)
+        assert (status == 403) == (route not in allowed), route
+        assert route in allowed or hint in answer["error"]
+    for route, body in [("/actions", {"ids": []}), ("/operations", {"selector": "--name f"})]:
+        with api.request(f"POST {route}", body | {"name": "cancel"}, X_User=user) as connection:
+            assert connection.getresponse().status == (403 if allowed == READS else 200)
+    with api.request("GET /events/task?id=open", X_User=user) as connection:
+        assert (b"Cancel" in connection.getresponse().readline()) == (allowed != READS)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,5 @@
 """`converge dashboard`: a live view of a store in the browser.
 
 `_pages` renders `_templates` from the store, `_server` streams the result, and `dashboard.js` patches it into the page.
+`_operations` has the table from which `_api` takes its routes, and `_openapi` its document.
 """
