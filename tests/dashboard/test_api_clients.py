@@ -66,6 +66,7 @@ def test_schemathesis_finds_no_server_error_and_no_response_that_breaks_its_sche
     # Most of its tasks never end, so it must not wait for them.
     (tmp_path / "schemathesis.toml").write_text('[parameters]\n"query.wait" = 0.01\n')
     options = f"--checks {checks} --seed 69 --max-examples 50 --generation-database none --url {url}".split()
-    report = run(tmp_path, TOOLS / "bin/st", "run", "openapi.json", *options, "-H", f"Authorization: Bearer {scene.KEY}")
-    print(report)
+    report = run(
+        tmp_path, TOOLS / "bin/st", "run", "openapi.json", *options, "-H", f"Authorization: Bearer {scene.KEY}"
+    )
     assert re.search(r"Tested: 2\d\n", report)
