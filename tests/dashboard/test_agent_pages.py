@@ -80,8 +80,9 @@ async def test_a_person_reads_a_session_approves_chats_and_erases_it(browser):
         browser.see(f"And my order 8?{HOSTILE}", ".chat > li:last-child")
         assert (browser.count(".chat > li"), browser.evaluate("document.activeElement.value")) == (4, "")
         browser.click("[name=forget]")
-        browser.see("Forget 4 tasks", "dialog[open]")
+        browser.see("Erase this conversation, with 4 tasks?", "dialog[open]")
         browser.press("\r")
+        browser.see("Erased the history of the conversation.", "#toast")
         browser.see("The store has no task of this session.")
 
     async with open_company(store := MemoryStore(), HOSTILE), showing(browser, store, allow_submit=True) as run:
