@@ -13,11 +13,12 @@ from converge.core.task import Task
 from converge.dashboard._pages import Pages
 from converge.dashboard._replay import REPLAY_KEY, summarize
 from converge.dashboard._sessions import markdown
+from converge.extensions.llm import Budget, LLMAgent, Reply, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import Selector, StoreView
 from converge.ops import read_audit
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
-from tests.dashboard.company import open_company
+from tests.dashboard.company import USAGE, open_company
 from tests.dashboard.scene import KEY, fill, serving
 from tests.dashboard.test_server import text_of
 
@@ -195,6 +196,25 @@ async def test_a_reader_sees_everything_and_can_do_nothing(browser):
         async with showing(browser, store, allow_submit=True, user_header="X-User", operators=["ann"]) as run:
             await run(look)
         browser.call("Network.disable")
+
+
+async def test_an_agent_that_cannot_work_comes_first_and_its_spending_is_shown(browser):
+    app = App(store := MemoryStore())
+    budget = Budget(requests=1, input_price=3, output_price=15)
+    clerk = app.add(HOSTILE, LLMAgent, ScriptedProvider([Reply("Done.", usage=USAGE)]), budget=budget)
+
+    def steps(visit):
+        why = f"{HOSTILE.strip().replace('/', '_')} cannot work: its budget (requests = 1) is used up"
+        browser.see(why, "[data-key=needs]")
+        browser.see("1 thing needs you")  # its task is not listed again
+        visit("agents", "Agents")
+        browser.see(why, ".agent .error")
+        browser.see("1,200\n80\n0.0048", "[data-key=spending]")
+
+    async with app.workers(), showing(browser, store) as run:
+        await clerk.ask("One")
+        await clerk.submit("Two").stored()
+        await run(steps)
 
 
 def test_now_fits_one_screen_in_an_incident(browser):

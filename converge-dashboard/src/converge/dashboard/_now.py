@@ -67,12 +67,13 @@ def _needs(view: StoreView, agents: list[AgentStatus], groups: list[_Group]) -> 
     stuck = [
         group
         for group in groups
-        if group.reason.level is Level.STUCK and group.reason.code != "approval"
+        if group.reason.level is Level.STUCK and group.reason.code not in ("approval", "blocked")  # each has its row
         if group.reason.blocker is None or group.reason.blocker not in asking
     ]
+    unable = {agent.name: agent for agent in agents if agent.last_error and agent.blocked != "waiting"}
     kinds: list[list[tuple[str, object]]] = [
         [("approval", approval) for approval in approvals],
-        [("agent", agent) for agent in {agent.name: agent for agent in agents if agent.last_error}.values()],
+        [("agent", agent) for agent in unable.values()],
         [("tasks", group) for group in stuck],
         [("tasks", group) for group in groups if group.reason.level is Level.FAILED],
     ]
