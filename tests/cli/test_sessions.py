@@ -195,7 +195,7 @@ def test_an_open_turn_stops_the_erasure_and_a_cancelled_one_writes_nothing_back(
         await entered.wait()
         report = operator.forget(ANN)
         assert (report.count, report.histories, [*report.left]) == (0, 0, [slow.id])
-        assert "converge cancel --session" in report.left[slow.id]
+        assert "cancel it, and repeat" in report.left[slow.id]
         operator.cancel(ANN)
         assert operator.forget(ANN).count == 2
         released.set()

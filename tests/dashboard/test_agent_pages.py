@@ -7,9 +7,11 @@ from urllib.parse import quote
 import pytest
 
 from converge.app import App
+from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.message import Message
 from converge.core.task import Task
+from converge.dashboard._access import Rights
 from converge.dashboard._pages import Pages
 from converge.dashboard._replay import REPLAY_KEY, summarize
 from converge.dashboard._sessions import markdown
@@ -71,17 +73,21 @@ async def test_a_person_reads_a_session_approves_chats_and_erases_it(browser):
         browser.see(f"How can I help?{HOSTILE}", ".answer")
         browser.see('Handed to billing\n\nCalled find_order { "number": 7 }', ".chat")
         browser.see("desk lamp", ".answer strong")
+        browser.see("billing · ", ".chat > li:nth-child(2) > small")
+        browser.see("Asked for refund", ".chat > li:nth-child(3)")
+        assert browser.text(".chat").count("Handed to") == 1
         browser.type("[name=question]", f"And my order 8?{HOSTILE}")
         browser.click("[name=approve]")
         browser.press("\r")
         browser.see("will be back on your card", ".chat")
+        browser.see("Called refund", ".chat > li:nth-child(3)")
         browser.evaluate("document.querySelector('[name=question]').focus()")  # its text has outlasted the updates
         browser.press("\r\r")
         browser.see("I am sorry", ".chat > li:nth-child(4) .answer")
         browser.see(f"And my order 8?{HOSTILE}", ".chat > li:last-child")
         assert (browser.count(".chat > li"), browser.evaluate("document.activeElement.value")) == (4, "")
         browser.click("[name=forget]")
-        browser.see("Erase this conversation, with 4 tasks?", "dialog[open]")
+        browser.see("Erase this conversation?", "dialog[open]")
         browser.press("\r")
         browser.see("Erased the history of the conversation.", "#toast")
         browser.see("The store has no task of this session.")
@@ -124,7 +130,7 @@ async def test_a_timeline_and_the_map_show_who_did_what_and_an_event_is_answered
         assert set(browser.evaluate("[...document.querySelectorAll('.map g title')].map(it => it.textContent)")) == {
             "order to label: 2 subtasks",
             "order to support: 2 subtasks",
-            "support to billing: 2 handoffs",
+            "support to billing: 1 handoff",
             *(f"carriers to {name}: 2 bids, 2 votes" for name in ("post", "courier", "drone")),
             f"{HOSTILE} to post: 1 message",
         }
@@ -217,6 +223,23 @@ async def test_an_agent_that_cannot_work_comes_first_and_its_spending_is_shown(b
         await run(steps)
 
 
+async def test_a_denied_call_is_not_shown_as_made_and_a_form_outlasts_its_worker():
+    pages = Pages(store := MemoryStore())
+
+    def shown(page, **query):
+        return text_of(pages.render(page, query, Rights.SUBMIT))
+
+    async with open_company(store):
+        [approval] = StoreView(store).approvals()
+        Approvals(store).deny(approval.id, by="carol", reason="refunded in May")
+        await asyncio.to_thread(wait_until, lambda: "refunded in May" in shown("session", name="ann"))
+        assert "Asked for refund" in shown("session", name="ann")
+        assert "Start order" in shown("start", name="order")
+    await asyncio.to_thread(
+        wait_until, lambda: "Start order No worker offers order now" in shown("start", name="order")
+    )
+
+
 def test_now_fits_one_screen_in_an_incident(browser):
     tasks = TaskManager()
     fill(tasks.store)
@@ -254,7 +277,9 @@ def test_a_models_answer_loads_nothing_and_hides_nothing(answer, html):
 def test_a_cycle_of_handoffs_is_on_the_map_once():
     tasks = TaskManager()
     for task_id, name, parent in [("a", "triage", None), ("b", "billing", "a"), ("c", "triage", "b")]:
-        constraints = {"session": "ann"} if parent is None else {"session": "handoff 1", "parent": [parent, None]}
+        constraints = (
+            {"session": "ann"} if parent is None else {"session": f"handoff {task_id}", "parent": [parent, None]}
+        )
         tasks.submit(Task(task_id, "Hi", required_capabilities=[name], constraints=constraints))
     page = Pages(tasks.store).render("agents", {})
     assert page.count("<rect") == 2

@@ -9,7 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -22,7 +22,7 @@ from converge.core.plain import has_too_many_values, parse_json, to_json
 from converge.dashboard._access import Access, Rights
 from converge.dashboard._operations import OPERATIONS, Call, Operation
 from converge.dashboard._schemas import Refused, Task
-from converge.inspection import StoreView
+from converge.inspection import Status, StoreView
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -178,7 +178,8 @@ def _query(request: Request, kind: type[msgspec.Struct]) -> object:
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise ValueError(f"invalid query: {error}; it takes {', '.join(kind.__struct_fields__) or 'none'}") from None
+        choices = get_args(Status) if "$.status" in str(error) else kind.__struct_fields__
+        raise ValueError(f"invalid query: {error}; it takes {', '.join(choices) or 'none'}") from None
 
 
 def json_error(error: Exception) -> Response:

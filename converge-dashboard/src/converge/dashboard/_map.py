@@ -43,7 +43,8 @@ def draw_map(view: StoreView, tasks: list[TaskSummary]) -> Map:
 def _contacts(view: StoreView, tasks: list[TaskSummary]) -> Iterator[tuple[_Node, _Node, str]]:
     """Yield who asked, who was asked, and for what."""
     by_id = {task.id: task for task in tasks}
-    for task in tasks:
+    handed = {task.session: task for task in tasks if is_handoff(task)}  # all later turns pass the same way
+    for task in [*handed.values(), *(task for task in tasks if not is_handoff(task))]:
         if (parent := by_id.get(task.parent_id or "")) is not None:
             yield _Node(function_of(parent)), _Node(function_of(task)), "handoff" if is_handoff(task) else "subtask"
     for poll in view.describe_polls(limit=_MAX_POLLS):

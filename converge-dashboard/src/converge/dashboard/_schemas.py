@@ -115,6 +115,7 @@ class Approval(Struct):
     decision: Object
     agent_id: str
     task_id: str | None
+    session: str | None
     asked_at: float
     deadline: float
     needs: int

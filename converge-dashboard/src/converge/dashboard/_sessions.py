@@ -9,20 +9,31 @@ from markdown_it import MarkdownIt
 from markupsafe import Markup
 
 from converge.core.text import printable
-from converge.dashboard._timeline import Timeline, is_handoff
+from converge.dashboard._timeline import Timeline, function_of, is_handoff
 from converge.inspection import Selector
 
 if TYPE_CHECKING:
     from converge.inspection import StoreView, TaskSummary
 
 _MAX_TURNS = 200
+_TRANSFER = "transfer_to_"  # begins the name of a tool that hands a conversation over
 _MAX_CACHED = 2_000  # turns
 
 
-class _Events(NamedTuple):
-    """What happened in a turn. An event is a kind ("tool" or "handoff"), a name, and the arguments of a tool."""
+class _Event(NamedTuple):
+    """A "handoff" to an agent, or a call of a tool, whose `kind` is the status of its step."""
 
-    events: list[tuple[str, str, Any]]
+    kind: str
+    name: str
+    arguments: Any = None
+    error: str | None = None
+
+
+class _Events(NamedTuple):
+    """What happened in a turn, and which `agent` had it last."""
+
+    events: list[_Event]
+    agent: str
     usage: dict[str, Any]
     seconds: float
 
@@ -63,12 +74,20 @@ class Sessions:
 
 
 def _events_of(timeline: Timeline) -> _Events:
-    events: list[tuple[str, str, Any]] = []
+    events, agent = list[_Event](), function_of(timeline.spans[0].task)
+    steps = [span for span in timeline.spans if span.kind == "step"]
     for span in timeline.spans:
-        events += [("tool", name, arguments) for name, arguments in span.calls if not name.startswith("transfer_to_")]
-        if span.kind == "handoff":
-            events.append(("handoff", span.name, None))
-    return _Events(events, timeline.work["usage"], timeline.seconds)
+        agent = span.name if span.kind == "handoff" else agent
+        for name, arguments in span.calls:
+            step = next((step for step in steps if (step.task.id, step.name) == (span.task.id, name)), None)
+            if step is not None:
+                steps.remove(step)
+            status, error = ("unknown", None) if step is None else (step.status, step.texts.get("Error"))
+            if name.startswith(_TRANSFER) and error is None:
+                events.append(_Event("handoff", name.removeprefix(_TRANSFER)))
+            else:
+                events.append(_Event(status, name, arguments, error))
+    return _Events(events, agent, timeline.work["usage"], timeline.seconds)
 
 
 class _Markdown(MarkdownIt):

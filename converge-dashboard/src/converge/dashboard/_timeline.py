@@ -76,7 +76,9 @@ class Timeline:
         children = self._view.tasks_by_id([item["id"] for item in work["subtasks"]["items"] if not item["depth"]])
         unfolds = len(children) <= self._may_unfold  # all of them, or none
         self._may_unfold -= len(children) if unfolds else 0
-        groups = [[self._step(task, step, _traceback(work), depth)] for step in work["steps"]["items"]]
+        steps = [self._step(task, step, _traceback(work), depth) for step in work["steps"]["items"]]
+        _end_refused(steps)
+        groups = [[step] for step in steps]
         groups += [self._subtask(child, depth, unfolds=unfolds) for child in children]
         return [span for group in sorted(groups, key=lambda group: group[0].start) for span in group]
 
@@ -101,7 +103,7 @@ class Timeline:
                 span.texts = _given({"Error": error, "Traceback": traceback if has_failed_task else None})
             case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()} as reply}:
                 _describe_reply(span, reply)
-            case {"result": {"status": "failed" | "denied", "value": _, "error": str(error)}}:  # of a model's tool
+            case {"result": {"status": str(), "value": _, "error": str(error)}}:  # of a model's tool
                 span.status, span.texts = "failed", {"Error": error}
             case {"result": {"status": "done", "value": result, "error": None}} | {"result": result}:
                 span.texts = {} if result is None else {"Result": _text(result)}
@@ -122,6 +124,16 @@ def function_of(task: TaskSummary) -> str:
 def is_handoff(task: TaskSummary) -> bool:
     """Return whether a task continues a conversation that another agent has handed over."""
     return task.parent_id is not None and (task.session or "").startswith("handoff ")
+
+
+def _end_refused(steps: list[Span]) -> None:
+    """End each step with the refusal of its approval. In the journal such a step has no end."""
+    unended: dict[str, Span] = {}  # the latest of each name
+    for span in steps:
+        if span.kind == "step" and span.status not in ("done", "undone", "failed"):
+            unended[span.name] = span
+        elif span.kind == "approval" and span.status == "failed" and (step := unended.pop(span.name, None)):
+            step.status, step.end, step.texts = "refused", span.end, span.texts
 
 
 def _describe_reply(span: Span, reply: dict[str, Any]) -> None:
