@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
-from converge.app._added_agents import PluginAgent
-from converge.app._client import Client
+from converge.app._added_agents import AppAgent, PluginAgent
+from converge.app._client import Client, NotOpen
 from converge.application._program_config import ProgramAgent
 from converge.application.config import AgentConfig
 from converge.core._store.memory import MemoryStore
+from converge.core.plain import check_text
 from converge.core.text import did_you_mean
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
+    from converge.app._app import App
     from converge.application.config import Config
 
 
@@ -36,6 +38,19 @@ def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: b
     if name not in found.capabilities:
         raise ConfigError(found.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
     return _elsewhere(name, found.pools, found.options.get("hidden"))
+
+
+def agent_by_name(name: str, app: App | None = None) -> AppAgent:
+    """Return the agent or capability `name`, which runs elsewhere, to submit tasks to. It need not be running yet.
+
+    Its tasks go to the store of `app`. Without `app`, only an async task or an agent can submit them.
+    """
+    check_text(name, "the name")
+
+    def refuse() -> NoReturn:
+        raise NotOpen(f"only an async task or an agent knows in which store {name} works; elsewhere pass the app too")
+
+    return PluginAgent(Client(refuse) if app is None else app._client, name, name, {})
 
 
 def _elsewhere(name: str, pools: list[str], hidden: object) -> PluginAgent:

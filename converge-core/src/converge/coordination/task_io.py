@@ -1,7 +1,9 @@
-"""Send events to a task and read what it emits, without importing its function."""
+"""Send events to a task, read its inputs and stream, and keep records with it, without importing its function."""
 
 from converge._features.streams.events import send_event
 from converge._features.streams.notes import TaskNotes, awaited_events
 from converge._features.streams.reader import TaskStream
+from converge.coordination._attachments import attach, attachment_key
+from converge.core._exact_form import plain_inputs
 
-__all__ = ["TaskNotes", "TaskStream", "awaited_events", "send_event"]
+__all__ = ["TaskNotes", "TaskStream", "attach", "attachment_key", "awaited_events", "plain_inputs", "send_event"]

@@ -1,0 +1,33 @@
+"""Records that a plugin keeps with a task. They share the family of memos, so they go when the task goes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.core._lineage import once_key_of
+from converge.core._store.task_layout import MEMO, owned
+from converge.core.store import versioned
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.core.store import Store
+    from converge.core.task import Task
+
+
+def attachment_key(task: Task, name: str) -> str:
+    """Return the key of the attachment `name`, which a task shares with its retries. It ends with `name`."""
+    return f"{_prefix(task)}+{name}"
+
+
+def attach(store: Store, task: Task, name: str, value: Plain) -> str:
+    """Store a record that retention and `converge forget` delete with `task`, and return its key. Blocks.
+
+    Begin `name` with that of your plugin. Any process may then read and change the record under that key.
+    """
+    key = attachment_key(task, name)
+    versioned(store).put_many({_prefix(task) + "0": {}, key: value})  # see `owned`
+    return key
+
+
+def _prefix(task: Task) -> str:
+    return owned(MEMO, once_key_of(task.id, task.constraints))
