@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-nats converge-websocket converge-otel converge-llm converge-mcp converge-acp converge-dashboard
+DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-nats converge-websocket converge-otel converge-llm converge-mcp converge-acp converge-dashboard converge-guests
 ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents converge-a2a  # they bring frameworks that the demo does not need
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all

@@ -35,7 +35,7 @@ pytest_plugins = ["tests.windows"] if os.name == "nt" else []
 
 WORKER = os.environ.get("PYTEST_XDIST_WORKER")
 MEMORY = Path("/dev/shm")
-SHARED_FOLDERS = ("tests/llm/providers", "tests/packaging", "tests/storage_postgres")
+SHARED_FOLDERS = ("tests/guests", "tests/llm/providers", "tests/packaging", "tests/storage_postgres")
 """Folders whose files share something costly: vendors' SDKs, the wheels, a server."""
 
 

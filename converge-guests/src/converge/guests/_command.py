@@ -1,0 +1,307 @@
+"""`converge guests`. Each command imports what it needs, since `converge --help` loads this module."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import re
+import signal
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+import click
+
+from converge.application import NamedStore, find_config, named_store
+from converge.core.text import printable, read_text
+from converge.observability.http import Address
+from converge.observability.logging import configure_logging
+from converge.ops import Operator, parse_duration
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Iterator
+
+    from converge.core.store import Store
+    from converge.guests._messages import Kind, Pass, ReceiptFile
+
+_MAX_FILE_BYTES = 256 * 1024 * 1024
+_store = click.option("--store", help="The host's store.  [env: CONVERGE_STORE; default: that of converge.toml]")
+_key = click.option(
+    "--key",
+    "key_file",
+    type=Path,
+    help="The host's key, the same on all gateways.  [default: .converge/guests/host.pem]",
+)
+
+
+def _duration(text: str) -> float:
+    if (seconds := parse_duration(text)) <= 0:
+        raise ValueError("it must be above 0")
+    return seconds
+
+
+def _key_id(text: str) -> str:
+    if not re.fullmatch(r"[0-9a-f]{64}", text):
+        raise ValueError(f"the id of a key has 64 hex digits, unlike {text!r:.80}")
+    return text
+
+
+def _pin(text: str) -> tuple[str, str]:
+    name, _, key = text.rpartition("=")
+    if not name:
+        raise ValueError("write the guest's name and the id of its key, as NAME=KEY")
+    return name, _key_id(key)
+
+
+def _host_key(named: NamedStore, given: Path | None) -> Path:
+    return given or named.state / "guests" / "host.pem"
+
+
+@contextmanager
+def _opened(store: str | None, key_file: Path | None = None) -> Iterator[tuple[Store, Path]]:
+    named = named_store(store)
+    with named.open(create=False) as opened:
+        yield opened, _host_key(named, key_file)
+
+
+def _until_stopped(main: Coroutine[Any, Any, None]) -> None:
+    async def run() -> None:
+        with suppress(NotImplementedError):  # on Windows
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)  # type: ignore[union-attr]  # this one
+        await main
+
+    try:
+        asyncio.run(run())
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        raise SystemExit(130) from None  # as `converge run` does
+
+
+@click.group()
+def guests() -> None:
+    """Let agents without access to the store work, bid and vote."""
+
+
+@guests.command()
+@click.option(
+    "--listen",
+    "address",
+    type=Address.parse,
+    metavar="HOST:PORT",
+    default="127.0.0.1:8470",
+    show_default=True,
+    help="Where to serve, on loopback.",
+)
+@click.option("--url", help="Where guests reach it through your TLS proxy, such as https://hub.example.org.")
+@_key
+@_store
+def serve(address: Address, url: str | None, key_file: Path | None, store: str | None) -> None:
+    """Run a gateway. Any number may run on one store."""
+    from converge.application.config import Config, load_config
+    from converge.guests import _serving
+    from converge.guests._connection import check_url
+
+    if not address.is_local:
+        raise click.UsageError(
+            f"other machines can reach {address}, and a gateway has no TLS. Listen on 127.0.0.1, put a TLS proxy on "
+            "the same machine, and give its address as --url."
+        )
+    if url is not None:
+        check_url(url := url.rstrip("/"))
+    named, file = named_store(store), find_config()
+    config = named.config or (Config(store=named.table) if file is None else load_config(file, [named.setting]))
+    log_file = None if config.log.file is None else config.folder / config.log.file
+    configure_logging(config.log.level, json=config.log.format == "json", file=log_file)
+
+    async def main(opened: Store) -> None:
+        async with _serving.serve(config, opened, address, url=url, key_file=_host_key(named, key_file)) as (at, host):
+            click.echo(f"Serving guests on {at}. The host's id is {host}")
+            await asyncio.Future()
+
+    with named.open(create=True) as opened:
+        if not opened.shared:
+            raise click.UsageError(f"{named.where}: a gateway needs a store that processes share, such as SQLite")
+        _until_stopped(main(opened))
+
+
+@guests.command()
+@click.argument("name")
+@click.option(
+    "--may",
+    multiple=True,
+    default=["work"],
+    type=click.Choice(["work", "bid", "vote"]),
+    help="What it may do; repeat it. Bids and votes also need a seat.  [default: work]",
+)
+@click.option("--does", multiple=True, metavar="FUNCTION", help="Also give it the tasks of this function; repeat it.")
+@click.option("--slots", default=4, type=click.IntRange(1, 50), show_default=True, help="Its tasks at a time.")
+@click.option("--rate", default=100, type=click.IntRange(1, 10_000), show_default=True, help="Its requests a second.")
+@click.option("--valid", default="24h", type=_duration, metavar="TIME", show_default=True, help="To use the code.")
+@click.option("--expires", default="90d", type=_duration, metavar="TIME", show_default=True, help="The guest's stay.")
+@click.option("--replace", "replaces", is_flag=True, help="End the invitation that NAME has, as to renew it.")
+@_store
+def invite(
+    name: str,
+    may: tuple[Kind, ...],
+    does: tuple[str, ...],
+    slots: int,
+    rate: int,
+    valid: float,
+    expires: float,
+    replaces: bool,
+    store: str | None,
+) -> None:
+    """Print an invitation for NAME. Whoever uses it first is the guest, so send it like a password."""
+    from converge.guests import _invitations
+
+    with _opened(store) as (opened, _):
+        scope: dict[str, Any] = {"may": may, "does": does, "slots": slots, "rate": rate}
+        click.echo(_invitations.invite(opened, name, **scope, valid_sec=valid, stay_sec=expires, replaces=replaces))
+
+
+@guests.command()
+@click.argument("name")
+@click.option("--reason", help="The reason, for the audit trail.")
+@_store
+def revoke(name: str, reason: str | None, store: str | None) -> None:
+    """End the access of the guest NAME. Its tasks go back, and its receipts stay."""
+    from converge.guests import _invitations
+
+    with _opened(store) as (opened, _):
+        _invitations.revoke(opened, name, reason)
+    click.echo(f"Revoked {name}.")
+
+
+@guests.command("list")
+@click.option("--json", "as_json", is_flag=True, help="Print all fields as JSON, with the whole ids of the keys.")
+@_store
+def list_guests(as_json: bool, store: str | None) -> None:
+    """List the guests, and who has invited and revoked them."""
+    from converge.guests import _invitations
+
+    with _opened(store) as (opened, _):
+        rows = _invitations.describe(opened) if as_json else _invitations.overview(opened)
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+    elif not rows:
+        click.echo("there is no guest; add one with `converge guests invite NAME`", err=True)
+    else:
+        lines = [[*rows[0]], *([printable(text) for text in row.values()] for row in rows)]
+        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        click.echo("\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines))
+
+
+@guests.command()
+@click.option("--lost", is_flag=True, help="The old key is gone. Start anew: this revokes all guests.")
+@_key
+@_store
+def rotate(lost: bool, key_file: Path | None, store: str | None) -> None:
+    """Replace the host's key. Guests go on, and old receipts still verify.
+
+    Copy the key's file to the other gateways afterwards. They answer no guest until they have it.
+    """
+    from converge.guests import _invitations, _keys
+    from converge.guests._records import Records
+
+    with _opened(store, key_file) as (opened, file):
+        host = _keys.rotate(Records(opened), file, is_lost=lost)
+        Operator(opened).record("rotate", f"the host's key to {host[:16]}")
+        for guest in _invitations.describe(opened) if lost else ():
+            _invitations.revoke(opened, guest["name"], "the host's key was lost")
+    click.echo(f"The host's id is now {host}\nCopy {file} to the other gateways, if you have any.")
+
+
+@guests.command()
+@click.argument("program")
+@click.argument("invitation", envvar="CONVERGE_INVITATION")
+@click.option("--offer", multiple=True, metavar="NAME", help="A function or agent for the host.  [default: all]")
+@click.option("--agent", metavar="NAME", help="The agent that votes, bids and is asked.  [default: the only one]")
+@click.option("--state", type=Path, default=".converge/guests", show_default=True, help="For its key and receipts.")
+def join(program: str, invitation: str, offer: tuple[str, ...], agent: str | None, state: Path) -> None:
+    """Run the app of PROGRAM as a guest. Start it again with the same INVITATION  [env: CONVERGE_INVITATION].
+
+    The host can run what the guest offers with any inputs.
+    """
+    from converge.application import import_app
+    from converge.guests._connection import Connection, Invitation
+    from converge.guests._jobs import Jobs
+    from converge.guests._tokens import GuestError, Signer
+    from converge.guests._visit import Visit
+
+    configure_logging("warning")
+    invited = Invitation.parse(invitation)
+    jobs = Jobs(import_app(program), offer, agent)
+    signer = Signer.of_file(state / f"{invited.name}@{urlsplit(invited.url).hostname}.pem", create=True)
+    (folder := state / "receipts").mkdir(0o700, exist_ok=True)
+
+    def announce(scope: Pass) -> None:
+        polls = [kind for kind in scope.may if kind != "work"]
+        if polls and jobs.speaker is None and jobs.agents:
+            raise GuestError(f"this guest may {' and '.join(polls)}; choose the agent that does with --agent")
+        click.echo(f"Joined as {scope.name}, and may {', '.join(scope.may)}. Offers: {', '.join(jobs.offers)}.")
+        click.echo(f"Its key's id is {scope.key}")
+        warnings = [f"the host has tasks of {name}, which is not offered" for name in {*scope.does} - {*jobs.offers}]
+        if polls and jobs.speaker is None:
+            warnings.append("the app has no agent, so it abstains and passes")
+        if not jobs.app.tasks.store.shared:
+            warnings.append("its store is in memory, so a restart repeats open tasks; set CONVERGE_STORE to keep them")
+        for warning in warnings:
+            click.echo(printable(f"Warning: {warning}."), err=True)
+
+    async def main() -> None:
+        connection = Connection(invited, signer)
+        try:
+            await Visit(connection, jobs, folder).run(announce)
+        finally:
+            await connection.close()
+
+    _until_stopped(main())
+
+
+@guests.command()
+@click.argument("about", metavar="ID")
+@_key
+@_store
+def receipt(about: str, key_file: Path | None, store: str | None) -> None:
+    """Print the receipts of a task, a ballot or an auction. They hold what each guest was asked, and its answer."""
+    from converge.guests._export import export
+    from converge.guests._tokens import payload_of
+
+    with _opened(store, key_file) as (opened, file):
+        click.echo(payload_of(export(opened, file, about)))
+
+
+@guests.command()
+@click.argument("files", nargs=-1, required=True, type=click.File("rb"))
+@click.option("--host", required=True, type=_key_id, metavar="KEY", help="The host's id, now or before a rotation.")
+@click.option("--pin", "pins", multiple=True, type=_pin, metavar="NAME=KEY", help="A guest's id, as it has told you.")
+def verify(files: tuple[io.BufferedReader, ...], host: str, pins: tuple[tuple[str, str], ...]) -> None:
+    """Check receipts, and count ballots and auctions again. It needs no store and no network.
+
+    The exit code is 1 unless all of it holds.
+    """
+    from converge.guests._tokens import GuestError
+    from converge.guests._verify import Verification
+
+    if len(dict(pins)) < len({*pins}):
+        raise click.UsageError("--pin gives two keys for one name")
+    try:
+        checked = Verification([*map(_read_receipts, files)], host, dict(pins))
+    except GuestError as error:
+        raise click.ClickException(printable(f"not verified: {error}")) from None
+    for heading, lines in (("Verified:", checked.proven), ("On the host's word:", checked.assumed or ["nothing"])):
+        click.echo("\n  ".join([heading, *map(printable, lines)]))
+
+
+def _read_receipts(file: io.BufferedReader) -> ReceiptFile:
+    from converge.guests._messages import ReceiptFile
+    from converge.guests._tokens import GuestError, parse
+
+    if len(data := file.read(_MAX_FILE_BYTES + 1)) > _MAX_FILE_BYTES:
+        raise GuestError(f"{file.name} has more than {_MAX_FILE_BYTES:,} bytes")
+    try:
+        text = read_text(io.BytesIO(data), name=file.name)  # a shell on Windows may have saved it as UTF-16
+    except ValueError as error:
+        raise GuestError(str(error)) from None
+    return parse(text.encode(), f"file {file.name}", ReceiptFile)

@@ -1,0 +1,128 @@
+"""A guest's signed requests to its host. Each is repeated until the host accepts or refuses it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+import time
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urlsplit
+
+import httpx2
+
+from converge.core.text import printable
+from converge.guests._keys import chain_of
+from converge.guests._tokens import MAX_REQUEST_BYTES, GuestError, Signer
+from converge.observability.http import is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.guests._messages import Request
+
+_INVITATION = re.compile(r"(https?://[^#\s]+)#([0-9a-f]{64})\.([a-z0-9_-]{1,40})\.([\w-]{32})")
+_TIMEOUT_SEC = 20.0  # a poll takes 12
+_FIRST_PAUSE_SEC, _LAST_PAUSE_SEC = 0.05, 3.0
+_MAX_RESPONSE_BYTES = 128 * 1024 * 1024
+_log = logging.getLogger("converge.guests")
+
+
+class Invitation(NamedTuple):
+    """Where the host is, the id of its key, the guest's name, and the code that admits one key."""
+
+    url: str
+    host: str
+    name: str
+    code: str
+
+    @classmethod
+    def parse(cls, text: str) -> Invitation:
+        """Raises `GuestError`, which does not quote the code."""
+        if (parts := _INVITATION.fullmatch(text.strip())) is None:
+            raise GuestError("this is no whole invitation. It reads https://…#HOST.NAME.CODE; put it in quotes.")
+        check_url(parts[1])
+        return cls(*parts.groups())
+
+
+def check_url(url: str) -> None:
+    """Raise `GuestError` unless the URL has HTTPS, or stays on this machine."""
+    try:
+        parts = urlsplit(url)
+        is_valid = bool(parts.hostname) and parts.port != 0 and not (parts.query or parts.fragment)
+    except ValueError:
+        is_valid = False
+    if not is_valid or parts.scheme not in ("http", "https"):
+        raise GuestError(f"{url!r} is no URL such as https://hub.example.org")
+    if parts.scheme == "http" and not is_loopback(parts.hostname or ""):
+        raise GuestError(f"{url} has no TLS. Plain HTTP is for loopback only; use a proxy with an https URL.")
+
+
+class Connection:
+    """Use it on one event loop, and close it."""
+
+    def __init__(self, invitation: Invitation, signer: Signer) -> None:
+        self.invitation, self.signer = invitation, signer
+        self.host_keys = [invitation.host]  # the last one signs
+        self.rotations: list[tuple[str, str]] = []
+        self._clock_offset = 0.0
+        self._is_failing = False
+        uses_proxies = invitation.url.startswith("https:")  # those of the environment, which plain HTTP must not reach
+        self._client = httpx2.AsyncClient(timeout=_TIMEOUT_SEC, trust_env=uses_proxies)
+
+    async def close(self) -> None:
+        """Close its sockets."""
+        await self._client.aclose()
+
+    def now(self) -> float:
+        """Return the host's time."""
+        return time.time() + self._clock_offset
+
+    async def post(self, kind: str, make: Callable[[], Request]) -> tuple[str, dict[str, Any]]:
+        """Return the token that the host has accepted, and its response. Raises `GuestError` if it refuses."""
+        pause = _FIRST_PAUSE_SEC
+        while True:
+            if len(token := self.signer.sign(kind, make())) > MAX_REQUEST_BYTES:
+                raise GuestError(f"a signed {kind} has at most {MAX_REQUEST_BYTES:,} bytes", 413)
+            try:
+                status, answer = await self._send(kind, token)
+            except (httpx2.HTTPError, TimeoutError) as error:
+                status, answer = 503, {"error": str(error) or type(error).__name__}
+            problem = printable(f"{answer.get('error')}"[:300])
+            if status == 200 and self._follow_rotations(answer):
+                if self._is_failing:
+                    _log.warning("the host answers again")
+                self._is_failing = False
+                return token, answer
+            if 400 <= status < 500 and status not in (408, 429):
+                raise GuestError(problem, status)
+            if pause >= 1 and status != 429 and not self._is_failing:
+                self._is_failing = True
+                _log.warning("cannot reach %s (%s); trying again until it answers", self.invitation.url, problem)
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _LAST_PAUSE_SEC)
+
+    async def _send(self, kind: str, token: str) -> tuple[int, dict[str, Any]]:
+        body = bytearray()
+        async with self._client.stream("POST", f"{self.invitation.url}/{kind}", content=token) as response:
+            async for chunk in response.aiter_bytes():
+                body += chunk
+                if len(body) > _MAX_RESPONSE_BYTES:
+                    raise GuestError(f"the host's response has more than {_MAX_RESPONSE_BYTES:,} bytes", 502)
+        try:
+            answer = json.loads(body)
+            self._clock_offset = answer["now"] - time.time()
+        except (ValueError, TypeError, KeyError):  # a proxy's own page; it says nothing for good, but about the size
+            status = response.status_code
+            return 413 if status == 413 else 503, {"error": f"HTTP {status} from something other than a gateway"}
+        return response.status_code, answer
+
+    def _follow_rotations(self, answer: dict[str, Any]) -> bool:
+        """Take the host's new key. Return False for a response that is behind a rotation which this has seen."""
+        rotations = [(by_old, by_new) for by_old, by_new in answer.get("rotations", self.rotations)]
+        if rotations[: len(self.rotations)] != self.rotations:
+            return False
+        if rotations != self.rotations:
+            self.host_keys, self.rotations = chain_of(self.invitation.host, rotations), rotations
+        return True

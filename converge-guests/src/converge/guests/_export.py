@@ -1,0 +1,87 @@
+"""The receipts of a task, a ballot or an auction that has ended, with the host's word on its outcome."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination.ballots import PoolBallots
+from converge.coordination.bidding import BiddingProtocol
+from converge.coordination.pool_manager import PoolManager
+from converge.coordination.task_io import attachment_key
+from converge.coordination.task_manager import TaskManager
+from converge.core.plain import same
+from converge.core.task import Task, TaskState
+from converge.guests._keys import current_signer, host_of
+from converge.guests._messages import (
+    Answer,
+    Ask,
+    AuctionOutcome,
+    BallotOutcome,
+    Outcome,
+    Receipt,
+    ReceiptFile,
+    TaskOutcome,
+)
+from converge.guests._records import Host, Records, StoredReceipt, vote_prefix
+from converge.guests._terms import salt_of
+from converge.guests._tokens import GuestError, open_token
+from converge.inspection import StoreView
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from converge.core.store import Store
+
+
+def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
+    """Return the file for the task, ballot or auction whose id is `start`, or begins with it. Raises `GuestError`."""
+    records, tasks = Records(store), TaskManager(store)
+    host = host_of(records)
+    signer = current_signer(host, key_file)
+    polls = {poll["id"]: poll for poll in StoreView(store).describe_polls(limit=sys.maxsize // 2)}
+    ids = [*tasks.find_ids(start), *(poll_id for poll_id in polls if poll_id.startswith(start))]
+    if start not in ids and len(ids) != 1:
+        problem = (
+            f"{len(ids):,} ids begin with {start!r}" if ids else f"no task, ballot or auction has the id {start!r}"
+        )
+        raise GuestError(f"{problem}; `converge tasks` and `converge pools show` list them")
+    about = start if start in ids else ids[0]
+    task = None if about in polls else tasks.get_task(about)
+    if not (polls[about]["closed_at"] if task is None else task.state.is_final):
+        raise GuestError(f"{about} has not ended yet")
+    prefix = vote_prefix(about) if task is None else attachment_key(task, "guests:")
+    stored = [Receipt(*each.tokens) for each in records.under(prefix, StoredReceipt).values() if each.tokens]
+    receipts = [receipt for receipt in stored if open_token(receipt.answer, "answer", Answer).said.about == about]
+    if not receipts:
+        raise GuestError(f"no guest has answered in {about}, so it has no receipt")
+    outcome = _of_poll(store, host, polls[about], receipts) if task is None else _of_task(task, receipts)
+    return ReceiptFile(receipts, host.rotations, signer.sign("outcome", outcome))
+
+
+def _of_task(task: Task, receipts: list[Receipt]) -> TaskOutcome:
+    answers: list[Answer] = [open_token(receipt.answer, "answer", Answer).said for receipt in receipts]
+    values = {answer.id: answer.value for answer in answers if not isinstance(answer.error, str)}
+    used = [
+        ask_id for ask_id, value in values.items() if task.state is TaskState.COMPLETED and same(value, task.result)
+    ]
+    return TaskOutcome(task.id, task.state.value, used[0] if used else None)
+
+
+def _of_poll(store: Store, host: Host, poll: dict[str, Any], receipts: list[Receipt]) -> Outcome:
+    if poll["kind"] == "vote":
+        ballot = PoolBallots(PoolManager(store)).get(poll["id"])
+        assert ballot is not None  # the view has just read it
+        return BallotOutcome(ballot.id, ballot.to_plain())
+    answered = [answer for answer in poll["answers"] if answer["state"] in ("bid", "passed")]
+    return AuctionOutcome(
+        about=poll["id"],
+        terms=open_token(receipts[0].ask, "ask", Ask).said.terms,
+        salt=salt_of(host, poll["id"]),
+        reserve_price=BiddingProtocol.open(store, poll["id"]).rules.reserve_price,
+        bids={answer["name"]: answer["value"] for answer in answered},
+        distrusted=[answer["name"] for answer in answered if answer["reason"] is not None],
+        missing=[answer["name"] for answer in poll["answers"] if answer not in answered],
+        winner=poll["winner"],
+        price=poll["price"],
+    )

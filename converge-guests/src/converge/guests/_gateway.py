@@ -1,0 +1,152 @@
+"""The HTTP side of the host. It keeps only counters and a copy of records, so any number of gateways can run."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from converge.core.errors import ConvergeError, StoreError
+from converge.guests import _requests
+from converge.guests._keys import current_signer
+from converge.guests._limits import STRANGER_RATE, STRANGERS, Limits
+from converge.guests._messages import Answer, Join, Poll, Progress, Request
+from converge.guests._tokens import GuestError, Signer, claimed_key, open_token
+from converge.guests._watch import Watch, wait_for
+from converge.observability.http import Response
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.guests._records import Host
+
+POLL_SEC = 12.0
+FRESH_SEC = 10.0
+"""How far the time in a request may be from the host's."""
+_MAX_JOIN_BYTES = 4_096
+_DROP_SEC = 0.1  # a drop waits so long for an ask to go with it
+_SHAPES: dict[str, type[Request]] = {"join": Join, "poll": Poll, "progress": Progress, "answer": Answer}
+_log = logging.getLogger("converge.guests")
+
+
+class Gateway:
+    """Answers the four requests of guests, and signs with the key in `key_file`. Use it on one event loop."""
+
+    def __init__(self, watch: Watch, tasks: TaskManager, key_file: Path) -> None:
+        self._watch, self._records, self._tasks, self._key_file = watch, watch.records, tasks, key_file
+        self._limits = Limits()
+        self._signer: Signer | None = None
+        self._has_warned_of_key = False
+
+    async def handle(self, request: Any) -> Response:  # noqa: ANN401  # of an `HttpServer`
+        """Serve `POST KIND`, whose body is a token of that kind."""
+        kind, body = "/".join(request.segments), await self._limits.read(request.read_body)
+        try:
+            if request.method != "POST" or kind not in _SHAPES:
+                raise GuestError(f"post to {', '.join(_SHAPES)}", 404)
+            status, answer = 200, await self._serve(kind, body.decode("latin-1"))
+        except GuestError as refusal:
+            status, answer = refusal.status, {"error": str(refusal)}
+        except (StoreError, OSError) as error:
+            _log.warning("could not answer a %s: %s", kind, error)
+            status, answer = 503, {"error": "the host's store is not available; try again"}
+        except Exception:  # noqa: BLE001  # the guest learns nothing of it
+            _log.exception("could not answer a %s", kind)
+            status, answer = 500, {"error": "the gateway has failed; its log says why"}
+        return Response(json.dumps(answer | {"now": time.time()}), status, "application/json")
+
+    async def _serve(self, kind: str, token: str) -> dict[str, Any]:
+        said, key, payer = self._authenticate(kind, token)
+        with self._limits.serving(payer):
+            match said:
+                case Join():
+                    host, signer = self._keys()
+                    guest_pass = await asyncio.to_thread(_requests.join, self._records, signer, said, key)
+                    return {"pass": guest_pass, "rotations": host.rotations}
+                case Progress():
+                    await asyncio.to_thread(_requests.add_progress, self._records, said, key, self._place_of(said))
+                    return {}
+                case Answer():
+                    return await self._answer(said, token, key)
+            assert isinstance(said, Poll)  # the fourth kind
+            if payer == STRANGERS or _requests.needs_heartbeat(self._watch.presences.get(said.name), said):
+                await asyncio.to_thread(_requests.heartbeat, self._records, said, key)
+        if said.leaving or payer == STRANGERS:  # the copy does not have this guest yet
+            return {"asks": [], "drop": [], "rotations": self._keys()[0].rotations}
+        with self._limits.serving(payer):
+            return await self._poll(said, key)
+
+    def _authenticate(self, kind: str, token: str) -> tuple[Request, str, str]:
+        """Return what a request says, the key that has signed it, and who is charged. The cheap checks come first."""
+        watch = self._watch
+        if kind == "join" and len(token) > _MAX_JOIN_BYTES:
+            raise GuestError(f"a join has at most {_MAX_JOIN_BYTES:,} bytes", 413)
+        guest = watch.guests.get(watch.names_by_key.get(claimed_key(token, kind), STRANGERS))
+        payer = STRANGERS if guest is None else guest.name
+        self._limits.check(payer)
+        if guest is None:
+            self._limits.charge(STRANGERS, STRANGER_RATE, len(token))
+        charge = None if guest is None else partial(self._limits.charge, payer, guest.rate, len(token))
+        said, key, _ = open_token(token, kind, _SHAPES[kind], on_request=charge or (lambda: None))
+        if watch.host is None or said.host not in watch.host.keys:
+            raise GuestError("this is another host than the one in your invitation", 403)
+        if not isinstance(said, Answer) and not abs(said.at - time.time()) < FRESH_SEC:  # an answer names its ask
+            raise GuestError("your clock differs from the host's; correct `at` by `now`", 408)
+        return said, key, payer
+
+    async def _poll(self, said: Poll, key: str) -> dict[str, Any]:
+        """Wait until the guest has something to begin or to drop."""
+        watch, holding, until = self._watch, {*said.holding}, time.monotonic() + POLL_SEC
+        while True:
+            changed, presence = watch.next_change(said.name), watch.presences.get(said.name)
+            if presence is None or presence.process != said.process or not self._is_admitted(said.name, key):
+                await asyncio.to_thread(_requests.heartbeat, self._records, said, key)  # raises, unless the copy lags
+            host, signer = self._keys()
+            asks = [ask for ask in watch.asks[said.name].values() if ask.key == key]
+            new = [ask for ask in asks if ask.id not in holding and not ask.is_answered]
+            tokens = await asyncio.to_thread(_requests.signed_asks, self._records, signer, new) if new else []
+            drop = holding.difference(ask.id for ask in asks)
+            if drop:
+                until = min(until, time.monotonic() + _DROP_SEC)
+            if time.monotonic() >= until or tokens:
+                # The copy may lag behind the gateway that has delivered an ask, so the store decides.
+                is_due = drop and time.monotonic() >= until
+                drop = (
+                    holding - await asyncio.to_thread(_requests.open_ids, self._records, said.name) if is_due else set()
+                )
+                return {"asks": tokens, "drop": sorted(drop), "rotations": host.rotations}
+            await wait_for(changed, until - time.monotonic())
+
+    def _is_admitted(self, name: str, key: str) -> bool:
+        guest = self._watch.guests.get(name)
+        return guest is not None and guest.key == key and guest.why_ended() is None
+
+    async def _answer(self, said: Answer, token: str, key: str) -> dict[str, Any]:
+        host, signer = self._keys()
+        seal = partial(_requests.seal_answer, self._records, self._tasks, signer)
+        token, changes = await asyncio.to_thread(seal, said=said, token=token, key=key, place=self._place_of(said))
+        for change in changes:
+            self._watch.note(*change)
+        return {"seal": token, "rotations": host.rotations}
+
+    def _place_of(self, said: Progress | Answer) -> str | None:
+        asks = self._watch.asks.get(said.name, {})
+        return next((place for place, ask in asks.items() if ask.id == said.id), None)
+
+    def _keys(self) -> tuple[Host, Signer]:
+        """Return the host's record and the key that signs now. After a rotation, that key is read from its file."""
+        host = self._watch.host
+        assert host is not None  # `_authenticate` has checked
+        if self._signer is None or self._signer.id != host.keys[-1]:
+            try:
+                self._signer, self._has_warned_of_key = current_signer(host, self._key_file), False
+            except ConvergeError as error:
+                if not self._has_warned_of_key:
+                    _log.error("this gateway answers no guest: %s", error)
+                self._has_warned_of_key = True
+                raise GuestError("this gateway waits for the host's new key; try again", 503) from None
+        return host, self._signer

@@ -1,0 +1,105 @@
+"""Each ask becomes a task, a ballot or an auction of the guest's unchanged app, in the guest's own store."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from converge.app import App, AppPool, GiveUp, TaskFunction
+from converge.core.task import TaskState
+from converge.core.text import did_you_mean
+from converge.guests._messages import MAX_OFFERS
+from converge.guests._tokens import GuestError, digest
+from converge.inspection import TaskSubmitter
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.guests._messages import Ask
+
+
+class Jobs:
+    """What `app` offers to one host. The agent `speaker` votes, bids, and gets the tasks that name no function.
+
+    By default it offers all task functions and agents, and an only agent speaks. Raises `GuestError` for other names.
+    """
+
+    def __init__(self, app: App, offers: Sequence[str] = (), speaker: str | None = None) -> None:
+        self.app = app
+        self._functions = [name for name, each in app.agents.items() if isinstance(each, TaskFunction)]
+        self.agents = [name for name, each in app.agents.items() if hasattr(each, "returning")]
+        for flag, names, known in (
+            ("--offer", offers, self._functions + self.agents),
+            ("--agent", [speaker], self.agents),
+        ):
+            for name in names:
+                if name is not None and name not in known:
+                    raise GuestError(f"{flag}: the app has no such {name!r}.{did_you_mean(name, known)}")
+        self.offers = [*dict.fromkeys(offers or self._functions + self.agents)]
+        if len(self.offers) > MAX_OFFERS:
+            raise GuestError(f"a guest offers at most {MAX_OFFERS} functions; choose some with --offer")
+        offered_agents = [name for name in self.agents if name in self.offers]
+        self.speaker = speaker or (offered_agents[0] if len(offered_agents) == 1 else None)
+
+    @cached_property
+    def _pool(self) -> AppPool:
+        """A pool of one asks a member, a model or any other agent in its own way."""
+        pool = self.app.pool(f"host of {self.speaker}", governance="democratic")
+        pool.add(self.app.agents[str(self.speaker)])
+        return pool
+
+    def worker_for(self, ask: Ask) -> str:
+        """Return the name of the function or agent that does an ask. Raises `GiveUp` if none is offered."""
+        names_function = ask.objective in self._functions and ask.objective in self.offers
+        if ask.function is None and names_function:
+            return str(ask.objective)
+        name = ask.function if ask.function in self.offers else self.speaker if ask.function is None else None
+        if name is None:
+            raise GiveUp(f"the guest {ask.name} does not offer {ask.function or ask.objective!r:.80}")
+        return name
+
+    async def submit(self, ask: Ask, host: str) -> str:
+        """Return the id of the task for an ask. The host's attempts share one, so no finished step is done again."""
+        name, tasks = self.worker_for(ask), self.app.tasks
+        key = digest(repr((host, ask.once, name, ask.objective, ask.inputs)))
+        try:
+            if name in self._functions:
+                submitter = TaskSubmitter(tasks)
+                task_id = await asyncio.to_thread(submitter.submit, name, ask.inputs, key=key, by=f"host {host[:8]}")
+            else:
+                agent = self.app.agents[name].options(key=key, session=ask.session and f"{host[:8]} {ask.session}")
+                typed = agent if ask.outputs is None else agent.returning(ask.outputs)
+                task_id = (await typed.submit(ask.objective, **ask.inputs).stored()).id
+        except (TypeError, ValueError) as error:
+            raise GiveUp(str(error)) from None
+
+        def latest(task_id: str) -> str:
+            while (task := tasks.get_task(task_id)) and task.state in (TaskState.FAILED, TaskState.CANCELLED):
+                task_id = tasks.requeue(task_id)
+            return task_id
+
+        return await asyncio.to_thread(latest, task_id)
+
+    async def result(self, ask: Ask, task_id: str) -> Any:  # noqa: ANN401  # plain data
+        """Return the result of a task as plain data. Raises `TaskFailed`."""
+        await self.app.agents[self.worker_for(ask)].handle(task_id)
+        task = await asyncio.to_thread(self.app.tasks.get_task, task_id)
+        return None if task is None else task.result
+
+    async def decide(self, ask: Ask, timeout: float) -> Any:  # noqa: ANN401  # plain data
+        """Return the speaker's vote or bid, or None if it abstains. Raises `GiveUp` if it fails or stays silent."""
+        if self.speaker is None:
+            return None
+        if ask.kind == "vote":
+            ballot = await self._pool.ballot(ask.inputs["question"], ask.inputs["options"], timeout=timeout)
+            answers, missing = dict[str, Any](ballot.votes), ballot.missing
+        else:
+            terms = {name: ask.terms[name] for name in ("reverse", "second_price")}
+            bidding = await self._pool.bidding(ask.inputs["item"], **terms, timeout=timeout)
+            answers, missing = bidding.bids, bidding.missing
+        if missing:
+            raise GiveUp(next(iter(missing.values())).removeprefix("failed: "))
+        if len({*answers.values()}) > 1:
+            raise GiveUp(f"the copies of {self.speaker} disagree; a guest speaks with one voice")
+        return next(iter(answers.values()), None)

@@ -1,0 +1,166 @@
+"""What is signed. Each class is the payload of one type of token; docs/reference/guest-protocol.md explains them."""
+
+from typing import Annotated, Any, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType, field
+
+MAX_OFFERS = 200
+MAX_ERROR = 2_000
+
+# `\Z`, because `$` would allow a line break at the end.
+Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,39}\Z")]
+Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]  # SHA-256; also the id of a key
+Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+Text = Annotated[str, Meta(min_length=1, max_length=200)]
+Kind = Literal["work", "bid", "vote"]
+
+
+# -- from the guest
+
+
+class Request(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """`host` is the id in the invitation, so that no other host can use the request."""
+
+    host: Digest
+    name: Name
+
+
+class Join(Request):
+    """Each start of a guest joins, with a new random `process`. It replaces the process before it."""
+
+    at: float
+    process: Id
+    code: Text
+
+
+class Poll(Request):
+    """`offers` are the guest's functions and agents, and `holding` the asks that it works on."""
+
+    at: float
+    process: Id
+    offers: Annotated[list[Text], Meta(max_length=MAX_OFFERS)]
+    holding: Annotated[list[Id], Meta(max_length=1_000)]
+    leaving: bool = False
+
+
+class Progress(Request):
+    """`items` follow the first `after` items of the ask `id`."""
+
+    at: float
+    id: Id
+    after: Annotated[int, Meta(ge=0, le=2**31)]
+    items: list[Any]
+
+
+class Answer(Request):
+    """Either a `value` or an `error`. It has no time, so the same answer is the same token, also after a restart."""
+
+    id: Id
+    about: Annotated[str, Meta(min_length=1, max_length=1_000)]
+    ask: Digest  # of the ask's payload
+    value: Any = UNSET
+    error: Annotated[str, Meta(max_length=MAX_ERROR)] | UnsetType = UNSET
+    final: bool = False  # no retry can help
+
+    def __post_init__(self) -> None:
+        if (self.value is UNSET) == (self.error is UNSET):
+            raise ValueError("an answer has either a value or an error")
+
+
+# -- from the host
+
+
+class Pass(Struct):
+    """The host's word that `key` is the guest `name`, and what that guest may do."""
+
+    name: Name
+    key: Digest
+    may: list[Kind]
+    does: list[str]
+    slots: int
+    until: float
+
+
+class Ask(Struct):
+    """All that a guest learns of a task, a ballot or an auction, whose id is `about`."""
+
+    id: Id
+    kind: Kind
+    name: Name
+    key: Digest
+    about: str
+    inputs: dict[str, Any]
+    function: str | None = None  # None for a task that is addressed to the guest
+    objective: Any = None
+    outputs: dict[str, Any] | None = None
+    once: str | None = None  # the same for all attempts at a task
+    session: str | None = None
+    deadline: float | None = None
+    terms: dict[str, Any] = field(default_factory=dict)
+
+
+class Seal(Struct):
+    """The host has accepted the answer whose token has this digest."""
+
+    answer: Digest
+    at: float
+
+
+class Rotation(Struct):
+    """Both keys sign it, so that either one leads to the other."""
+
+    old: Digest
+    new: Digest
+    at: float
+
+
+class TaskOutcome(Struct, tag="task", tag_field="kind"):
+    """`answer` is the id of the ask whose answer is the task's result."""
+
+    about: str
+    state: str
+    answer: Id | None
+
+
+class BallotOutcome(Struct, tag="ballot", tag_field="kind"):
+    """`ballot` is the stored record."""
+
+    about: str
+    ballot: dict[str, Any]
+
+
+class AuctionOutcome(Struct, tag="auction", tag_field="kind"):
+    """Members are given by name. A bid of None is a pass. `salt` and `reserve_price` open the hash in the terms."""
+
+    about: str
+    terms: dict[str, Any]
+    salt: str
+    reserve_price: int | float | None
+    bids: dict[str, int | float | None]
+    distrusted: list[str]
+    missing: list[str]
+    winner: str | None
+    price: int | float | None
+
+
+Outcome = TaskOutcome | BallotOutcome | AuctionOutcome
+
+
+# -- files
+
+
+class Receipt(Struct, forbid_unknown_fields=True):
+    """Four tokens. The guest has signed the answer, and the host the others."""
+
+    guest_pass: str = field(name="pass")
+    ask: str
+    answer: str
+    seal: str
+
+
+class ReceiptFile(Struct, forbid_unknown_fields=True):
+    """Only the host's file has an `outcome`."""
+
+    receipts: list[Receipt]
+    rotations: list[tuple[str, str]]
+    outcome: str | None

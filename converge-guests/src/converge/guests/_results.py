@@ -1,0 +1,62 @@
+"""Checking a guest's result against the types that the host expects."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+from converge.core.plain import to_json
+from converge.inspection import TaskSubmitter
+
+if TYPE_CHECKING:
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.task import Task
+
+_KEPT_SEC = 2.0  # a deploy may change a function's type
+
+
+class WrongResult(Exception):
+    """The result of a guest does not have the type that its task asks for."""
+
+
+class ResultTypes:
+    """Knows the types that the host's own workers publish for their functions. Its method blocks."""
+
+    def __init__(self, tasks: TaskManager) -> None:
+        self._submitter = TaskSubmitter(tasks)
+        self._known: dict[str, tuple[float, list[dict[str, Any]]]] = {}
+
+    def check(self, task: Task, function: str | None, value: Any) -> None:  # noqa: ANN401  # plain data
+        """Raise `WrongResult` unless `value` fits the task's `outputs`, or else some running version of `function`."""
+        schemas = [task.outputs] if task.outputs is not None else self._schemas_of(function)
+        problems = [_problem(schema, value) for schema in schemas]
+        if problems and all(problems):
+            raise WrongResult(f"the guest's result does not fit: {problems[0]}")
+
+    def _schemas_of(self, function: str | None) -> list[dict[str, Any]]:
+        if function is None:
+            return []
+        read_at, schemas = self._known.get(function, (-_KEPT_SEC, []))
+        if time.monotonic() - read_at >= _KEPT_SEC:
+            schemas = self._submitter.result_schemas(function) or schemas  # the last known, while no worker runs
+            self._known[function] = time.monotonic(), schemas
+        return schemas
+
+
+def _problem(schema: dict[str, Any], value: Any) -> str | None:  # noqa: ANN401  # as above
+    import jsonschema  # takes a tenth of a second
+    import referencing
+
+    kind = jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator)
+    validator = kind(schema, registry=referencing.Registry())  # an empty one, so that no reference is fetched
+    error = next(validator.iter_errors(_as_json(value)), None)
+    return None if error is None else f"at {error.json_path:.100}, {error.message:.300}"
+
+
+def _as_json(value: Any) -> Any:  # noqa: ANN401  # as above
+    """Return `value` as a schema sees it, to which bytes are a text in base64."""
+    if isinstance(value, dict):
+        return {key: _as_json(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [*map(_as_json, value)]
+    return to_json(value)["$bytes"] if isinstance(value, bytes) else value

@@ -1,0 +1,93 @@
+"""A gateway's process: the HTTP server, and a stand-in for each guest, so that an invitation needs no deploy."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, NoReturn
+
+from attrs import evolve
+
+from converge.application import RuntimeBuilder
+from converge.core.errors import StoreError
+from converge.core.identity import Identity
+from converge.guests._gateway import Gateway
+from converge.guests._invitations import PATH
+from converge.guests._keys import announce
+from converge.guests._stand_in import StandIn
+from converge.guests._watch import Watch
+from converge.observability.http import HttpServer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from converge.application.config import Config
+    from converge.core.store import Store
+    from converge.observability.http import Address
+
+_LOOK_SEC = 0.2
+_log = logging.getLogger("converge.guests")
+
+
+@asynccontextmanager
+async def serve(
+    config: Config, store: Store, address: Address, *, url: str | None, key_file: Path
+) -> AsyncIterator[tuple[str, str]]:
+    """Serve guests during the block, under the approvals, limits and hooks of `config`. Yields its URL and host id."""
+    config = evolve(config, pools=[], transport={"use": "local"})  # stand-ins are in no pool, and get no message
+    watch = Watch(store)
+    async with RuntimeBuilder(config, store) as builder, watch, AsyncExitStack() as stack:
+        gateway = Gateway(watch, builder.tasks, key_file)
+        stand_ins = _StandIns(builder, watch)
+        stack.push_async_callback(stand_ins.stop)  # after the server, so that no guest waits for them
+        server = HttpServer({}, address, public=True, mounts={f"{PATH}/": gateway.handle})  # a proxy passes its Host
+        await stack.enter_async_context(server)
+        host = await asyncio.to_thread(announce, watch.records, key_file, url, server.url)
+        watch.host = host
+        keeping = asyncio.create_task(stand_ins.keep(), name="converge-stand-ins")
+        try:
+            yield server.url, host.keys[-1]
+        finally:
+            keeping.cancel()
+            await asyncio.wait([keeping])
+
+
+class _StandIns:
+    """Runs a stand-in for the tasks of each guest outside pools. One that has ended keeps its own, for `why`."""
+
+    def __init__(self, builder: RuntimeBuilder, watch: Watch) -> None:
+        self._builder, self._watch = builder, watch
+        self._running: dict[tuple[str, ...], AsyncExitStack] = {}  # by capabilities
+
+    async def keep(self) -> NoReturn:
+        """Start and stop stand-ins as guests come and go."""
+        while True:
+            wanted = {self._capabilities(name) for name in self._watch.guests}
+            pause = _LOOK_SEC
+            try:
+                for capabilities in self._running.keys() - wanted:
+                    await self._running.pop(capabilities).aclose()
+                for capabilities in wanted - self._running.keys():
+                    await self._start(capabilities)
+            except Exception as error:  # noqa: BLE001  # the other guests go on
+                _log.error("could not start or stop a stand-in: %s", error, exc_info=not isinstance(error, StoreError))
+                pause = 5.0
+            await asyncio.sleep(pause)
+
+    def _capabilities(self, name: str) -> tuple[str, ...]:
+        guest, presence = self._watch.guests[name], self._watch.presences.get(name)
+        offers = guest.does if presence is None or presence.seen_at is None else presence.offers
+        does = [] if guest.why_ended() else [function for function in guest.does if function in offers]
+        return f"guest:{name}", *does
+
+    async def _start(self, capabilities: tuple[str, ...]) -> None:
+        agent, stack = StandIn(Identity.generate()), AsyncExitStack()
+        agent.name, agent.capabilities, agent.shared_watch = capabilities[0], capabilities, self._watch
+        await stack.enter_async_context(self._builder.runtime(agent))
+        self._running[capabilities] = stack
+
+    async def stop(self) -> None:
+        """Stop them all. Their tasks go back, and their asks stay."""
+        await asyncio.gather(*(stack.aclose() for stack in self._running.values()))

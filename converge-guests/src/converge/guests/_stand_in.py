@@ -1,0 +1,333 @@
+"""The member that claims tasks for a guest. So leases, retries, approvals, limits and trust apply as for any other."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+import time
+from contextlib import AsyncExitStack, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+from msgspec import UNSET
+
+from converge.app import GiveUp, Member, Retry, current_call, current_poll, emit, report_blocked
+from converge.coordination.ballots import PoolBallots
+from converge.coordination.bidding import BiddingProtocol
+from converge.coordination.task_io import attach, plain_inputs
+from converge.core.errors import ForeignRecord, StoreError
+from converge.guests._asks import Asks
+from converge.guests._keys import host_of
+from converge.guests._messages import Answer, Ask
+from converge.guests._records import Guest, OpenAsk, StoredReceipt, plain, poll_ask_id, receipt_name, vote_prefix
+from converge.guests._results import ResultTypes
+from converge.guests._terms import auction_terms, ballot_terms, salt_of
+from converge.guests._tokens import open_token, payload_of
+from converge.guests._watch import Watch, wait_for
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from converge.core.identity import Identity
+    from converge.core.task import Task
+
+MAX_DEATHS = 5
+_LOOK_SEC = 3.0  # at a guest's silence, and at the asks that this stand-in does not wait for
+_STICKY_SEC = 1.0  # a slot that another stand-in frees is left to it, or both would claim a task for it
+_RETRY_SEC = 0.1
+_MARGIN_SEC = 1.0  # a sealed vote has so long to reach its ballot
+_T = TypeVar("_T")
+_log = logging.getLogger("converge.guests")
+
+
+class GuestFailed(Exception):
+    """A guest has reported this error."""
+
+
+class StandIn(Member):
+    """Stands in for the invited guest of its name. `pool.add(app.add("acme", "guest"))` gives that guest a seat."""
+
+    addressed_only = "strict"
+    shared_watch: Watch | None = None
+    """A gateway gives one to all its stand-ins. A seat has its own."""
+
+    def __init__(self, identity: Identity) -> None:
+        super().__init__(identity)
+        self._awaited: set[str] = set()  # the ids of the asks that its jobs wait for
+        self._must_tidy = True
+        self._opened = AsyncExitStack()
+
+    async def on_start(self) -> None:
+        """Begin to follow the guest."""
+        store, tasks = self.context.store, self.context.tasks
+        assert store is not None and tasks is not None  # noqa: PT018  # a worker has them
+        self.concurrency, self._guest = 0, self.name.removeprefix("guest:")
+        self._watch = self.shared_watch or await self._opened.enter_async_context(Watch(store, self._guest))
+        self._asks, self._types = Asks(self._watch.records, tasks, self._guest), ResultTypes(tasks)
+        self._opened.callback(asyncio.create_task(self._follow(), name=f"converge-{self.name}").cancel)
+
+    async def on_stop(self) -> None:
+        """Stop, and leave the open asks to the next stand-in."""
+        await self._opened.aclose()
+        await super().on_stop()
+
+    # -- work
+
+    async def work(self, task: Task) -> Any:  # noqa: ANN401  # plain data
+        """Ask the guest, pass on its progress, and return its result."""
+        function = next((name for name in task.required_capabilities if not self._is_own_name(name)), None)
+        key, ask = await self._take_over(task) or await self._open(task, function)
+        with self._awaiting(ask):
+            try:
+                value = await self._answer_to(key, ask)
+            except Retry:
+                await self._on_store(partial(self._asks.change, key, ask.id, holder=None))
+                raise
+        if function is not None or task.outputs is not None:
+            await self._on_store(partial(self._types.check, task, function, value))
+        return value
+
+    def _is_own_name(self, capability: str) -> bool:
+        return capability == self.name or capability.startswith("seat:")
+
+    async def _take_over(self, task: Task) -> tuple[str, OpenAsk] | None:
+        """Return the ask that an earlier attempt has left, unless that attempt has failed."""
+        for key, old in [*self._watch.asks[self._guest].items()]:
+            if old.about != task.id:
+                continue
+            if await self._on_store(partial(self._asks.standing, old, self.id)) == "void":
+                await self._on_store(partial(self._asks.remove, key, old.id))
+            elif ask := await self._on_store(partial(self._asks.change, key, old.id, holder=self.id)):
+                return key, ask
+        return None
+
+    async def _open(self, task: Task, function: str | None) -> tuple[str, OpenAsk]:
+        """Write the ask for a task into a free slot. The guest sees no parent, budget, trace or submitter."""
+        guest, host = self._watch.guests.get(self._guest), self._watch.host
+        if self._why_unable() is not None or guest is None or guest.key is None or host is None:
+            raise Retry(_RETRY_SEC)
+        session, ask_id = task.constraints.get("session"), secrets.token_hex(16)
+        said = Ask(ask_id, "work", guest.name, guest.key, task.id, plain_inputs(task.inputs), function)
+        said.objective, said.outputs, said.once = task.objective, task.outputs, salt_of(host, current_call().once_key)
+        said.session = None if session is None else salt_of(host, f"{guest.name}:{session!r}")
+        ask = OpenAsk(ask_id, "work", task.id, guest.key, "", self.name, self.id, task.attempt, 0)
+        ask.deaths_before = self._watch.presences[guest.name].deaths
+        taken = self._watch.asks[guest.name]
+        slots = sorted((f"{self._asks.prefix}{number}" for number in range(guest.slots)), key=taken.__contains__)
+
+        def put() -> tuple[str, Any, int] | None:
+            draft = plain(StoredReceipt(payload_of(said)))
+            ask.receipt = attach(self._watch.records.store, task, receipt_name(guest.name, ask_id), draft)
+            return self._asks.put(ask, slots)
+
+        with self._awaiting(ask):
+            if (written := await self._on_store(put)) is None:  # another stand-in has taken the last slot
+                raise Retry(_RETRY_SEC)
+        self._watch.note(*written)
+        return written[0], ask
+
+    # -- votes and bids
+
+    async def vote(self, question: Any, options: list[Any]) -> Any:  # noqa: ANN401  # plain data
+        """Return the guest's vote. A guest that is away can still give it until the deadline."""
+
+        def terms(poll_id: str, _pool: str) -> dict[str, Any]:
+            assert self.context.pools is not None  # a member has them
+            ballot = PoolBallots(self.context.pools).get(poll_id)
+            if ballot is None:
+                raise GiveUp("its ballot is gone")
+            return ballot_terms(ballot)
+
+        return await self._ask_poll("vote", {"question": question, "options": options}, terms)
+
+    async def bid(self, item: Any) -> Any:  # noqa: ANN401  # as above
+        """Return the guest's bid. An auction does not wait for a guest that is away."""
+
+        def terms(poll_id: str, pool_id: str) -> dict[str, Any]:
+            assert self.context.pools is not None  # as above
+            records, pool = self._watch.records, self.context.pools.get_pool(pool_id)
+            auction, threshold = BiddingProtocol.open(records.store, poll_id), pool.trust_threshold if pool else 0.0
+            return auction_terms(auction, host_of(records), pool=pool_id, trust_threshold=threshold)
+
+        return await self._ask_poll("bid", {"item": item}, terms)
+
+    async def _ask_poll(
+        self, kind: Literal["vote", "bid"], inputs: dict[str, Any], read_terms: Callable[[str, str], dict[str, Any]]
+    ) -> Any:  # noqa: ANN401  # as above
+        """Ask for a vote or a bid. Any replica of the seat writes the same ask, and finds an answer that was given."""
+        poll, guest, store = current_poll(), self._watch.guests.get(self._guest), self._watch.records.store
+        if poll.pool is None or poll.deadline is None:
+            raise GiveUp("a guest answers only the votes and auctions of an app's pool")
+        if guest is not None and kind not in guest.may:
+            return None
+        if guest is None or guest.key is None or guest.why_ended() is not None:
+            raise self._no_answer()
+        ask_id = poll_ask_id(poll.id, guest.name, guest.key)
+        deadline = poll.deadline - min(_MARGIN_SEC, (poll.deadline - time.time()) / 10)
+        receipt_key = vote_prefix(poll.id) + ask_id
+        ask = OpenAsk(ask_id, kind, poll.id, guest.key, receipt_key, self.name, self.id, deadline=deadline)
+        terms = await self._on_store(partial(read_terms, poll.id, poll.pool))
+        said = Ask(ask_id, kind, guest.name, guest.key, poll.id, inputs, deadline=deadline, terms=terms)
+
+        def put() -> tuple[str, Any, int] | None:
+            store.put_if_absent(receipt_key, plain(StoredReceipt(payload_of(said), deadline=deadline)))
+            receipt = self._watch.records.get(receipt_key, StoredReceipt)
+            ask.is_answered = receipt is not None and receipt.tokens is not None
+            return self._asks.put(ask, [self._asks.prefix + ask_id])
+
+        with self._awaiting(ask):
+            written = await self._on_store(put)
+            if written is None:
+                raise self._no_answer()
+            self._watch.note(*written)
+            return await self._answer_to(written[0], ask)
+
+    # -- waiting for the guest
+
+    @contextmanager
+    def _awaiting(self, ask: OpenAsk) -> Iterator[None]:
+        self._awaited.add(ask.id)
+        try:
+            yield
+        except BaseException:  # such as a cancel, of which the guest should hear at once
+            self._must_tidy = True
+            self._watch.wake(self._guest)
+            raise
+        finally:
+            self._awaited.discard(ask.id)
+
+    async def _answer_to(self, key: str, ask: OpenAsk) -> Any:  # noqa: ANN401  # plain data
+        """Return the value that the guest answers. Raises its error, or why there will be no answer."""
+        while True:
+            changed, now = self._watch.next_change(self._guest), self._watch.asks[self._guest].get(key)
+            if now is None or now.id != ask.id:  # the copy may lag behind the store
+                now = await self._on_store(partial(self._watch.records.get, key, OpenAsk))
+            if now is None or now.id != ask.id:
+                raise Retry(_RETRY_SEC) if ask.kind == "work" else self._no_answer()
+            if now.unread_items:
+                for item in await self._on_store(partial(self._asks.take_items, key, ask.id)):
+                    await emit(item)
+            if now.is_answered:
+                answer = await self._on_store(partial(self._collect, key, ask))
+                if answer.error is not UNSET:
+                    raise (GiveUp if answer.final else GuestFailed)(answer.error)
+                return answer.value
+            self._check_guest(ask)
+            await wait_for(changed, _LOOK_SEC)
+
+    def _collect(self, key: str, ask: OpenAsk) -> Answer:
+        receipt = self._watch.records.get(ask.receipt, StoredReceipt)
+        self._asks.remove(key, ask.id)
+        if receipt is None or receipt.tokens is None:  # as after a failover that has lost a commit
+            raise Retry(_RETRY_SEC)
+        answer: Answer = open_token(receipt.tokens[2], "answer", Answer, by=[ask.key]).said
+        return answer
+
+    def _check_guest(self, ask: OpenAsk) -> None:
+        """Raise `Retry` or `GiveUp` if waiting for the guest is of no use."""
+        guest, presence = self._watch.guests.get(self._guest), self._watch.presences.get(self._guest)
+        if not _is_for(ask, guest):
+            raise Retry(_RETRY_SEC) if ask.kind == "work" else self._no_answer()
+        is_away = presence is None or not presence.is_connected
+        if ask.kind == "bid" and is_away:
+            raise self._no_answer()
+        if ask.kind == "work" and presence is not None:
+            is_silent = is_away and presence.process is not None
+            if presence.deaths + is_silent - ask.deaths_before >= MAX_DEATHS:
+                raise GiveUp(f"the guest {self._guest} has died {MAX_DEATHS} times before it had answered")
+        if ask.kind == "work" and is_away:
+            raise Retry(_RETRY_SEC)
+
+    # -- between jobs
+
+    async def _follow(self) -> None:
+        """Claim as many tasks as the guest has room for, tidy up its asks, and tell operators what keeps it."""
+        others, others_until, look_at = 0, 0.0, 0.0
+        while True:
+            changed, now = self._watch.next_change(self._guest), time.monotonic()
+            asks, guest = self._watch.asks[self._guest].values(), self._watch.guests.get(self._guest)
+            count = sum(ask.kind == "work" and ask.holder != self.id for ask in asks)
+            if count >= others or now >= others_until:
+                others, others_until = count, now + _STICKY_SEC
+            room = 0 if guest is None or self._why_unable() else max(0, guest.slots - others)
+            before, self.concurrency = self.concurrency, room
+            if room > before:
+                self.context.wake()
+            if self._must_tidy or now >= look_at or (room and not before):
+                self._must_tidy, look_at = False, now + _LOOK_SEC
+                try:
+                    await self._tidy()
+                    await self._report()
+                except Exception:  # noqa: BLE001  # the next look tries again
+                    _log.exception("%s could not look after its asks", self.name)
+            await wait_for(changed, _STICKY_SEC if others > count else _LOOK_SEC)
+
+    async def _tidy(self) -> None:
+        """Remove the asks that are over, and claim the tasks of those that a stand-in has left."""
+        for key, ask in [*self._watch.asks[self._guest].items()]:
+            if ask.id in self._awaited:
+                continue
+            standing = await self._on_store(partial(self._asks.standing, ask))
+            is_withdrawn = ask.kind != "work" and ask.holder == self.id
+            if standing == "void" or is_withdrawn or not _is_for(ask, self._watch.guests.get(self._guest)):
+                await self._on_store(partial(self._asks.remove, key, ask.id))
+            elif standing == "orphaned" and ask.stand_in == self.name and (ask.is_answered or not self._why_unable()):
+                await self._claim(ask)
+
+    async def _claim(self, ask: OpenAsk) -> None:
+        """Claim the task of an ask. The runtime would not, since that ask fills a slot."""
+        assert self.context.tasks is not None  # a worker has them
+        if not self.context.is_draining:
+            await self._on_store(partial(self.context.tasks.claim, self.id, ask.about))
+            self.context.wake()
+
+    async def _report(self) -> None:
+        """A guest may well be away. That is a problem only while a task waits for it."""
+        reason, guest = self._why_unable(), self._watch.guests.get(self._guest)
+        if reason is not None:
+            assert self.context.tasks is not None  # as above
+            names = [getattr(offer, "name", str(offer)) for offer in self.capabilities]
+            waiting = partial(self.context.tasks.list_pending_tasks_for_agent, self.id, capabilities=names, limit=1)
+            reason = reason if await self._on_store(waiting) else None
+        may_return = guest is not None and guest.why_ended() is None and "work" in guest.may
+        report_blocked(reason, for_sec=None if may_return else math.inf, is_temporary=may_return, agent=self)
+
+    def _why_absent(self) -> str | None:
+        guest, presence = self._watch.guests.get(self._guest), self._watch.presences.get(self._guest)
+        if guest is None:
+            return f"no guest is named {self._guest}; run `converge guests invite {self._guest}`"
+        if (ended := guest.why_ended()) is not None:
+            by = "" if guest.revoked_by is None else f" by {guest.revoked_by}"
+            return f"{ended}{by}; cancel its tasks, or invite it again"
+        if guest.key is None:
+            return f"the guest {guest.name} has not joined yet; send it the invitation"
+        if presence is None or not presence.is_connected:
+            return f"the guest {guest.name} is not connected; check its `converge guests join`, and the gateways"
+        return None
+
+    def _no_answer(self) -> GiveUp:
+        """Return the error of a vote or a bid, without the advice to operators."""
+        return GiveUp((self._why_absent() or "its ask was withdrawn").partition(";")[0])
+
+    def _why_unable(self) -> str | None:
+        guest = self._watch.guests.get(self._guest)
+        if guest is not None and "work" not in guest.may:
+            return f"the guest {guest.name} may not work; invite it again with --may work"
+        return self._why_absent()
+
+    async def _on_store(self, work: Callable[[], _T]) -> _T:
+        """Return what `work` returns in a thread. An outage of the store fails no task."""
+        while True:
+            try:
+                return await self.context.run(work)
+            except ForeignRecord:
+                raise
+            except StoreError:  # the runtime logs it
+                await asyncio.sleep(_STICKY_SEC)
+
+
+def _is_for(ask: OpenAsk, guest: Guest | None) -> bool:
+    """Return whether the key that was asked may still answer."""
+    return guest is not None and guest.key == ask.key and guest.why_ended() is None
