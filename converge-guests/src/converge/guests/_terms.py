@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination.bidding import AuctionType, BiddingProtocol
@@ -38,4 +39,5 @@ def salt_of(host: Host, text: str) -> str:
 
 def reserve_hash(salt: str, reserve_price: float | None) -> str:
     """Return the hash that binds the host to a reserve price."""
-    return digest(f"{salt}:{'none' if reserve_price is None else repr(float(reserve_price))}")
+    price = "none" if reserve_price is None else struct.pack(">d", reserve_price).hex()  # the same in any language
+    return digest(f"{salt}:{price}")
