@@ -7,13 +7,16 @@ ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents conve
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 
-.PHONY: demo demo-frameworks test check soak releases lowest clients frameworks api wine docs screenshots bench build clean
+.PHONY: demo demo-frameworks demo-guests test check soak releases lowest clients frameworks api wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
 
 demo-frameworks: $(VENV)/adapters  ## a Pydantic AI agent, a graph and a remote A2A agent in one pool
 	$(BIN)/python examples/frameworks/demo.py
+
+demo-guests: $(VENV)/installed  ## two organisations: an invitation, an auction, a vote and a receipt
+	$(BIN)/python examples/guests/demo.py
 
 test soak releases: export PYTHONDONTWRITEBYTECODE =  # else each process that a test starts compiles all that it imports
 test: $(VENV)/developing  ## run the tests
