@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from functools import cached_property
+import time
 from typing import TYPE_CHECKING, Any
 
 from converge.app import App, AppPool, GiveUp, TaskFunction
@@ -41,13 +41,17 @@ class Jobs:
             raise GuestError(f"a guest offers at most {MAX_OFFERS} functions; choose some with --offer")
         offered_agents = [name for name in self.agents if name in self.offers]
         self.speaker = speaker or (offered_agents[0] if len(offered_agents) == 1 else None)
+        self._pools: dict[bool, AppPool] = {}
 
-    @cached_property
-    def _pool(self) -> AppPool:
-        """A pool of one asks a member, a model or any other agent in its own way."""
-        pool = self.app.pool(f"host of {self.speaker}", governance="democratic")
-        pool.add(self.app.agents[str(self.speaker)])
-        return pool
+    def _pool(self, *, has_veto: bool = False) -> AppPool:
+        """A pool of one asks a member, a model or any other agent in its own way, and tells a model of its veto."""
+        if has_veto not in self._pools:
+            governance: Any = {"use": "veto", "veto_agent_id": self.speaker} if has_veto else "democratic"
+            self._pools[has_veto] = self.app.pool(
+                f"{'board' if has_veto else 'host'} of {self.speaker}", governance=governance
+            )
+            self._pools[has_veto].add(self.app.agents[str(self.speaker)])
+        return self._pools[has_veto]
 
     def worker_for(self, ask: Ask) -> str:
         """Return the name of the function or agent that does an ask. Raises `GiveUp` if none is offered."""
@@ -61,7 +65,7 @@ class Jobs:
 
     async def submit(self, ask: Ask, host: str) -> str:
         """Return the id of the task for an ask. The host's attempts share one, so no finished step is done again."""
-        name, tasks = self.worker_for(ask), self.app.tasks
+        name, tasks, began_at = self.worker_for(ask), self.app.tasks, time.time()
         key = digest(repr((host, ask.once, name, ask.objective, ask.inputs)))
         try:
             if name in self._functions:
@@ -76,6 +80,8 @@ class Jobs:
 
         def latest(task_id: str) -> str:
             while (task := tasks.get_task(task_id)) and task.state in (TaskState.FAILED, TaskState.CANCELLED):
+                if tasks.history(task_id)[-1].at >= began_at:  # then it is this attempt that has failed
+                    break
                 task_id = tasks.requeue(task_id)
             return task_id
 
@@ -92,11 +98,13 @@ class Jobs:
         if self.speaker is None:
             return None
         if ask.kind == "vote":
-            ballot = await self._pool.ballot(ask.inputs["question"], ask.inputs["options"], timeout=timeout)
+            has_veto = ask.inputs["options"] == [*ask.terms["options"], "veto"]
+            options = ask.terms["options"] if has_veto else ask.inputs["options"]
+            ballot = await self._pool(has_veto=has_veto).ballot(ask.inputs["question"], options, timeout=timeout)
             answers, missing = dict[str, Any](ballot.votes), ballot.missing
         else:
             terms = {name: ask.terms[name] for name in ("reverse", "second_price")}
-            bidding = await self._pool.bidding(ask.inputs["item"], **terms, timeout=timeout)
+            bidding = await self._pool().bidding(ask.inputs["item"], **terms, timeout=timeout)
             answers, missing = bidding.bids, bidding.missing
         if missing:
             raise GiveUp(next(iter(missing.values())).removeprefix("failed: "))

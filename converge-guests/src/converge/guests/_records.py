@@ -9,14 +9,15 @@ guests.vote:POLL:ID      StoredReceipt of a vote or a bid. That of work is an at
 guests.job:HOST:NAME:ID  Job, in the guest's own store
 """
 
+import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from converge.core.errors import ForeignRecord
+from converge.core.errors import ForeignRecord, StoreError
 from converge.core.store import Store, update, versioned
 from converge.guests._messages import Kind
 from converge.guests._tokens import digest
@@ -25,7 +26,9 @@ HOST = "guests.host:key"
 GUEST, PRESENCE, ASK, VOTE, JOB = "guests.guest:", "guests.presence:", "guests.ask:", "guests.vote:", "guests.job:"
 SILENT_SEC = 30.0
 """A guest that has not polled for so long is away."""
+_OUTAGE_SEC = 0.5  # between two tries
 _R = TypeVar("_R", bound=Struct)
+_T = TypeVar("_T")
 
 
 class Host(Struct):
@@ -90,7 +93,7 @@ class OpenAsk(Struct):
     key: str  # of the guest
     receipt: str
     stand_in: str  # the name of the agent
-    holder: str | None  # its id; None after it has released the task
+    holder: str | None  # its id, or its run for a vote or a bid; None after it has released the task
     attempt: int = 0
     deaths_before: int = 0
     deadline: float | None = None
@@ -140,6 +143,17 @@ def typed(key: str, stored: object, kind: type[_R]) -> _R:
         return msgspec.convert(stored, kind)
     except msgspec.ValidationError as error:
         raise ForeignRecord(key, str(error)) from None
+
+
+async def outlast_outage(call: Callable[[], Awaitable[_T]]) -> _T:
+    """Repeat a call of the store for as long as that is down, so that an outage fails no task. The runtime logs it."""
+    while True:
+        try:
+            return await call()
+        except (StoreError, OSError) as error:
+            if isinstance(error, ValueError | LookupError):  # such as a corrupt record, which stays so
+                raise
+        await asyncio.sleep(_OUTAGE_SEC)
 
 
 class Records:

@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import datetime
 import time
+from decimal import Decimal
+from functools import cache
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+import msgspec
 
 from converge.core.plain import to_json
 from converge.inspection import TaskSubmitter
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from converge.coordination.task_manager import TaskManager
     from converge.core.task import Task
 
 _KEPT_SEC = 2.0  # a deploy may change a function's type
+_FORMATS: dict[object, type] = {"date-time": datetime.datetime, "date": datetime.date, "time": datetime.time}
+_FORMATS |= {"duration": datetime.timedelta, "decimal": Decimal, "uuid": UUID, "base64": bytes}
 
 
 class WrongResult(Exception):
@@ -29,7 +39,7 @@ class ResultTypes:
     def check(self, task: Task, function: str | None, value: Any) -> None:  # noqa: ANN401  # plain data
         """Raise `WrongResult` unless `value` fits the task's `outputs`, or else some running version of `function`."""
         schemas = [task.outputs] if task.outputs is not None else self._schemas_of(function)
-        problems = [_problem(schema, value) for schema in schemas]
+        problems = [_problem(schema, value, of_function=task.outputs is None) for schema in schemas]
         if problems and all(problems):
             raise WrongResult(f"the guest's result does not fit: {problems[0]}")
 
@@ -43,20 +53,46 @@ class ResultTypes:
         return schemas
 
 
-def _problem(schema: dict[str, Any], value: Any) -> str | None:  # noqa: ANN401  # as above
+class _Base64(str):
+    """Bytes, as a schema sees them."""
+
+    __slots__ = ()
+
+
+def _problem(schema: dict[str, Any], value: Any, *, of_function: bool) -> str | None:  # noqa: ANN401  # as above
     import jsonschema  # takes a tenth of a second
     import referencing
 
-    kind = jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator)
+    kind = _stricter(jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator), of_function)
     validator = kind(schema, registry=referencing.Registry())  # an empty one, so that no reference is fetched
     error = next(validator.iter_errors(_as_json(value)), None)
     return None if error is None else f"at {error.json_path:.100}, {error.message:.300}"
 
 
+@cache
+def _stricter(kind: Any, of_function: bool) -> Any:  # noqa: ANN401  # a class of validators
+    """Also refuse what JSON Schema allows, and the caller could not convert: "soon" for a date, or bytes for a text."""
+    import jsonschema  # as above
+
+    def check_type(validator: object, types: object, value: object, schema: dict[str, Any]) -> Iterator[Exception]:
+        yield from kind.VALIDATORS["type"](validator, types, value, schema)
+        form = schema.get("contentEncoding") or schema.get("format")
+        try:
+            if isinstance(value, str) and form in _FORMATS:
+                msgspec.convert(str(value), _FORMATS[form])
+            elif isinstance(value, _Base64) and form != "binary":  # pydantic's word
+                yield jsonschema.ValidationError("bytes are no text")
+            elif of_function and types == "integer":  # `returning` converts 3.0, and a function does not
+                msgspec.convert(value, int)
+        except msgspec.ValidationError as error:
+            yield jsonschema.ValidationError(str(error))
+
+    return jsonschema.validators.extend(kind, {"type": check_type})
+
+
 def _as_json(value: Any) -> Any:  # noqa: ANN401  # as above
-    """Return `value` as a schema sees it, to which bytes are a text in base64."""
     if isinstance(value, dict):
         return {key: _as_json(item) for key, item in value.items()}
     if isinstance(value, list):
         return [*map(_as_json, value)]
-    return to_json(value)["$bytes"] if isinstance(value, bytes) else value
+    return _Base64(to_json(value)["$bytes"]) if isinstance(value, bytes) else value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, NoReturn
 
@@ -17,6 +18,7 @@ from converge.guests._invitations import PATH
 from converge.guests._keys import announce
 from converge.guests._stand_in import StandIn
 from converge.guests._watch import Watch
+from converge.inspection import TaskSubmitter
 from converge.observability.http import HttpServer
 
 if TYPE_CHECKING:
@@ -24,10 +26,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from converge.application.config import Config
+    from converge.core.capability import Capability
     from converge.core.store import Store
     from converge.observability.http import Address
 
 _LOOK_SEC = 0.2
+_DEPLOY_SEC = 2.0  # between two looks at the limits of the host's functions
 _log = logging.getLogger("converge.guests")
 
 
@@ -60,6 +64,9 @@ class _StandIns:
     def __init__(self, builder: RuntimeBuilder, watch: Watch) -> None:
         self._builder, self._watch = builder, watch
         self._running: dict[tuple[str, ...], AsyncExitStack] = {}  # by capabilities
+        self._submitter = TaskSubmitter(builder.tasks)
+        self._functions: dict[str, Capability] = {}  # as the host's workers have last published them
+        self._read_at = 0.0
 
     async def keep(self) -> NoReturn:
         """Start and stop stand-ins as guests come and go."""
@@ -67,6 +74,8 @@ class _StandIns:
             wanted = {self._capabilities(name) for name in self._watch.guests}
             pause = _LOOK_SEC
             try:
+                if wanted != self._running.keys() or time.monotonic() - self._read_at >= _DEPLOY_SEC:
+                    await self._follow_functions({name for capabilities in wanted for name in capabilities[1:]})
                 for capabilities in self._running.keys() - wanted:
                     await self._running.pop(capabilities).aclose()
                 for capabilities in wanted - self._running.keys():
@@ -76,6 +85,16 @@ class _StandIns:
                 pause = 5.0
             await asyncio.sleep(pause)
 
+    async def _follow_functions(self, names: set[str]) -> None:
+        """A process applies the limits that its own agents had at their start, so stop those whose limits are old."""
+        self._read_at = time.monotonic()
+        for name in names:
+            found, known = await asyncio.to_thread(self._submitter.capability, name), self._functions.get(name)
+            if found is not None and (known is None or known.constraints != found.constraints):
+                self._functions[name] = found
+                for capabilities in [capabilities for capabilities in self._running if name in capabilities]:
+                    await self._running.pop(capabilities).aclose()
+
     def _capabilities(self, name: str) -> tuple[str, ...]:
         guest, presence = self._watch.guests[name], self._watch.presences.get(name)
         offers = guest.does if presence is None or presence.seen_at is None else presence.offers
@@ -84,7 +103,8 @@ class _StandIns:
 
     async def _start(self, capabilities: tuple[str, ...]) -> None:
         agent, stack = StandIn(Identity.generate()), AsyncExitStack()
-        agent.name, agent.capabilities, agent.shared_watch = capabilities[0], capabilities, self._watch
+        agent.name, agent.shared_watch = capabilities[0], self._watch
+        agent.capabilities = [self._functions.get(name, name) for name in capabilities]
         await stack.enter_async_context(self._builder.runtime(agent))
         self._running[capabilities] = stack
 

@@ -17,11 +17,19 @@ from converge.app import GiveUp, Member, Retry, current_call, current_poll, emit
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.bidding import BiddingProtocol
 from converge.coordination.task_io import attach, plain_inputs
-from converge.core.errors import ForeignRecord, StoreError
 from converge.guests._asks import Asks
 from converge.guests._keys import host_of
 from converge.guests._messages import Answer, Ask
-from converge.guests._records import Guest, OpenAsk, StoredReceipt, plain, poll_ask_id, receipt_name, vote_prefix
+from converge.guests._records import (
+    Guest,
+    OpenAsk,
+    StoredReceipt,
+    outlast_outage,
+    plain,
+    poll_ask_id,
+    receipt_name,
+    vote_prefix,
+)
 from converge.guests._results import ResultTypes
 from converge.guests._terms import auction_terms, ballot_terms, salt_of
 from converge.guests._tokens import open_token, payload_of
@@ -56,6 +64,7 @@ class StandIn(Member):
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity)
         self._awaited: set[str] = set()  # the ids of the asks that its jobs wait for
+        self._life = secrets.token_hex(16)  # a seat keeps its id through a restart, which withdraws no vote
         self._must_tidy = True
         self._opened = AsyncExitStack()
 
@@ -167,7 +176,7 @@ class StandIn(Member):
         ask_id = poll_ask_id(poll.id, guest.name, guest.key)
         deadline = poll.deadline - min(_MARGIN_SEC, (poll.deadline - time.time()) / 10)
         receipt_key = vote_prefix(poll.id) + ask_id
-        ask = OpenAsk(ask_id, kind, poll.id, guest.key, receipt_key, self.name, self.id, deadline=deadline)
+        ask = OpenAsk(ask_id, kind, poll.id, guest.key, receipt_key, self.name, self._life, deadline=deadline)
         terms = await self._on_store(partial(read_terms, poll.id, poll.pool))
         said = Ask(ask_id, kind, guest.name, guest.key, poll.id, inputs, deadline=deadline, terms=terms)
 
@@ -270,7 +279,7 @@ class StandIn(Member):
             if ask.id in self._awaited:
                 continue
             standing = await self._on_store(partial(self._asks.standing, ask))
-            is_withdrawn = ask.kind != "work" and ask.holder == self.id
+            is_withdrawn = ask.holder == self._life
             if standing == "void" or is_withdrawn or not _is_for(ask, self._watch.guests.get(self._guest)):
                 await self._on_store(partial(self._asks.remove, key, ask.id))
             elif standing == "orphaned" and ask.stand_in == self.name and (ask.is_answered or not self._why_unable()):
@@ -308,8 +317,10 @@ class StandIn(Member):
         return None
 
     def _no_answer(self) -> GiveUp:
-        """Return the error of a vote or a bid, without the advice to operators."""
-        return GiveUp((self._why_absent() or "its ask was withdrawn").partition(";")[0])
+        """Return the error of a vote or a bid, without what is for operators, since receipts show it."""
+        guest = self._watch.guests.get(self._guest)
+        reason = (guest and guest.why_ended()) or self._why_absent() or "its ask was withdrawn"
+        return GiveUp(reason.partition(";")[0])
 
     def _why_unable(self) -> str | None:
         guest = self._watch.guests.get(self._guest)
@@ -318,14 +329,7 @@ class StandIn(Member):
         return self._why_absent()
 
     async def _on_store(self, work: Callable[[], _T]) -> _T:
-        """Return what `work` returns in a thread. An outage of the store fails no task."""
-        while True:
-            try:
-                return await self.context.run(work)
-            except ForeignRecord:
-                raise
-            except StoreError:  # the runtime logs it
-                await asyncio.sleep(_STICKY_SEC)
+        return await outlast_outage(partial(self.context.run, work))
 
 
 def _is_for(ask: OpenAsk, guest: Guest | None) -> bool:

@@ -15,7 +15,7 @@ from converge.coordination.task_io import TaskStream
 from converge.core.errors import StoreError
 from converge.core.plain import pack
 from converge.guests._messages import MAX_ERROR, Answer, Ask, Join, Pass, Poll, Progress, Receipt, ReceiptFile
-from converge.guests._records import JOB, Job, Records, plain
+from converge.guests._records import JOB, Job, Records, outlast_outage, plain
 from converge.guests._tokens import GuestError, Opened, open_token, payload_of
 
 if TYPE_CHECKING:
@@ -39,6 +39,8 @@ class Visit:
         self._sender = self._invitation.host, self._invitation.name
         self._prefix = f"{JOB}{self._invitation.host[:16]}:{self._invitation.name}:"
         self._working: dict[str, asyncio.Task[None]] = {}  # by the id of the ask, until the host has its answer
+        self._task_ids: dict[str, str] = {}  # by the id of the ask; the host's attempts share a task
+        self._changing_tasks = asyncio.Lock()  # so that no ask gets a task while it is cancelled for another
         self._sending: set[str] = set()
         self._pass = ""
 
@@ -67,7 +69,9 @@ class Visit:
     async def _resume(self) -> None:
         """Go on with the asks of the process before, so that the host can also withdraw them."""
         for job in (await asyncio.to_thread(self._records.under, self._prefix, Job)).values():
-            self._start(job.ask, open_token(job.ask, "ask", Ask), job.task_id)
+            opened = open_token(job.ask, "ask", Ask)
+            self._task_ids[opened.said.id] = job.task_id
+            self._start(job.ask, opened)
 
     async def _stop_working(self) -> None:
         """The tasks stay in the guest's store, for its next process."""
@@ -89,10 +93,10 @@ class Visit:
             if (opened.said.name, opened.said.key) != (self._invitation.name, self._connection.signer.id):
                 raise GuestError("the host has sent an ask for another guest")
             if opened.said.id not in self._working:
-                self._start(token, opened, None)
+                self._start(token, opened)
 
-    def _start(self, token: str, opened: Opened, task_id: str | None) -> None:
-        job = self._working[opened.said.id] = asyncio.create_task(self._do(token, opened, task_id))
+    def _start(self, token: str, opened: Opened) -> None:
+        job = self._working[opened.said.id] = asyncio.create_task(self._do(token, opened))
         job.add_done_callback(lambda _: self._working.pop(opened.said.id, None))
 
     async def _drop(self, ask_id: str) -> None:
@@ -100,16 +104,18 @@ class Visit:
             return
         job.cancel()
         await asyncio.wait([job])
-        if (stored := await asyncio.to_thread(self._records.get, self._prefix + ask_id, Job)) is not None:
-            await asyncio.to_thread(self._jobs.app.tasks.cancel_task, stored.task_id, "the host has withdrawn it")
-            await asyncio.to_thread(self._records.store.delete, self._prefix + ask_id)
+        async with self._changing_tasks:
+            task_id = self._task_ids.pop(ask_id, None)
+            if task_id is not None and task_id not in self._task_ids.values():
+                await _on_store(self._jobs.app.tasks.cancel_task, task_id, "the host has withdrawn it")
+        await _on_store(self._records.store.delete, self._prefix + ask_id)
 
-    async def _do(self, token: str, opened: Opened, task_id: str | None) -> None:
+    async def _do(self, token: str, opened: Opened) -> None:
         ask: Ask = opened.said
         answer = partial(Answer, *self._sender, ask.id, ask.about, opened.digest)
         try:
             if ask.kind == "work":
-                said = answer(value=await self._work(ask, token, task_id))
+                said = answer(value=await self._work(ask, token))
             else:
                 seconds = (ask.deadline or 0.0) - self._connection.now()
                 said = answer(value=await self._jobs.decide(ask, max(seconds, 0.1)))
@@ -127,25 +133,27 @@ class Visit:
             _log.warning("the answer about %.80r has no receipt: %s", ask.about, error)
         finally:
             self._sending.discard(ask.id)
+            self._task_ids.pop(ask.id, None)
         with suppress(StoreError):  # then the next process sends the same answer again
             await asyncio.to_thread(self._records.store.delete, self._prefix + ask.id)
 
-    async def _work(self, ask: Ask, token: str, task_id: str | None) -> Any:  # noqa: ANN401  # plain data
-        if task_id is None:
-            task_id = await asyncio.shield(self._submit(ask, token))
+    async def _work(self, ask: Ask, token: str) -> Any:  # noqa: ANN401  # plain data
+        task_id = self._task_ids.get(ask.id) or await asyncio.shield(self._submit(ask, token))
         stream, count = TaskStream(self._jobs.app.tasks, task_id), 0
-        while (read := await stream.read_async(60.0)) is not None:
+        while (read := await outlast_outage(partial(stream.read_async, 60.0))) is not None:
             for items in _batches([item for _, item in read]):
                 try:
                     await self._connection.post("progress", partial(self._say_progress, ask.id, count, items))
                 except GuestError as error:  # the result still counts
                     _log.log(logging.INFO if error.status == 404 else logging.WARNING, "progress is lost: %s", error)
                 count += len(items)
-        return await self._jobs.result(ask, task_id)
+        return await outlast_outage(partial(self._jobs.result, ask, task_id))
 
     async def _submit(self, ask: Ask, token: str) -> str:
-        task_id = await self._jobs.submit(ask, self._invitation.host)
-        await asyncio.to_thread(self._records.store.put, self._prefix + ask.id, plain(Job(token, task_id)))
+        async with self._changing_tasks:
+            task_id = await outlast_outage(partial(self._jobs.submit, ask, self._invitation.host))
+            self._task_ids[ask.id] = task_id
+            await _on_store(self._records.store.put, self._prefix + ask.id, plain(Job(token, task_id)))
         return task_id
 
     def _say_progress(self, ask_id: str, after: int, items: list[Any]) -> Progress:
@@ -164,6 +172,10 @@ class Visit:
         text = payload_of(ReceiptFile([receipt], self._connection.rotations, None))
         name = re.sub(r"[^\w-]", "_", said.about, flags=re.ASCII)[:60]
         await asyncio.to_thread((self._folder / f"{name}.{said.id[:8]}.json").write_text, text)
+
+
+async def _on_store(call: Callable[..., object], *arguments: object) -> None:
+    await outlast_outage(partial(asyncio.to_thread, call, *arguments))
 
 
 def _batches(items: list[Any]) -> Iterator[list[Any]]:

@@ -1,0 +1,92 @@
+"""What the tests of work, faults and seats share: a guest's app, injected time, and ways to look at the host."""
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+from msgspec.structs import replace
+
+from converge.app import App, GiveUp, emit
+from converge.guests import _connection, _gateway, _records, _requests, _serving, _stand_in, _watch
+from converge.guests._records import GUEST, Guest, Records
+from converge.inspection import StoreView
+
+on_both_stores = pytest.mark.parametrize(
+    "open_store", ["sqlite", pytest.param("postgres", marks=pytest.mark.soak)], indirect=True
+)
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    monkeypatch.setattr(_watch, "_QUIET_SEC", 0.02)
+    monkeypatch.setattr(_serving, "_LOOK_SEC", 0.02)
+    monkeypatch.setattr(_serving, "_DEPLOY_SEC", 0.1)
+    monkeypatch.setattr(_stand_in, "_LOOK_SEC", 0.1)
+    monkeypatch.setattr(_stand_in, "_STICKY_SEC", 0.3)
+    monkeypatch.setattr(_records, "_OUTAGE_SEC", 0.05)
+    monkeypatch.setattr("converge.runtime.node._MIN_HEARTBEAT_PAUSE_SEC", 0.02)
+    monkeypatch.setattr(_gateway, "_DROP_SEC", 0.03)
+    monkeypatch.setattr(_connection, "_LAST_PAUSE_SEC", 0.05)
+
+
+@pytest.fixture
+def short_silence(monkeypatch):
+    monkeypatch.setattr(_records, "SILENT_SEC", 0.5)
+    monkeypatch.setattr(_requests, "_HEARTBEAT_SEC", 0.0)
+    monkeypatch.setattr(_gateway, "POLL_SEC", 0.1)
+
+
+class Lab:
+    """A guest's app. Its function `slow` runs until `may_end` is set."""
+
+    def __init__(self, store=None):
+        self.app, self.may_end = App(store), asyncio.Event()
+        self.begun, self.ended, self.cancelled = [], [], []
+
+        @self.app.task
+        async def ocr(pages: int) -> int:
+            self.begun.append(pages)
+            for page in range(pages):
+                await emit({"page": page})
+            return 300 * pages
+
+        @self.app.task
+        async def slow(number: int = 0) -> int:
+            self.begun.append(number)
+            try:
+                await self.may_end.wait()
+            except asyncio.CancelledError:
+                self.cancelled.append(number)
+                raise
+            self.ended.append(number)
+            return number
+
+        @self.app.task
+        async def flaky(failures: int, is_final: bool = False) -> str:
+            self.begun.append(failures)
+            if len(self.begun) <= failures:
+                raise (GiveUp if is_final else OSError)("the scanner is jammed")
+            return "scanned"
+
+
+@asynccontextmanager
+async def lab_at(host, store=None, **scope):
+    """Yield the host's app, and a `Lab` that works as its guest "lab"."""
+    lab = Lab(store)
+    async with App(host.store) as app, host.visit(lab.app, host.invite("lab", **scope)), asyncio.timeout(20):
+        yield app, lab
+
+
+def expire(store, name):
+    Records(store).change(GUEST + name, Guest, lambda invited: replace(invited, until=time.time()))
+
+
+def events(app, task_id):
+    return [event.event for event in app.tasks.history(task_id)]
+
+
+def why(host, task_id):
+    view = StoreView(host.store)
+    view.refresh()
+    return view.sentence(view.task(task_id))
