@@ -21,7 +21,6 @@ on_both_stores = pytest.mark.parametrize(
 def short_pauses(monkeypatch):
     monkeypatch.setattr(_watch, "_QUIET_SEC", 0.02)
     monkeypatch.setattr(_serving, "_LOOK_SEC", 0.02)
-    monkeypatch.setattr(_serving, "_DEPLOY_SEC", 0.1)
     monkeypatch.setattr(_stand_in, "_LOOK_SEC", 0.1)
     monkeypatch.setattr(_stand_in, "_STICKY_SEC", 0.3)
     monkeypatch.setattr(_records, "_OUTAGE_SEC", 0.05)

@@ -164,7 +164,7 @@ async def test_a_guest_that_has_ended_gets_403_and_its_tasks_go_to_others(host, 
         await until(lambda: not host.store.list(ASK))
 
 
-@pytest.mark.parametrize("error_sec", [-86_400, 86_400])
+@pytest.mark.parametrize("error_sec", [-86_400, pytest.param(86_400, marks=pytest.mark.soak)])
 async def test_a_guest_with_a_wrong_clock_works(host, monkeypatch, error_sec):
     monkeypatch.setattr(_connection, "time", SimpleNamespace(time=lambda: time.time() + error_sec))
     async with lab_at(host) as (app, _):

@@ -135,7 +135,7 @@ async def test_the_vote_of_a_guest_that_has_ended_counts_as_failed(host, end, te
             assert report.missing["acme"].endswith(text)
 
 
-@pytest.mark.parametrize("is_host_back", [False, True])
+@pytest.mark.parametrize("is_host_back", [pytest.param(False, marks=pytest.mark.soak), True])
 async def test_a_guest_votes_once_although_the_host_restarts_during_the_ballot(host, is_host_back):
     def deploy():
         app, fleet = fleet_of(host)

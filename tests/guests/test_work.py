@@ -74,6 +74,7 @@ async def test_a_task_that_fails_at_once_runs_once_for_each_attempt(host, monkey
         assert lab.begun == [1]
 
 
+@pytest.mark.soak
 async def test_a_lease_is_renewed_while_the_guest_works(host):
     async with lab_at(host) as (app, lab):
         handle = submit(app, "slow", {"number": 7}, claim_ttl_sec=0.6)
@@ -140,7 +141,8 @@ async def test_claims_and_results_wait_for_their_approvals(open_store, tmp_path)
         assert lab.begun == [1]
 
 
-async def test_a_function_of_the_invitation_keeps_its_pauses_and_limits(host):
+async def test_a_function_of_the_invitation_keeps_its_pauses_and_limits(host, monkeypatch):
+    monkeypatch.setattr("converge.guests._serving._DEPLOY_SEC", 0.05)
     app, lab, invitation = App(host.store), Lab(), host.invite("lab", does=["slow"])
 
     @app.task(limits=[Limit(running=3)], concurrency=1)
@@ -346,6 +348,7 @@ async def test_two_gateways_and_a_seat_never_exceed_the_slots(host):
     assert (len(counts), max(counts)) == (10, 3)
 
 
+@pytest.mark.soak
 async def test_a_backlog_is_done_with_few_releases(host, monkeypatch):
     monkeypatch.setattr("converge.guests._stand_in._STICKY_SEC", 1.0)
     async with lab_at(host, slots=8, rate=10_000) as (app, lab):
@@ -373,6 +376,18 @@ async def test_a_guest_gets_only_the_tasks_that_are_meant_for_it(host):
         assert (await app.tasks.wait_async(meant)).result == 300
         assert await app.agents["lab"].ask("ocr", pages=2) == 600
         assert [events(app, task_id) for task_id in others] == [["submitted"]] * len(others)
+
+
+async def test_a_narrower_invitation_for_the_same_key_takes_the_open_task_away(host):
+    lab = await host.by_hand("lab", ["ocr"], does=["ocr"])
+    async with App(host.store) as app:
+        task_id = app.tasks.submit(Task(objective="ocr", required_capabilities=["ocr"]))
+        ask = await lab.next_ask()
+        lab.invitation = host.invite("lab", replaces=True)
+        await until(lambda: not host.store.list("guests.ask:"))
+        await lab.join()
+        assert (await lab.answer(ask, value=1))[0] == 404
+        await until(lambda: app.tasks.get_task(task_id).state is TaskState.PENDING)
 
 
 # -- why
