@@ -104,7 +104,7 @@ def check(value: object, where: str = "$", depth: int = 0) -> None:
             if type(key) is not str:
                 raise TypeError(f"{where}: the key {key!r} is {type(key).__name__}; plain data has str keys only")
             _check_str(key, where)
-            check(item, f"{where}.{key}", depth + 1)
+            check(item, f"{where}.{key[:200]}", depth + 1)  # each part below copies the path
     elif kind is list or kind is tuple:
         _check_depth(depth, where)
         for index, item in enumerate(value):  # type: ignore[arg-type]  # exact type tested above
@@ -356,7 +356,7 @@ def _from_json(value: object, where: str, depth: int, strict: bool, scalars: tup
         value = _tagged_value(value, where)
         if not isinstance(value, dict):
             return value
-    return {key: _from_json(item, f"{where}.{key}", depth + 1, strict, scalars) for key, item in value.items()}
+    return {key: _from_json(item, f"{where}.{key[:200]}", depth + 1, strict, scalars) for key, item in value.items()}
 
 
 def parse_json(text: str, *, as_object: bool = False, exact: bool = False) -> Plain:

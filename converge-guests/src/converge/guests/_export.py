@@ -19,6 +19,7 @@ from converge.guests._messages import (
     AuctionOutcome,
     BallotOutcome,
     Outcome,
+    Pass,
     Receipt,
     ReceiptFile,
     TaskOutcome,
@@ -54,7 +55,9 @@ def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
     stored = [Receipt(*each.tokens) for each in records.under(prefix, StoredReceipt).values() if each.tokens]
     receipts = [receipt for receipt in stored if open_token(receipt.answer, "answer", Answer).said.about == about]
     if not receipts:
-        raise GuestError(f"no guest has answered in {about}, so it has no receipt")
+        raise GuestError(f"no guest has answered under the id {about}, so it has no receipt")
+    if any(open_token(receipt.guest_pass, "pass", Pass).key not in host.keys for receipt in receipts):
+        return ReceiptFile(receipts, host.rotations, None)  # their key is lost, so they verify only under its id
     outcome = _of_poll(store, host, polls[about], receipts) if task is None else _of_task(task, receipts)
     return ReceiptFile(receipts, host.rotations, signer.sign("outcome", outcome))
 
@@ -84,4 +87,5 @@ def _of_poll(store: Store, host: Host, poll: dict[str, Any], receipts: list[Rece
         missing=[answer["name"] for answer in poll["answers"] if answer not in answered],
         winner=poll["winner"],
         price=poll["price"],
+        withdrawn=not poll["answers"],  # it has kept none of the bids
     )

@@ -10,11 +10,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from converge.core.errors import ConvergeError, StoreError
+from converge.core.plain import has_too_many_values
 from converge.guests import _requests
 from converge.guests._keys import current_signer
 from converge.guests._limits import STRANGER_RATE, STRANGERS, Limits
 from converge.guests._messages import Answer, Join, Poll, Progress, Request
-from converge.guests._tokens import GuestError, Signer, claimed_key, open_token
+from converge.guests._tokens import MAX_REQUEST_VALUES, GuestError, Signer, parse, signed_payload
 from converge.guests._watch import Watch, wait_for
 from converge.observability.http import Response
 
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 POLL_SEC = 12.0
 FRESH_SEC = 10.0
 """How far the time in a request may be from the host's."""
-_MAX_JOIN_BYTES = 4_096
 _DROP_SEC = 0.1  # a drop waits so long for an ask to go with it
 _SHAPES: dict[str, type[Request]] = {"join": Join, "poll": Poll, "progress": Progress, "answer": Answer}
 _log = logging.getLogger("converge.guests")
@@ -60,9 +60,11 @@ class Gateway:
         return Response(json.dumps(answer | {"now": time.time()}), status, "application/json")
 
     async def _serve(self, kind: str, token: str) -> dict[str, Any]:
-        said, key, payer = self._authenticate(kind, token)
-        with self._limits.serving(payer):
-            match said:
+        payload, key = signed_payload(token, kind)
+        guest = self._watch.guests.get(self._watch.names_by_key.get(key, STRANGERS))
+        payer, rate = (STRANGERS, STRANGER_RATE) if guest is None else (guest.name, guest.rate)
+        with self._limits.serving(payer, rate, token):
+            match said := self._parse(kind, payload):
                 case Join():
                     host, signer = self._keys()
                     guest_pass = await asyncio.to_thread(_requests.join, self._records, signer, said, key)
@@ -73,30 +75,24 @@ class Gateway:
                 case Answer():
                     return await self._answer(said, token, key)
             assert isinstance(said, Poll)  # the fourth kind
-            if payer == STRANGERS or _requests.needs_heartbeat(self._watch.presences.get(said.name), said):
+            if guest is None or _requests.needs_heartbeat(self._watch.presences.get(said.name), said):
                 await asyncio.to_thread(_requests.heartbeat, self._records, said, key)
-        if said.leaving or payer == STRANGERS:  # the copy does not have this guest yet
-            return {"asks": [], "drop": [], "rotations": self._keys()[0].rotations}
-        with self._limits.serving(payer):
+            if said.leaving or guest is None:  # the copy does not have this guest yet
+                return {"asks": [], "drop": [], "rotations": self._keys()[0].rotations}
             return await self._poll(said, key)
 
-    def _authenticate(self, kind: str, token: str) -> tuple[Request, str, str]:
-        """Return what a request says, the key that has signed it, and who is charged. The cheap checks come first."""
-        watch = self._watch
-        if kind == "join" and len(token) > _MAX_JOIN_BYTES:
-            raise GuestError(f"a join has at most {_MAX_JOIN_BYTES:,} bytes", 413)
-        guest = watch.guests.get(watch.names_by_key.get(claimed_key(token, kind), STRANGERS))
-        payer = STRANGERS if guest is None else guest.name
-        self._limits.check(payer)
-        if guest is None:
-            self._limits.charge(STRANGERS, STRANGER_RATE, len(token))
-        charge = None if guest is None else partial(self._limits.charge, payer, guest.rate, len(token))
-        said, key, _ = open_token(token, kind, _SHAPES[kind], on_request=charge or (lambda: None))
-        if watch.host is None or said.host not in watch.host.keys:
+    def _parse(self, kind: str, payload: bytes) -> Request:
+        """Return what a request says, if it is for this host and not old."""
+        if has_too_many_values(payload, MAX_REQUEST_VALUES):
+            raise GuestError(f"the {kind} has more than {MAX_REQUEST_VALUES:,} values", 413)
+        said, host = parse(payload, kind, _SHAPES[kind]), self._watch.host
+        if host is None:  # it is starting
+            raise GuestError("this gateway has not read the host's key yet; try again", 503)
+        if said.host not in host.keys:
             raise GuestError("this is another host than the one in your invitation", 403)
-        if not isinstance(said, Answer) and not abs(said.at - time.time()) < FRESH_SEC:  # an answer names its ask
+        if isinstance(said, Join | Poll | Progress) and not abs(said.at - time.time()) < FRESH_SEC:  # NaN too
             raise GuestError("your clock differs from the host's; correct `at` by `now`", 408)
-        return said, key, payer
+        return said
 
     async def _poll(self, said: Poll, key: str) -> dict[str, Any]:
         """Wait until the guest has something to begin or to drop."""
@@ -140,7 +136,7 @@ class Gateway:
     def _keys(self) -> tuple[Host, Signer]:
         """Return the host's record and the key that signs now. After a rotation, that key is read from its file."""
         host = self._watch.host
-        assert host is not None  # `_authenticate` has checked
+        assert host is not None  # `_parse` has checked
         if self._signer is None or self._signer.id != host.keys[-1]:
             try:
                 self._signer, self._has_warned_of_key = current_signer(host, self._key_file), False

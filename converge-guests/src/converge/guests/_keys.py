@@ -47,7 +47,8 @@ def current_signer(host: Host, file: Path) -> Signer:
         return signer
     raise GuestError(
         f"{file} does not have the host's key {host.keys[-1][:16]}. Copy that file from the machine that made or "
-        "rotated it, or name it with --key. If it is lost, see `converge guests rotate --help`."
+        "rotated it, or name it with --key. If a rotation was interrupted, repeat it. If the key is lost, see "
+        "`converge guests rotate --help`."
     )
 
 
@@ -60,7 +61,7 @@ def rotate(records: Records, file: Path, *, is_lost: bool) -> str:
         if host is None or host.keys[-1] == new.id:
             return None
         if is_lost:
-            return replace(host, keys=[new.id], rotations=[])
+            return replace(host, keys=[new.id])  # the rotations stay, for the receipts of the keys before
         old = current_signer(host, file)
         said = Rotation(old.id, new.id, time.time())
         rotation = old.sign("rotation", said), new.sign("rotation", said)
@@ -78,11 +79,13 @@ def rotate(records: Records, file: Path, *, is_lost: bool) -> str:
 
 def chain_of(host_id: str, rotations: Sequence[tuple[str, str]]) -> list[str]:
     """Return the ids of all keys of the host, oldest first; only `host_id` if these rotations do not mention it."""
-    keys: list[str] = []
+    chains: list[list[str]] = []  # another begins where a key was lost
     for by_old, by_new in rotations:
         first, second = open_token(by_old, "rotation", Rotation), open_token(by_new, "rotation", Rotation)
         said: Rotation = first.said
-        if (first.key, second.key, second.said) != (said.old, said.new, said) or keys[-1:] not in ([], [said.old]):
-            raise GuestError("the rotations of the host's key do not form a chain")
-        keys = [*(keys or [said.old]), said.new]
-    return keys if host_id in keys else [host_id]
+        if (first.key, second.key, second.said) != (said.old, said.new, said):
+            raise GuestError("a rotation of the host's key is not signed by both of its keys")
+        if not chains or chains[-1][-1] != said.old:
+            chains.append([said.old])
+        chains[-1].append(said.new)
+    return next((keys for keys in chains if host_id in keys), [host_id])

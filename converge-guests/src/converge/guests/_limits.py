@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, OrderedDict
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ STRANGER_RATE = 50
 MAX_AT_ONCE = 16
 _BYTES_A_REQUEST = 64 * 1024  # a larger one counts as several
 _BURST_SEC = 2.0
+_MAX_SEEN = 10_000
 _MAX_BODIES = 64
 _BODY_GRACE_SEC = 0.5
 
@@ -27,8 +28,9 @@ class Limits:
     """The counters of one gateway. Use it on one event loop."""
 
     def __init__(self) -> None:
-        self._full_at: dict[str, float] = {}  # by guest: when all its requests so far are paid for
+        self._paid_at: dict[str, float] = {}  # by guest: when all its requests so far are paid for
         self._in_progress = Counter[str]()
+        self._seen = OrderedDict[str, None]()  # the signatures of the latest requests
         self._reading: dict[asyncio.Timeout, None] = {}  # the oldest first
 
     async def read(self, read_body: Callable[[], Awaitable[bytes]]) -> bytes:
@@ -43,23 +45,23 @@ class Limits:
             finally:
                 self._reading.pop(timeout, None)
 
-    def check(self, name: str) -> None:
-        """Raise `GuestError` if `name` has used up its rate. This comes before the work on a signature."""
-        if self._full_at.get(name, 0.0) - time.monotonic() > _BURST_SEC:
-            raise GuestError("too many requests; try again in a second", 429)
-
-    def charge(self, name: str, rate: int, size: int) -> None:
-        """Count a request of `size` bytes. Charge a guest only for what it has signed, or a stranger could block it."""
-        cost_sec = (1 + size // _BYTES_A_REQUEST) / rate
-        self._full_at[name] = max(self._full_at.get(name, 0.0), time.monotonic()) + cost_sec
-
     @contextmanager
-    def serving(self, name: str) -> Iterator[None]:
-        """Enclose the work on a request. Raises `GuestError` if `name` has too many in progress."""
-        if self._in_progress[name] >= MAX_AT_ONCE:
+    def serving(self, name: str, rate: int, token: str) -> Iterator[None]:
+        """Enclose the work on a request whose signature is good. Raises `GuestError` if `name` asks too much."""
+        signature = token.rpartition(".")[2]
+        # Whoever has a receipt can send its answer again. That must not use up the guest's own share.
+        payer, now = f"{name} again" if signature in self._seen else name, time.monotonic()
+        paid_at = max(self._paid_at.get(payer, now), now)
+        if paid_at - now > _BURST_SEC:
+            raise GuestError("too many requests; try again in a second", 429)
+        if self._in_progress[payer] >= MAX_AT_ONCE:
             raise GuestError(f"{MAX_AT_ONCE} requests are in progress; try again in a second", 429)
-        self._in_progress[name] += 1
+        self._paid_at[payer] = paid_at + (1 + len(token) // _BYTES_A_REQUEST) / rate
+        self._seen[signature] = None
+        if len(self._seen) > _MAX_SEEN:
+            self._seen.popitem(last=False)
+        self._in_progress[payer] += 1
         try:
             yield
         finally:
-            self._in_progress[name] -= 1
+            self._in_progress[payer] -= 1

@@ -141,6 +141,7 @@ class AuctionOutcome(Struct, tag="auction", tag_field="kind"):
     missing: list[str]
     winner: str | None
     price: int | float | None
+    withdrawn: bool = False
 
 
 Outcome = TaskOutcome | BallotOutcome | AuctionOutcome

@@ -11,7 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from converge.coordination.task_io import attachment_key
-from converge.core.plain import MAX_DEPTH, check, pack
+from converge.core.plain import pack
 from converge.core.store import Write
 from converge.guests._messages import Answer, Ask, Join, Pass, Poll, Progress, Seal
 from converge.guests._records import (
@@ -212,13 +212,11 @@ def _check_answer(said: Answer, payload: str, ask: OpenAsk) -> None:
 
 
 def _check_value(value: Any) -> None:  # noqa: ANN401  # plain data
-    try:
-        check(value, "the value", MAX_DEPTH - MAX_VALUE_DEPTH)
-    except (TypeError, ValueError):
-        raise GuestError(f"a value is nested at most {MAX_VALUE_DEPTH} deep") from None
-    parts = [value]
-    while parts:
-        part = parts.pop()
-        if isinstance(part, dict) and "$exact" in part:  # the host would restore its classes without validating them
-            raise GuestError("the key $exact is reserved")
-        parts += part.values() if isinstance(part, dict) else part if isinstance(part, list) else ()
+    level = [value]
+    for _ in range(MAX_VALUE_DEPTH + 1):
+        if not (nested := [part for part in level if isinstance(part, dict | list)]):
+            return
+        if any(isinstance(part, dict) and "$exact" in part for part in nested):
+            raise GuestError("the key $exact is reserved")  # the host would restore its classes without validating them
+        level = [item for part in nested for item in (part.values() if isinstance(part, dict) else part)]
+    raise GuestError(f"a value is nested at most {MAX_VALUE_DEPTH} deep")

@@ -15,11 +15,11 @@ from jwt.utils import base64url_decode, base64url_encode
 
 from converge.core.errors import ConvergeError
 from converge.core.identity import Identity, check_public_key, fingerprint_of
-from converge.core.plain import has_too_many_values, parse_json, to_json
+from converge.core.plain import pack, parse_json, to_json
 from converge.core.text import printable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
     from pathlib import Path
 
 MAX_REQUEST_BYTES = 1024 * 1024
@@ -54,7 +54,7 @@ class Signer:
         assert identity.private_key is not None  # it comes from a key file
         self.id = identity.fingerprint
         self._key = Ed25519PrivateKey.from_private_bytes(identity.private_key)
-        self._jwk = {"kty": "OKP", "crv": "Ed25519", "x": base64url_encode(identity.public_key).decode()}
+        self._jwk = _jwk_of(identity.public_key)
 
     @classmethod
     def of_file(cls, file: Path, *, create: bool = False) -> Signer:
@@ -84,62 +84,48 @@ def digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def claimed_key(token: str, kind: str) -> str:
-    """Return the id of the key that a token names. This is cheap, and proves nothing."""
-    return _key_in(token, kind)[0]
+def open_token(token: str, kind: str, shape: Any, *, by: Collection[str] | None = None) -> Opened:  # noqa: ANN401  # a class or a union
+    """Check a token and parse its payload. Raises `GuestError`, also if it is not signed `by` one of these keys."""
+    payload, key = signed_payload(token, kind)
+    if by is not None and key not in by:
+        raise GuestError(f"the {kind} is signed by the key {key[:16]}, which is not the expected one", 403)
+    return Opened(parse(payload, kind, shape), key, hashlib.sha256(payload).hexdigest())
 
 
-def open_token(
-    token: str,
-    kind: str,
-    shape: Any,  # noqa: ANN401  # a class or a union
-    *,
-    by: Collection[str] | None = None,
-    on_request: Callable[[], None] | None = None,
-) -> Opened:
-    """Check a token and parse its payload. Raises `GuestError`, also if it is not signed `by` one of these keys.
-
-    A gateway gives `on_request`, which is called between the two. The payload then has the limits of a request.
-    """
-    key_id, key = _key_in(token, kind)
-    if by is not None and key_id not in by:
-        raise GuestError(f"the {kind} is signed by the key {key_id[:16]}, which is not the expected one", 403)
+def signed_payload(token: str, kind: str) -> tuple[bytes, str]:
+    """Return the payload of a token, and the id of the key that has signed it. Raises `GuestError`."""
+    if (parts := _COMPACT.fullmatch(token)) is None:
+        raise GuestError(f"the {kind} is not a compact JWS")
+    key_id, key = _key_in_header(parts[1], kind)
     try:
-        payload: bytes = _JWS.decode(token, key, [_ALGORITHM])
+        return _JWS.decode(token, key, [_ALGORITHM]), key_id
     except jwt.PyJWTError:
         raise GuestError(f"the {kind} does not match its signature") from None
-    if on_request is not None:
-        on_request()
-        if has_too_many_values(payload, MAX_REQUEST_VALUES):
-            raise GuestError(f"the {kind} has more than {MAX_REQUEST_VALUES:,} values", 413)
-    return Opened(parse(payload, kind, shape), key_id, hashlib.sha256(payload).hexdigest())
 
 
 def parse(payload: bytes, kind: str, shape: type[_T]) -> _T:
     """Return a payload as `shape`. It has to be plain data: no repeated key, no huge number, no deep nesting."""
     try:
-        return msgspec.convert(parse_json(payload.decode()), shape)
+        pack(plain := parse_json(payload.decode()))  # refuses what no store can hold, such as a lone surrogate
+        return msgspec.convert(plain, shape)
     except (ValueError, TypeError, OverflowError) as error:
-        raise GuestError(f"the {kind} is invalid: {printable(str(error)):.300}") from None
-
-
-def _key_in(token: str, kind: str) -> tuple[str, Ed25519PublicKey]:
-    if (parts := _COMPACT.fullmatch(token)) is None:
-        raise GuestError(f"the {kind} is not a compact JWS")
-    return _key_in_header(parts[1], kind)
+        raise GuestError(f"the {kind} is invalid: {printable(f'{error!s:.300}')}") from None
 
 
 @lru_cache(1024)
 def _key_in_header(header: str, kind: str) -> tuple[str, Ed25519PublicKey]:
     """A header has these three fields and no other, so no option of JOSE can change how it is checked."""
     try:
-        fields = json.loads(base64url_decode(header))
-        jwk = {"kty": "OKP", "crv": "Ed25519", "x": fields["jwk"]["x"]}
-        check_public_key(public_key := base64url_decode(jwk["x"]))
+        fields: Any = parse_json(base64url_decode(header).decode())
+        check_public_key(public_key := base64url_decode(fields["jwk"]["x"]))
     except (ValueError, TypeError, KeyError, ConvergeError):
         raise GuestError(f"the header of the {kind} has no usable Ed25519 key as its jwk") from None
-    if fields != {"alg": _ALGORITHM, "typ": f"converge-{kind}", "jwk": jwk}:
+    if fields != {"alg": _ALGORITHM, "typ": f"converge-{kind}", "jwk": _jwk_of(public_key)}:
         raise GuestError(
             f"the header must have only alg {_ALGORITHM}, typ converge-{kind}, and jwk with kty, crv and x"
         )
     return fingerprint_of(public_key), Ed25519PublicKey.from_public_bytes(public_key)
+
+
+def _jwk_of(public_key: bytes) -> dict[str, str]:
+    return {"kty": "OKP", "crv": "Ed25519", "x": base64url_encode(public_key).decode()}

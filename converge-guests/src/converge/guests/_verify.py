@@ -8,7 +8,6 @@ from msgspec import UNSET
 
 from converge.coordination.ballots import Ballot, recount
 from converge.coordination.bidding import AuctionType, BiddingProtocol
-from converge.core.errors import ConvergeError
 from converge.core.plain import same
 from converge.guests._keys import chain_of
 from converge.guests._messages import (
@@ -24,10 +23,12 @@ from converge.guests._messages import (
     TaskOutcome,
 )
 from converge.guests._terms import ballot_terms, reserve_hash
-from converge.guests._tokens import GuestError, digest, open_token
+from converge.guests._tokens import GuestError, Opened, digest, open_token
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+
+_MAX_SHOWN = 500
 
 
 class _Signed(NamedTuple):
@@ -35,7 +36,6 @@ class _Signed(NamedTuple):
 
     ask: Ask
     answer: Answer
-    sealed_at: float
 
 
 class Verification:
@@ -49,121 +49,135 @@ class Verification:
         """What the signatures and the recounts show."""
         self.assumed: list[str] = []
         """What rests on the host's word."""
-        self._pins, self._has_used_pin = pins, False
+        self._pins, self._unmentioned = pins, {*pins}
         chains = [chain_of(host, file.rotations) for file in files]
         self._host_keys = {key for chain in chains for key in chain}
         self._retired = {key for chain in chains for key in chain[:-1]}
-        signed = [self._receipt(receipt) for file in files for receipt in file.receipts]
-        signed = [*{(each.ask.name, each.ask.id, repr(each.answer)): each for each in signed}.values()]
-        self.proven += map(self._sentence, signed)
-        outcomes: list[Outcome] = [self._of_host(file.outcome, "outcome", Outcome) for file in files if file.outcome]
-        for outcome in outcomes:
-            try:
-                self._outcome(outcome, [each for each in signed if each.ask.about == outcome.about])
-            except GuestError:
-                raise
-            except (ConvergeError, ValueError, TypeError, KeyError) as error:
-                raise GuestError(f"the outcome of {outcome.about} cannot be counted again: {error}") from None
-        if not signed:
+        by_token = {receipt.answer: self._receipt(receipt) for file in files for receipt in file.receipts}
+        if not by_token:
             raise GuestError("there is no answer of a guest to verify")
-        if pins and not self._has_used_pin:
-            raise GuestError(f"no answer here is from {' or '.join(pins)}, whose key you have pinned")
-        if not outcomes:
-            self.assumed.append("what became of the answers; the host's `converge guests receipt` adds the outcome")
+        by_id: dict[str, list[_Signed]] = {}
+        for signed in by_token.values():
+            by_id.setdefault(signed.ask.about, []).append(signed)
+        outcomes: dict[str, Outcome] = {}
+        for file in files:
+            if file.outcome is not None:
+                outcome: Outcome = self._of_host(file.outcome, "outcome", Outcome).said
+                if {by_token[receipt.answer].ask.about for receipt in file.receipts} != {outcome.about}:
+                    raise GuestError(f"the outcome of {outcome.about} does not come with its own receipts")
+                if repr(outcomes.setdefault(outcome.about, outcome)) != repr(outcome):
+                    raise GuestError(f"the host has signed two different outcomes of {outcome.about}")
+        for about, answers in by_id.items():
+            self.proven += map(_sentence, answers)
+            if about in outcomes:
+                self._outcome(outcomes[about], answers)
+            else:
+                self.assumed.append(f"the outcome of {about}, which the host's `converge guests receipt` adds")
+        if unmentioned := ", ".join(sorted(self._unmentioned)):
+            if self._unmentioned == pins.keys():
+                raise GuestError(f"no answer here is from {unmentioned}, whose key you have pinned")
+            self.assumed.append(f"that {unmentioned} took no part")
         self.assumed = [*dict.fromkeys(self.assumed)]
 
-    def _of_host(self, token: str, kind: str, shape: Any) -> Any:  # noqa: ANN401  # a message
-        said, key, _ = open_token(token, kind, shape, by=self._host_keys)
-        if key in self._retired:
-            self.assumed.append(f"that its key {key[:16]}, which it has since replaced, was not stolen")
-        return said
+    def _of_host(self, token: str, kind: str, shape: Any) -> Opened:  # noqa: ANN401  # a class or a union
+        opened = open_token(token, kind, shape, by=self._host_keys)
+        if opened.key in self._retired:
+            self.assumed.append(f"that its key {opened.key[:16]}, which it has since replaced, was not stolen")
+        return opened
 
     def _receipt(self, receipt: Receipt) -> _Signed:
-        guest: Pass = self._of_host(receipt.guest_pass, "pass", Pass)
-        ask: Ask = self._of_host(receipt.ask, "ask", Ask)
-        seal: Seal = self._of_host(receipt.seal, "seal", Seal)
+        guest: Pass = self._of_host(receipt.guest_pass, "pass", Pass).said
+        ask, _, ask_digest = self._of_host(receipt.ask, "ask", Ask)
+        seal: Seal = self._of_host(receipt.seal, "seal", Seal).said
         if self._pins.get(guest.name, guest.key) != guest.key:
             raise GuestError(
                 f"the host says that {guest.name} has the key {guest.key[:16]}, and you have pinned another"
             )
         answer: Answer = open_token(receipt.answer, "answer", Answer, by=[guest.key]).said
-        asked = guest.name, guest.key, ask.id, ask.about, open_token(receipt.ask, "ask", Ask).digest
+        asked = guest.name, guest.key, ask.id, ask.about, ask_digest
         is_one_exchange = asked == (ask.name, ask.key, answer.id, answer.about, answer.ask) and answer.name == ask.name
         if not is_one_exchange or answer.host not in self._host_keys or seal.answer != digest(receipt.answer):
             raise GuestError(f"the parts of a receipt of {guest.name} do not belong together")
-        if guest.name in self._pins:
-            self._has_used_pin = True
-        else:
+        self._unmentioned.discard(guest.name)
+        if guest.name not in self._pins:
             self.assumed.append(f"that the key {guest.key[:16]} is {guest.name}; --pin {guest.name}=KEY settles that")
-        return _Signed(ask, answer, seal.at)
-
-    def _sentence(self, signed: _Signed) -> str:
-        ask, answer, _ = signed
-        if ask.kind == "work":
-            inputs = ", ".join(f"{name}={value!r}" for name, value in ask.inputs.items())
-            request = f"to do {ask.objective!r:.200}" + (f" with {inputs:.300}" if inputs else "")
-        else:
-            request = f"to {ask.kind} on {ask.inputs.get('question', ask.inputs.get('item'))!r:.200}"
-        said = f"answered {answer.value!r:.500}" if answer.error is UNSET else f"failed: {answer.error:.300}"
-        return f"{ask.name} was asked {request}, and {said}"
+        return _Signed(ask, answer)
 
     def _outcome(self, outcome: Outcome, signed: list[_Signed]) -> None:
         kind = {TaskOutcome: "work", BallotOutcome: "vote", AuctionOutcome: "bid"}[type(outcome)]
-        if any(each.ask.kind != kind for each in signed):
+        if any(ask.kind != kind for ask, _ in signed):
             raise GuestError(f"the outcome of {outcome.about} is of another kind than its asks")
-        answered = [each for each in signed if each.answer.error is UNSET]
-        match outcome:
-            case TaskOutcome():
-                self._task(outcome, answered)
-            case BallotOutcome():
-                self._ballot(outcome, signed, answered)
-            case AuctionOutcome():
-                self._auction(outcome, signed, answered)
+        try:
+            match outcome:
+                case TaskOutcome():
+                    self._task(outcome, signed)
+                case BallotOutcome():
+                    self._ballot(outcome, signed)
+                case AuctionOutcome():
+                    self._auction(outcome, signed)
+        except GuestError:
+            raise
+        except Exception as error:  # noqa: BLE001  # the host may sign any record, and a plugin may raise anything
+            raise GuestError(f"the outcome of {outcome.about} cannot be counted again: {error}") from None
 
-    def _task(self, outcome: TaskOutcome, answered: list[_Signed]) -> None:
-        by = next((each.ask.name for each in answered if each.ask.id == outcome.answer), None)
-        if outcome.answer is not None and (by is None or outcome.state != "completed"):
-            raise GuestError(
-                f"the host says that task {outcome.about} has the result of a guest, which none has signed"
-            )
-        if outcome.state == "completed" and self._pins and by not in self._pins:
-            raise GuestError(f"the result of task {outcome.about} is not from a guest whose key you have pinned")
-        if by is not None:
-            self.proven.append(f"the result of task {outcome.about} is the answer of {by}")
+    def _task(self, outcome: TaskOutcome, signed: list[_Signed]) -> None:
+        about = outcome.about
+        used = next((answer for ask, answer in signed if ask.id == outcome.answer and answer.error is UNSET), None)
+        if outcome.answer is not None and (used is None or outcome.state != "completed"):
+            raise GuestError(f"the host says that task {about} has the result of a guest, which none has signed")
+        if outcome.state == "completed" and self._pins and (used is None or used.name not in self._pins):
+            raise GuestError(f"the result of task {about} is not from a guest whose key you have pinned")
+        if used is not None:
+            self.proven.append(f"the result of task {about} is the answer of {used.name}: {_shown(used.value)}")
         else:
-            self.assumed.append(f"that task {outcome.about} is {outcome.state}, without the result of a guest")
+            self.assumed.append(f"that task {about} is {outcome.state}, without the result of a guest")
 
-    def _ballot(self, outcome: BallotOutcome, signed: list[_Signed], answered: list[_Signed]) -> None:
+    def _ballot(self, outcome: BallotOutcome, signed: list[_Signed]) -> None:
         ballot = Ballot.from_plain(outcome.ballot)
-        names = {seat: ballot.names.get(seat, seat) for seat in ballot.electorate}
-        if ballot.id != outcome.about or len({*names.values()}) < len(names):
+        seats = {ballot.names.get(seat, seat): seat for seat in ballot.electorate}
+        if ballot.id != outcome.about or len(seats) < len(ballot.electorate):
             raise GuestError("the ballot has another id than its outcome, or two of its seats have one name")
-        if any(not same(each.ask.terms, ballot_terms(ballot)) for each in signed):
-            raise GuestError("the ballot has other terms than those that a guest has voted under")
-        counted = {names[seat]: vote for seat, vote in (dict.fromkeys(ballot.abstained) | ballot.votes).items()}
-        absent = {seat: name for seat, name in names.items() if name not in counted}
-        if not {*ballot.blocking} <= absent.keys():
-            raise GuestError("the ballot counts a seat both as answered and as missing")
-        self._compare(counted, absent.values(), answered)
+        for ask, _ in signed:
+            extra = [it for it in ballot.extra_options.get(seats.get(ask.name, ""), ()) if it not in ballot.options]
+            inputs: dict[str, Any] = {"question": ballot.question, "options": [*ballot.options, *extra]}
+            if not same(ask.terms, ballot_terms(ballot)) or not same(ask.inputs, inputs):
+                raise GuestError(f"the ballot has other terms than those that {ask.name} has voted under")
         if (result := recount(ballot)) != ballot.result:
             raise GuestError(f"the host announces {ballot.winner!r}, and the recount gives {result.option!r}")
-        ignored = sorted(name for seat, name in absent.items() if seat not in ballot.blocking)
-        has_quorum = ballot.governance.get("use") == "quorum"  # which says itself how many may be absent
-        if ballot.winner is not None and not has_quorum and (pinned := self._pins.keys() & ignored):
-            raise GuestError(f"the host has decided as if the missing vote of {', '.join(pinned)} did not matter")
-        if ignored and not has_quorum:
-            self.assumed.append(f"that the silence of {', '.join(ignored)} counts as an abstention")
+        if ballot.is_withdrawn:
+            self.assumed.append(f"that ballot {ballot.id} was withdrawn, and so has decided nothing")
+            return
+        answers = dict.fromkeys(ballot.abstained) | ballot.votes
+        absent = {name for name, seat in seats.items() if seat not in answers}
+        blocking = {name for name in absent if seats[name] in ballot.blocking}
+        if not answers.keys() <= {*ballot.electorate} or len(blocking) < len(ballot.blocking):
+            raise GuestError("the ballot counts a seat that it does not have, or one both as answered and as missing")
+        self._compare({name: answers[seat] for name, seat in seats.items() if name not in absent}, absent, signed)
+        failed = {ask.name for ask, answer in signed if answer.error is not UNSET}
+        # A missing vote blocks a result that it could have changed. Under a quorum, only that of a failed member does.
+        expected = absent & failed if ballot.governance.get("use") == "quorum" else absent
+        if ballot.winner is not None and (pinned := (expected - blocking) & self._pins.keys()):
+            raise GuestError(f"the host has decided as if the missing vote of {_listed(pinned)} did not matter")
+        if expected - blocking:
+            self.assumed.append(f"that the silence of {_listed(expected - blocking)} counts as an abstention")
+        if blocking - expected:
+            self.assumed.append(f"that {_listed(blocking - expected)} failed, which can block a decision")
         decided = "no decision" if result.option is None else repr(result.option)
         self.proven.append(f"the recount of ballot {ballot.id} gives {decided}, as the host has announced")
 
-    def _auction(self, outcome: AuctionOutcome, signed: list[_Signed], answered: list[_Signed]) -> None:
-        terms = outcome.terms
+    def _auction(self, outcome: AuctionOutcome, signed: list[_Signed]) -> None:
+        terms, item = outcome.terms, signed[0].ask.inputs
         is_reserve_kept = terms["reserve"] == reserve_hash(outcome.salt, outcome.reserve_price)
-        if not is_reserve_kept or any(not same(each.ask.terms, terms) for each in signed):
+        if not is_reserve_kept or not all(same(ask.terms, terms) and same(ask.inputs, item) for ask, _ in signed):
             raise GuestError("the auction has other terms than those that a guest has bid under")
-        if outcome.distrusted and not terms["uses_trust"]:
+        if outcome.withdrawn:
+            if outcome.winner is not None or outcome.price is not None:
+                raise GuestError("the host has sold in an auction that it has withdrawn")
+            self.assumed.append(f"that auction {outcome.about} was withdrawn, and so has sold nothing")
+            return
+        if outcome.distrusted and not (terms["uses_trust"] and outcome.winner):  # they count if no other bid is valid
             raise GuestError("the host has passed over a bid for lack of trust, which the terms do not allow")
-        self._compare(outcome.bids, outcome.missing, answered)
+        self._compare(outcome.bids, {*outcome.missing}, signed)
         kind = AuctionType.SECOND_PRICE_SEALED_BID if terms["second_price"] else AuctionType.FIRST_PRICE_SEALED_BID
         auction = BiddingProtocol(kind, reverse=terms["reverse"], reserve_price=outcome.reserve_price)
         bids = {name: bid for name, bid in outcome.bids.items() if bid is not None and name not in outcome.distrusted}
@@ -182,22 +196,44 @@ class Verification:
         sale = "no sale" if result.winner is None else f"{result.winner} as the winner, for {result.price}"
         self.proven.append(f"the bids of auction {outcome.about} give {sale}, as the host has announced")
 
-    def _compare(self, counted: Mapping[str, Any], missing: Iterable[str], answered: list[_Signed]) -> None:
+    def _compare(self, counted: Mapping[str, Any], missing: set[str], signed: list[_Signed]) -> None:
         """Check what the host has counted against what guests have signed. None is an abstention."""
-        for ask, answer, sealed_at in answered:
-            is_late = ask.deadline is not None and sealed_at >= ask.deadline
-            if ask.name not in counted and is_late:
-                self.assumed.append(f"that the answer of {ask.name} came too late")
-            elif ask.name not in counted or counted[ask.name] != answer.value:
-                what = repr(counted[ask.name]) if ask.name in counted else "nothing"
-                raise GuestError(f"the host has sealed {answer.value!r} from {ask.name}, and counted {what}")
-        signers = {each.ask.name for each in answered}
-        unsigned = {name: value for name, value in sorted(counted.items()) if name not in signers}
-        if forged := self._pins.keys() & unsigned.keys():
-            raise GuestError(f"the host has counted an answer that {', '.join(forged)} has not signed")
+        answered = [answer for _, answer in signed if answer.error is UNSET]
+        for answer in answered:  # a gateway seals none that is late
+            if answer.name not in counted or counted[answer.name] != answer.value:
+                what = _shown(counted[answer.name]) if answer.name in counted else "nothing"
+                raise GuestError(f"the host has sealed {_shown(answer.value)} from {answer.name}, and counted {what}")
+        unsigned = counted.keys() - {answer.name for answer in answered}
+        if pinned := unsigned & self._pins.keys():
+            hint = " A ballot that was cancelled and retried keeps its votes, but their receipts have its first id."
+            raise GuestError(
+                f"no receipt here shows the answer that is counted for {_listed(pinned)}."
+                + (hint if signed[0].ask.kind == "vote" else "")
+            )
         if unsigned:
-            answers = ", ".join(f"{name} ({'none' if it is None else repr(it)})" for name, it in unsigned.items())
-            self.assumed.append(f"the answers of {answers}, which are not signed")
-        if silent := sorted(missing):
-            self._has_used_pin |= bool(self._pins.keys() & silent)
-            self.assumed.append(f"that {', '.join(silent)} gave no answer")
+            answers = (f"{name} ({'none' if counted[name] is None else _shown(counted[name])})" for name in unsigned)
+            self.assumed.append(f"the answers of {_listed(answers)}, which are not signed")
+        self._unmentioned -= missing
+        if silent := missing - {ask.name for ask, _ in signed}:
+            self.assumed.append(f"that {_listed(silent)} gave no answer")
+
+
+def _sentence(signed: _Signed) -> str:
+    ask, answer = signed
+    if ask.kind == "work":
+        request = f"to do {_shown(ask.objective)}"
+        request += "" if ask.function in (None, ask.objective) else f" as {_shown(ask.function)}"
+        request += f" with {_shown(ask.inputs)}" if ask.inputs else ""
+    else:
+        request = f"to {ask.kind} on {_shown(ask.inputs.get('question' if ask.kind == 'vote' else 'item'))}"
+    said = f"answered {_shown(answer.value)}" if answer.error is UNSET else f"failed: {_shown(answer.error)}"
+    return f"{ask.name} was asked {request}, and {said}"
+
+
+def _shown(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}… ({len(text):,} characters)"
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names))
