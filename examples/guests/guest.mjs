@@ -13,6 +13,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 // -- What this guest does
 
 // The host can call these functions with any inputs, and reads the message of each error.
+// Inputs and results are JSON, in which bytes are written as { $bytes: BASE64 }.
 // `emit` sends progress, and `signal` is aborted when the host no longer wants the result.
 // After a restart or a retry a task comes again, with the same `ask.once`: use it to avoid doing a thing twice.
 const functions = {
@@ -84,20 +85,20 @@ function openToken(kind, token) {
 
 /** Returns the ids of all keys of the host, oldest first. The last one signs. */
 function hostKeysOf(hostId, rotations) {
-  const keys = [];
+  const chains = []; // another one begins where the host has lost a key
   for (const tokens of rotations) {
     const [byOld, byNew] = tokens.map((token) => openToken("rotation", token));
-    if (keys.length === 0) {
-      keys.push(byOld.keyId);
-    }
     const isSignedByBoth =
       byOld.digest === byNew.digest && byOld.keyId === byOld.payload.old && byNew.keyId === byOld.payload.new;
-    if (!isSignedByBoth || byOld.keyId !== keys.at(-1)) {
-      throw new Error("the rotations of the host's key do not form a chain");
+    if (!isSignedByBoth) {
+      throw new Error("a rotation of the host's key is not signed by both of its keys");
     }
-    keys.push(byNew.keyId);
+    if (chains.at(-1)?.at(-1) !== byOld.keyId) {
+      chains.push([byOld.keyId]);
+    }
+    chains.at(-1).push(byNew.keyId);
   }
-  return keys.includes(hostId) ? keys : [hostId];
+  return chains.find((keys) => keys.includes(hostId)) ?? [hostId];
 }
 
 // -- Requests

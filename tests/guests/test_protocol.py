@@ -1,0 +1,171 @@
+"""docs/reference/guest-protocol.md and its vectors say what the code does, and Node's crypto agrees with them."""
+
+import inspect
+import json
+import re
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from jwt.utils import base64url_decode
+
+from converge._features.http import server
+from converge.app import App
+from converge.coordination.bidding import AuctionType, BiddingProtocol
+from converge.guests import _gateway, _invitations, _limits, _messages, _records, _requests, _stand_in, _tokens, guest
+from converge.guests._command import guests
+from converge.guests._terms import auction_terms, ballot_terms
+from converge.guests._tokens import GuestError, open_token, payload_of
+from tests.guests import vectors
+
+PAGE = vectors.FILE.with_name("guest-protocol.md").read_text()
+DATA = json.loads(vectors.FILE.read_text())
+SHAPES = {
+    kind: getattr(_messages, kind.title())
+    for kind in ("join", "poll", "progress", "answer", "pass", "ask", "seal", "rotation", "outcome")
+}
+MESSAGES = {kind.title(): shape for kind, shape in SHAPES.items() if kind != "outcome"} | {
+    "Outcome of a task": _messages.TaskOutcome,
+    "Outcome of a ballot": _messages.BallotOutcome,
+    "Outcome of an auction": _messages.AuctionOutcome,
+}
+ERROR_OF_FAULT = {
+    "form": "is not a compact JWS",
+    "header": "the header",
+    "signature": "does not match its signature",
+    "payload": "is invalid",
+}
+ERROR_OF_FILE = {
+    "the host has invented the pinned guest": "you have pinned another",
+    "the seal is that of another answer": "do not belong together",
+    "the answer is to another ask": "do not belong together",
+    "no rotation leads to the key that has signed the outcome": "not the expected one",
+    "one key alone has signed the rotation": "rotation",
+    "the host has counted another vote": "has sealed 'no' from acme, and counted 'yes'",
+    "the host has changed the question": "other terms",
+    "the recount gives another option": "the recount gives 'yes'",
+    "the host has changed the reserve price": "other terms",
+    "the bids give another winner": "the bids give acme for 9",
+}
+
+
+def table(heading):
+    """Return the rows of the first table under a heading, without its head."""
+    section = re.split(rf"(?m)^#+ {heading}\n", PAGE)[1]
+    lines = re.search(r"(?m)(^\|.*\n)+", section)[0].splitlines()[2:]
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
+
+
+def fields_under(heading):
+    return sorted(name for row in table(heading) for name in re.findall(r"`(\w+)`", row[0]))
+
+
+def verify(vector, folder):
+    (file := folder / "receipts.json").write_text(json.dumps(vector["file"]))
+    pins = [f"--pin={name}={key}" for name, key in vector["pins"].items()]
+    return CliRunner().invoke(guests, ["verify", str(file), "--host", vector["host"], *pins])
+
+
+def test_the_code_reproduces_the_vectors():
+    assert vectors.vectors() == DATA, "if the protocol has changed, run `python -m tests.guests.vectors`"
+    assert {vector["kind"] for vector in DATA["tokens"]} == SHAPES.keys()
+
+
+@pytest.mark.parametrize("vector", DATA["tokens"], ids=lambda vector: vector["name"])
+def test_a_valid_token_is_accepted(vector):
+    said, key, digest = open_token(vector["token"], vector["kind"], SHAPES[vector["kind"]])
+    assert (payload_of(said), key, digest) == (vector["payload"], DATA["keys"][vector["key"]]["id"], vector["digest"])
+
+
+@pytest.mark.parametrize("vector", DATA["refused_tokens"], ids=lambda vector: vector["reason"])
+def test_an_invalid_token_is_refused_for_its_fault(vector):
+    with pytest.raises(GuestError, match=ERROR_OF_FAULT[vector["fault"]]):
+        open_token(vector["token"], vector["kind"], SHAPES[vector["kind"]])
+
+
+@pytest.mark.parametrize("vector", DATA["files"], ids=lambda vector: vector["name"])
+def test_a_valid_file_verifies(vector, tmp_path):
+    result = verify(vector, tmp_path)
+    assert result.exit_code == 0, result.output
+    assert result.output.startswith("Verified:\n  acme was asked")
+
+
+@pytest.mark.parametrize("vector", DATA["refused_files"], ids=lambda vector: vector["reason"])
+def test_an_invalid_file_is_refused_for_its_reason(vector, tmp_path):
+    result = verify(vector, tmp_path)
+    assert result.exit_code == 1
+    assert ERROR_OF_FILE[vector["reason"]] in result.output
+
+
+@pytest.mark.skipif(shutil.which("node") is None, reason="Node is not installed")
+def test_the_crypto_of_node_agrees_with_the_vectors():
+    command = ["node", Path(__file__).with_name("check_vectors.mjs"), vectors.FILE]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {part: len(content) for part, content in DATA.items()}
+
+
+@pytest.mark.parametrize("heading", MESSAGES)
+def test_the_page_has_the_fields_of_each_message(heading):
+    shape = msgspec.inspect.type_info(MESSAGES[heading])
+    names = [field.encode_name for field in shape.fields] + ([shape.tag_field] if shape.tag_field else [])
+    assert fields_under(heading) == sorted(names)
+
+
+def test_the_page_has_the_terms_of_votes_and_bids():
+    auction, host = BiddingProtocol(AuctionType.FIRST_PRICE_SEALED_BID), _records.Host("", [], [], "")
+    terms = auction_terms(auction, host, pool="fleet", trust_threshold=0)
+    assert fields_under("Terms of a bid") == sorted(terms) == sorted(vectors.TERMS)
+    assert fields_under("Terms of a vote") == sorted(ballot_terms(vectors.BALLOT))
+
+
+def test_the_page_shows_a_real_header_and_the_fields_of_a_file():
+    header, file = map(json.loads, re.findall(r"```json\n(.*)\n```", PAGE))
+    assert header == json.loads(base64url_decode(DATA["tokens"][0]["token"].partition(".")[0]))
+    assert json.loads(payload_of(msgspec.convert(file, _messages.ReceiptFile))) == file
+
+
+@pytest.mark.parametrize("open_store", ["sqlite"], indirect=True)
+async def test_the_page_has_the_fields_of_each_response(host):
+    lab = await host.by_hand("lab")
+    async with App(host.store) as app:
+        await guest("lab", app).submit("ocr").stored()
+        ask, responses = await lab.next_ask(), {"join": lab.joined}
+        _, responses["poll"] = await lab.poll()
+        progress = _messages.Progress(*lab.sender, time.time(), ask.said.id, 0, [1])
+        _, responses["progress"] = await lab.post("progress", progress)
+        _, responses["answer"] = await lab.answer(ask, value=1)
+    shown = {kind.strip("`"): {*re.findall(r"`(\w+)`", fields)} for kind, fields in table("Requests")}
+    assert shown == {kind: {*response} for kind, response in responses.items()}
+
+
+def test_the_page_has_the_limits_of_the_code():
+    poll = {field.name: field.type for field in msgspec.inspect.type_info(_messages.Poll).fields}
+    assert {limit: float(value.replace(",", "")) for limit, value, _ in table("Limits")} == {
+        "bytes in a request's token": _tokens.MAX_REQUEST_BYTES,
+        "names and values in a request, about": _tokens.MAX_REQUEST_VALUES,
+        "levels of nesting in a `value` or in `items`": _requests.MAX_VALUE_DEPTH,
+        "characters in an `error`": _messages.MAX_ERROR,
+        "entries in `offers`": poll["offers"].max_length,
+        "characters in an offer": poll["offers"].item_type.max_length,
+        "entries in `holding`": poll["holding"].max_length,
+        "bytes of an ask's progress that the host has not read yet": _requests.MAX_UNREAD_BYTES,
+        "requests a second, unless `invite --rate` sets another number": (
+            inspect.signature(_invitations.invite).parameters["rate"].default
+        ),
+        "seconds' worth of requests in one burst": _limits._BURST_SEC,
+        "bytes for which a request counts once more": _limits._BYTES_A_REQUEST,
+        "requests of a guest in progress": _limits.MAX_AT_ONCE,
+        "requests a second of all keys that have not joined": _limits.STRANGER_RATE,
+        "seconds to send a request's body": server.REQUEST_TIMEOUT_SEC,
+        "seconds between `at` and the host's time": _gateway.FRESH_SEC,
+        "seconds that a poll waits": _gateway.POLL_SEC,
+        "bytes of asks in a response, besides the last ask": _requests.MAX_POLL_BYTES,
+        "seconds without a poll": _records.SILENT_SEC,
+        "deaths of a guest during one ask": _stand_in.MAX_DEATHS,
+    }
+    assert _tokens.MAX_REQUEST_BYTES == server.MAX_BODY_BYTES
