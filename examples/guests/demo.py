@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +70,7 @@ class Terminal:
             stderr=subprocess.STDOUT,
             text=True,
         )
-        self._cleanup.callback(stop, process)
+        self._cleanup.push(partial(stop, process))
         return process
 
 
@@ -80,16 +81,19 @@ def finish(process: subprocess.Popen[str], exit_code: int = 0) -> str:
     return output
 
 
-def stop(process: subprocess.Popen[str]) -> None:
-    """End a process, and show what it has printed in the background."""
+def stop(process: subprocess.Popen[str], error: type[BaseException] | None, *_: object) -> None:
+    """End a process. If the demo has failed, show what that process has printed in the background."""
     with process:
-        if process.stdout is None or process.stdout.closed:  # it has been finished
+        if process.stdout is None or process.stdout.closed:  # `finish` has read it all
             return
         process.terminate()
         try:
-            print(process.communicate(timeout=10)[0], end="")
+            output = process.communicate(timeout=10)[0]
         except subprocess.TimeoutExpired:
             process.kill()
+            output = process.communicate()[0]
+        if error not in (None, KeyboardInterrupt):
+            print(output, end="")
 
 
 def read_id(process: subprocess.Popen[str]) -> str:
