@@ -128,6 +128,7 @@ async def test_an_answer_counts_although_its_guest_has_left_before_a_stand_in_ha
         assert await asyncio.wait_for(handle, 20) == 1
 
 
+@pytest.mark.soak
 async def test_a_guest_that_has_stopped_while_no_gateway_ran_delivers_at_its_next_start(host, own_store, monkeypatch):
     monkeypatch.setattr("converge.guests._visit._GOODBYE_SEC", 0.05)
     invitation, lab = host.invite("lab"), Lab(own_store)
@@ -144,7 +145,9 @@ async def test_a_guest_that_has_stopped_while_no_gateway_ran_delivers_at_its_nex
     assert restarted.begun == []
 
 
-@pytest.mark.parametrize(("end", "text"), [(_invitations.revoke, "is revoked"), (expire, "has expired")])
+@pytest.mark.parametrize(
+    ("end", "text"), [(_invitations.revoke, "is revoked"), pytest.param(expire, "has expired", marks=pytest.mark.soak)]
+)
 async def test_a_guest_that_has_ended_gets_403_and_its_tasks_go_to_others(host, end, text):
     app, lab, other = App(host.store), Lab(), Lab()
     other.may_end.set()

@@ -85,6 +85,7 @@ async def test_a_guest_abstains_and_passes_if_it_has_no_opinion_or_no_right(host
     assert (ballot.option, ballot.abstained, bidding.passed) == ("yes", ["acme"], ["acme"])
 
 
+@pytest.mark.soak
 async def test_the_first_vote_does_not_interrupt_the_work_of_the_guest(host):
     begun, may_end = [], asyncio.Event()
 
@@ -120,7 +121,9 @@ async def test_an_auction_does_not_wait_for_a_guest_that_is_away_and_a_ballot_do
         assert (await ballot).votes == {"acme": "yes", "own": "yes"}
 
 
-@pytest.mark.parametrize(("end", "text"), [(_invitations.revoke, "is revoked"), (expire, "has expired")])
+@pytest.mark.parametrize(
+    ("end", "text"), [(_invitations.revoke, "is revoked"), pytest.param(expire, "has expired", marks=pytest.mark.soak)]
+)
 async def test_the_vote_of_a_guest_that_has_ended_counts_as_failed(host, end, text):
     app, fleet = fleet_of(host)
     voter = await host.by_hand("acme", may=ALL)

@@ -303,6 +303,7 @@ async def test_a_result_of_the_wrong_type_fails_the_attempt(host):
     assert [result for result in results if "the guest's result does not fit" not in str(result)] == []
 
 
+@pytest.mark.soak
 async def test_a_function_whose_decorator_changes_its_result_accepts_that_from_a_guest(host):
     app, lab = App(host.store), Lab()
 
@@ -425,6 +426,7 @@ async def test_a_guest_that_is_away_is_no_problem_while_no_task_waits_for_it(hos
         assert "guest:idle" not in blocked(host)
 
 
+@pytest.mark.soak
 async def test_doctor_finds_no_problem_with_an_idle_guest_that_is_away(host):
     await (await host.by_hand("lab")).poll(leaving=True)
     await asyncio.sleep(0.3)  # three looks of its stand-ins
