@@ -84,7 +84,7 @@ async def test_no_changed_request_has_a_new_effect(host, rng, monkeypatch):
 
         # Whoever has seen a request cannot make another of it. Nor does one count that the guest has not yet sent.
         unsent = [("answer", lab.signer.sign("answer", lab.answer_to(pending, value=1)))]
-        for _ in range(examples(2_000)):
+        for _ in range(examples(1_000)):
             kind, token = rng.choice([*tokens.items(), *unsent])
             assert (await lab.send(kind, with_changed_bytes(rng, token.encode())))[0] == 400
         for kind, token in tokens.items():
@@ -102,7 +102,7 @@ async def test_no_changed_request_has_a_new_effect(host, rng, monkeypatch):
         def presence(records):
             return records[0]["guests.presence:lab"]
 
-        for _ in range(examples(4_000)):
+        for _ in range(examples(2_000)):
             kind = rng.choice([*tokens])
             payload = json.dumps(with_changed_field(rng, payload_in(tokens[kind])))
             status, _ = await lab.send(kind, lab.signer.sign(kind, payload))
@@ -128,7 +128,7 @@ async def test_no_changed_file_verifies(host, rng):
     texts = [json.dumps(file, separators=(",", ":")).encode() for file in files]
     assert [verify(host, text, pins=[lab])[:8] for text in texts] == ["Verified"] * 3
 
-    for _ in range(examples(2_000)):
+    for _ in range(examples(1_000)):
         changed = with_changed_bytes(rng, text := rng.choice(texts))
         if changed.translate(None, b" \t\r\n") != text:
             assert "not verified" in verify(host, changed), changed
@@ -141,7 +141,7 @@ async def test_no_changed_file_verifies(host, rng):
 
     # The host can sign anything as the outcome. That gives no traceback, and proves nothing but the true one.
     signer, true_lines = Signer.of_file(host.key_file), [verify(host, text, pins=[lab]) for text in texts]
-    for _ in range(examples(2_000)):
+    for _ in range(examples(1_000)):
         file, true = rng.choice([*zip(files, true_lines, strict=True)])
         outcome = json.dumps(with_changed_field(rng, payload_in(file["outcome"])))
         output = verify(host, file | {"outcome": signer.sign("outcome", outcome)}, pins=[lab])

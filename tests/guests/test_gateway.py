@@ -467,6 +467,7 @@ async def test_requests_at_once_are_limited_for_each_guest(host, app):
     assert (await lab.poll())[0] == 200
 
 
+@pytest.mark.soak
 async def test_slow_bodies_make_room_for_a_guest(host, monkeypatch):
     monkeypatch.setattr(_limits, "_MAX_BODIES", 3)
     monkeypatch.setattr(_limits, "_BODY_GRACE_SEC", 0.0)

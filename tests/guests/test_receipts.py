@@ -16,6 +16,7 @@ from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.retention import Sweeper
 from converge.core.identity import Identity
+from converge.core.task import Task
 from converge.guests import guest
 from converge.guests._messages import Answer, Ask, Seal
 from converge.guests._tokens import Signer, digest, open_token
@@ -33,6 +34,7 @@ from tests.guests.checks import (
     verify,
 )
 from tests.guests.rig import until
+from tests.thorough import THOROUGH
 
 pytestmark = postgres_as_soak
 YES_NO = ["yes", "no"]
@@ -93,7 +95,9 @@ def assumed(output):
 async def test_a_result_verifies_and_the_output_says_what_rests_on_the_host(host):
     lab, other = await host.by_hand("lab"), await host.by_hand("other")
     async with App(host.store) as app:
-        handle = await guest("lab", app).options(retries=1).submit("ocr", pages=3).stored()
+        task = Task(objective="ocr", inputs={"pages": 3}, required_capabilities=["guest:lab"])
+        task.constraints |= {"max_retries": 1, "retry_backoff_sec": 0}
+        handle = guest("lab", app).handle(app.tasks.submit(task))
         await lab.answer(await new_ask(lab), error="jam\n\x1b[2J")
         second = await new_ask(lab)
         assert "has not ended yet" in str(on_host(host, "receipt", handle.id).exception)
@@ -183,7 +187,7 @@ async def test_honest_ballots_verify(host):
     app = App(host.store)
     guests, pools = await seated(host, app, "abc", **{name: {"governance": it} for name, it in GOVERNANCES.items()})
     async with app.workers():
-        for governance, rules, votes, option in BALLOTS:
+        for governance, rules, votes, option in BALLOTS if THOROUGH else BALLOTS[::2]:
             ballot = getattr(pools, governance).ballot("go?", YES_NO, rules=rules)
             report = await held(ballot, dict(zip(guests, votes, strict=True)))
             output = verify(host, receipt_of(host, report.id), pins=guests)
