@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 POSTGRES = "converge-storage-postgres"
 CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-file", "converge-storage-sqlite"
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
-DASHBOARD, NATS = "converge-dashboard", "converge-nats"
+DASHBOARD, GUESTS, NATS = "converge-dashboard", "converge-guests", "converge-nats"
 A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
 OPENAI_AGENTS = "converge-openai-agents"
 ADAPTERS = {A2A, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
@@ -30,6 +30,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core alone, editable": {CORE: EDITABLE},
     "core and the stores, wheels": {CORE: WHEEL, FILE: WHEEL, SQLITE: WHEEL},
     "core and cli, wheels": {CORE: WHEEL, CLI: WHEEL},
+    "core, cli and guests, wheels": {CORE: WHEEL, CLI: WHEEL, GUESTS: WHEEL},
     "core and websocket, wheels": {CORE: WHEEL, WEBSOCKET: WHEEL},
     "core and nats, wheels": {CORE: WHEEL, NATS: WHEEL},
     "core and otel, wheels": {CORE: WHEEL, OTEL: WHEEL},
@@ -99,6 +100,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     OPENAI_AGENTS: {"converge.openai_agents": "OpenAIAgent"},
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},
     DASHBOARD: {"converge.dashboard": ""},
+    GUESTS: {"converge.guests": "guest"},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},
     MCP: {"converge.extensions.mcp": "MCPTools MCPToolsOptions", "converge.mcp_server": "TaskTools server_of"},
 }
@@ -207,6 +209,7 @@ def test_the_transports_and_commands_that_are_found_are_those_of_the_installed_d
         *["a2a"] * (A2A in environment.modes),
         *["dashboard"] * (DASHBOARD in environment.modes),
         *["fence"] * (MCP in environment.modes),
+        *["guests"] * (GUESTS in environment.modes),
         *["hub"] * brought,
         *["mcp", "work"] * (MCP in environment.modes),
     ]

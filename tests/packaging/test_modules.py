@@ -30,6 +30,7 @@ PUBLIC = {
     "converge.extensions.storage.file": ".",
     "converge.extensions.storage.postgres": ".",
     "converge.extensions.storage.sqlite": ".",
+    "converge.guests": ".",
     "converge.inspection": ".",
     "converge.langgraph": ".",
     "converge.mcp_server": ".",
