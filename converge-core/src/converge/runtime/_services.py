@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
 _NEARLY_DUE_SEC = 2.0
 _BUSY_SEC = 0.02  # of work, before another idle process is told of new tasks instead
+_MAX_RESTING_AGENTS = 50  # to ask more of them after each turn costs more than the wakes: benchmarks/guests.py
 _FLOOD_WRITES = 200  # between two polls
 _FLOOD_SEC = 0.5  # between polls then, if workers here take part in it
 _LANE_CHECK_SEC = 0.125
@@ -279,6 +280,9 @@ class TaskService:
 
         One with short jobs keeps its place, as handing it over would cost more than the jobs.
         """
+        if len(self._members) > _MAX_RESTING_AGENTS:
+            self._stop_resting()
+            return
         sources = [member.source for member in self._members.values()]
         is_apart = self._tasks._is_followed_by_others() or self._tasks._controls.holds_back
         if is_apart or not all(each and each.has_room for each in sources):

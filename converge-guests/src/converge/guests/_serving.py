@@ -50,12 +50,16 @@ async def serve(
         await stack.enter_async_context(server)
         host = await asyncio.to_thread(announce, watch.records, key_file, url, server.url)
         watch.host = host
-        keeping = asyncio.create_task(stand_ins.keep(), name="converge-stand-ins")
+        jobs = [
+            asyncio.create_task(stand_ins.keep(), name="converge-stand-ins"),
+            asyncio.create_task(stand_ins.release(config.run.release_interval_sec), name="converge-release"),
+        ]
         try:
             yield server.url, host.keys[-1]
         finally:
-            keeping.cancel()
-            await asyncio.wait([keeping])
+            for job in jobs:
+                job.cancel()
+            await asyncio.wait(jobs)
 
 
 class _StandIns:
@@ -85,6 +89,15 @@ class _StandIns:
                 pause = 5.0
             await asyncio.sleep(pause)
 
+    async def release(self, interval_sec: float) -> NoReturn:
+        """Release the claims of dead gateways. If each of 200 stand-ins did that, it would take a tenth of a core."""
+        while True:
+            await asyncio.sleep(interval_sec)
+            try:
+                await asyncio.to_thread(self._builder.tasks.release_expired_claims)
+            except Exception as error:  # noqa: BLE001  # the next round tries again
+                _log.warning("could not release expired claims: %s", error)
+
     async def _follow_functions(self, names: set[str]) -> None:
         """A process applies the limits that its own agents had at their start, so stop those whose limits are old."""
         self._read_at = time.monotonic()
@@ -105,7 +118,7 @@ class _StandIns:
         agent, stack = StandIn(Identity.generate()), AsyncExitStack()
         agent.name, agent.shared_watch = capabilities[0], self._watch
         agent.capabilities = [self._functions.get(name, name) for name in capabilities]
-        await stack.enter_async_context(self._builder.runtime(agent))
+        await stack.enter_async_context(self._builder.runtime(agent, claim_ttl_interval_sec=None))  # see `release`
         self._running[capabilities] = stack
 
     async def stop(self) -> None:
