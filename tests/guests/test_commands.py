@@ -1,5 +1,6 @@
 """`converge guests`: the guide with real processes, and what the commands refuse."""
 
+import asyncio
 import json
 import os
 import re
@@ -66,7 +67,8 @@ def test_the_guide(tmp_path, monkeypatch):
         assert matches(shown("converge guests join").replace("e422", ""), joined)
 
         assert converge("submit", "ocr", '{"pages": 3}', "--id", "scan", "--wait", "60").endswith("900\n")
-        assert converge("submit", "digitize", '{"pages": 2}', "--wait", "60").endswith("600\n")
+        assert converge("submit", "digitize", '{"pages": 2}', "--id", "book", "--wait", "60").endswith("600\n")
+        assert "`converge task book` lists" in str(CliRunner().invoke(cli, ["guests", "receipt", "book"]).exception)
         (host / "scan.json").write_text(converge("guests", "receipt", "scan"))
         verified = converge("guests", "verify", "scan.json", "--host", host_id, "--pin", f"lab={joined.split()[-1]}")
         assert verified == shown("converge guests verify")
@@ -134,6 +136,16 @@ def test_a_mistake_is_refused_and_changes_nothing(store, arguments, text):
     assert isinstance(result.exception, (SystemExit, ConvergeError))  # of which `converge` prints one line
     assert text in f"{result.output}{result.exception}"
     assert store.changes() == before
+
+
+def test_revoke_says_how_to_remove_the_seat_that_stays(store):
+    app = App(store)
+    app.pool("fleet", governance="democratic").add(app.add("lab", "guest"))
+    app.run(asyncio.sleep(0))
+    converge("guests", "invite", "lab", "--may", "vote")
+    command = re.search(r"`converge (.*)`", converge("guests", "revoke", "lab"))[1]
+    converge(*command.split())
+    assert converge("guests", "revoke", "lab") == "Revoked lab.\n"
 
 
 def test_outside_a_task_a_guest_needs_the_app(store):

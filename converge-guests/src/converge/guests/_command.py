@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import re
+import shlex
 import signal
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -170,7 +171,10 @@ def revoke(name: str, reason: str | None, store: str | None) -> None:
 
     with _opened(store) as (opened, _):
         _invitations.revoke(opened, name, reason)
-    click.echo(f"Revoked {name}.")
+        click.echo(f"Revoked {name}.")
+        for pool in _invitations.pools_of(opened, name):
+            command = shlex.join(["converge", "pools", "remove", pool, name])
+            click.echo(printable(f"It keeps its seat, where its vote counts as failed, until you run `{command}`."))
 
 
 @guests.command("list")

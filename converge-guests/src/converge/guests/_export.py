@@ -55,7 +55,8 @@ def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
     stored = [Receipt(*each.tokens) for each in records.under(prefix, StoredReceipt).values() if each.tokens]
     receipts = [receipt for receipt in stored if open_token(receipt.answer, "answer", Answer).said.about == about]
     if not receipts:
-        raise GuestError(f"no guest has answered under the id {about}, so it has no receipt")
+        hint = f" Its subtasks, ballots and auctions have their own; `converge task {about}` lists their ids."
+        raise GuestError(f"no guest has answered under the id {about}, so it has no receipt.{hint if task else ''}")
     if any(open_token(receipt.guest_pass, "pass", Pass).key not in host.keys for receipt in receipts):
         return ReceiptFile(receipts, host.rotations, None)  # their key is lost, so they verify only under its id
     outcome = _of_poll(store, host, polls[about], receipts) if task is None else _of_task(task, receipts)

@@ -14,7 +14,7 @@ from converge.guests._keys import host_of
 from converge.guests._messages import Kind, Name
 from converge.guests._records import GUEST, PRESENCE, Guest, Presence, Records
 from converge.guests._tokens import GuestError, digest
-from converge.inspection import Time, current_user
+from converge.inspection import StoreView, Time, current_user
 from converge.ops import Operator
 
 if TYPE_CHECKING:
@@ -76,6 +76,12 @@ def revoke(store: Store, name: str, reason: str | None = None) -> None:
 
     records.change(GUEST + name, Guest, end)
     Operator(store).record("revoke", f"guest {name}", reason=reason)
+
+
+def pools_of(store: Store, name: str) -> list[str]:
+    """Return the ids of the pools in which a guest has a seat."""
+    view = StoreView(store)
+    return [pool.id for pool in view.pools() if any(seat["name"] == name for seat in view.describe_members(pool.id))]
 
 
 def describe(store: Store) -> list[dict[str, Any]]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from converge.core.store import Store
     from converge.observability.http import Address
 
-_LOOK_SEC = 0.2
+_LOOK_SEC = 0.5  # a new guest waits so long for its stand-in
 _DEPLOY_SEC = 2.0  # between two looks at the limits of the host's functions
 _log = logging.getLogger("converge.guests")
 
