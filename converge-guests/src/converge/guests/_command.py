@@ -61,9 +61,11 @@ def _host_key(named: NamedStore, given: Path | None) -> Path:
 
 
 @contextmanager
-def _opened(store: str | None, key_file: Path | None = None) -> Iterator[tuple[Store, Path]]:
+def _opened(
+    store: str | None, key_file: Path | None = None, *, read_only: bool = False
+) -> Iterator[tuple[Store, Path]]:
     named = named_store(store)
-    with named.open(create=False) as opened:
+    with named.open(create=False, read_only=read_only) as opened:
         yield opened, _host_key(named, key_file)
 
 
@@ -184,7 +186,7 @@ def list_guests(as_json: bool, store: str | None) -> None:
     """List the guests, and who has invited and revoked them."""
     from converge.guests import _invitations
 
-    with _opened(store) as (opened, _):
+    with _opened(store, read_only=True) as (opened, _):
         rows = _invitations.describe(opened) if as_json else _invitations.overview(opened)
     if as_json:
         click.echo(json.dumps(rows, indent=2))
@@ -233,8 +235,8 @@ def join(program: str, invitation: str, offer: tuple[str, ...], agent: str | Non
     from converge.guests._tokens import GuestError, Signer
     from converge.guests._visit import Visit
 
-    configure_logging("warning")
     invited = Invitation.parse(invitation)
+    configure_logging("warning")
     jobs = Jobs(import_app(program), offer, agent)
     signer = Signer.of_file(state / f"{invited.name}@{urlsplit(invited.url).hostname}.pem", create=True)
     (folder := state / "receipts").mkdir(0o700, exist_ok=True)
@@ -272,7 +274,7 @@ def receipt(about: str, key_file: Path | None, store: str | None) -> None:
     from converge.guests._export import export
     from converge.guests._tokens import payload_of
 
-    with _opened(store, key_file) as (opened, file):
+    with _opened(store, key_file, read_only=True) as (opened, file):
         click.echo(payload_of(export(opened, file, about)))
 
 
