@@ -2,6 +2,7 @@
 
 import re
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -10,12 +11,27 @@ sys.path.insert(0, str(Path(__file__).parent))
 project = "Converge"
 author = "The Converge authors"
 project_copyright = "The Converge authors, Apache-2.0"
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_click", "generate"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx_click",
+    "sphinx_reredirects",
+    "sphinxcontrib.mermaid",
+    "generate",
+]
 html_theme = "furo"
 html_title = "Converge"
 exclude_patterns = ["_build"]
+suppress_warnings = ["toc.not_included"]  # design records are built, but are not in the sidebar
 myst_heading_anchors = 3
 myst_enable_extensions = ["colon_fence"]
+myst_fence_as_directive = ["mermaid"]  # the fence that a repository's web page draws too
+mermaid_height = "auto"
+mermaid_fullscreen = False
+redirects = {
+    old: f"{'../' * old.count('/')}{new}.html"
+    for old, new in tomllib.loads((Path(__file__).parent / "redirects.toml").read_text()).items()
+}
 default_role = "code"  # docstrings put code in single backticks
 add_module_names = False
 autodoc_member_order = "bysource"

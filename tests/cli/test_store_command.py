@@ -451,7 +451,7 @@ def test_the_help_of_converge_imports_no_command() -> None:
 
 
 def test_the_session_in_the_documentation_is_real(converge: Converge) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "stores.md").read_text("utf-8").partition("## The command\n")[2]
+    page = (Path(__file__).parents[2] / "docs/reference/stores.md").read_text("utf-8").partition("## The command\n")[2]
     code, session = (page.split(f"```{language}\n")[1].split("```")[0] for language in ("python", "console"))
     exec(code, {})  # our own page
     shown = said = ""

@@ -16,7 +16,7 @@ from tests.dashboard.office import open_office
 from tests.dashboard.test_api import Client
 
 TOOLS = Path(os.environ.get("API_TOOLS", "")).absolute()
-PAGE = Path(__file__).parents[2] / "docs/api-server.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/api-server.md"
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif("API_TOOLS" not in os.environ, reason="run `make api`")]
 

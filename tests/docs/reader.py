@@ -38,7 +38,7 @@ class Block:
 
     @property
     def is_code(self) -> bool:
-        return self.language not in ("", "text") and not self.language.startswith("{")
+        return self.language not in ("", "text", "mermaid") and not self.language.startswith("{")
 
     @property
     def is_excused(self) -> bool:

@@ -15,7 +15,7 @@ from tests.core.features.http.test_endpoint import running
 
 pytestmark = pytest.mark.soak
 
-PAGE = Path(__file__).parents[2] / "docs/observability.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/observability.md"
 OLDEST, PAUSED, WORKERS = (
     f'converge_function_{name}{{function="bill"}}' for name in ("oldest_ready_seconds", "paused", "workers")
 )

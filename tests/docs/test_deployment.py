@@ -15,9 +15,9 @@ import pytest
 from tests.docs.reader import ROOT, blocks_of, environment, eventually, free_port
 
 pytestmark = pytest.mark.soak
-UNIT = blocks_of(ROOT / "docs/how-to/service.md")[0].text.replace("/srv/shop/.venv", sys.prefix)
+UNIT = blocks_of(ROOT / "docs/service.md")[0].text.replace("/srv/shop/.venv", sys.prefix)
 SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)", UNIT))
-DOCKERFILE = blocks_of(ROOT / "docs/how-to/containers.md")[0].text
+DOCKERFILE = blocks_of(ROOT / "docs/containers.md")[0].text
 HEALTHCHECK, CMD = (json.loads(words) for words in re.findall(r"CMD (.*)", DOCKERFILE))
 
 

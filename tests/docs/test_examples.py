@@ -16,9 +16,9 @@ from converge.plugins import default_manager
 from tests.docs.reader import PAGES, ROOT, Block, Reader, blocks_of, free_port
 
 OWN_TESTS = {
-    "docs/simulation.md": "tests/docs/test_simulation_page.py",
-    "docs/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
-    "docs/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",
+    "docs/reference/simulation.md": "tests/docs/test_simulation_page.py",
+    "docs/reference/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
+    "docs/reference/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",
 }
 """Pages that take more than a folder and a shell to follow."""
 NOT_RUN = {

@@ -1,4 +1,4 @@
-"""Each promise in docs/guarantees.md names tests that exist and that `make test` runs."""
+"""Each promise in docs/reference/guarantees.md names tests that exist and that `make test` runs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs.reader import ROOT
 
-PAGE = (ROOT / "docs/guarantees.md").read_text()
+PAGE = (ROOT / "docs/reference/guarantees.md").read_text()
 TEST = re.compile(r"(?m)^- `(tests/.*)`$")
 
 

@@ -1,4 +1,4 @@
-"""The table of options in docs/workers.md has those of the code, with their defaults."""
+"""The table of options in docs/reference/workers.md has those of the code, with their defaults."""
 
 import ast
 import inspect
@@ -13,7 +13,7 @@ from converge.app._functions import TaskFunction, TaskOptions
 from converge.app._options import AgentOptions, CallOptions
 from tests.docs.reader import ROOT
 
-SECTION = (ROOT / "docs/workers.md").read_text().partition("\n## Options\n")[2].partition("\n## ")[0]
+SECTION = (ROOT / "docs/reference/workers.md").read_text().partition("\n## Options\n")[2].partition("\n## ")[0]
 ROWS = re.findall(r"(?m)^\| `(\w+)` \| (.*?) \| (.*?) \|", SECTION)
 PLACES = {
     "@app.task": App.task,

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.reader import PAGES, ROOT, blocks_of
+from tests.docs.reader import BLOCK, PAGES, ROOT, blocks_of
 
 DOCS = ROOT / "docs"
+GUIDES = sorted({*DOCS.glob("*.md"), *DOCS.glob("tutorial/*.md"), *DOCS.glob("recipes/*.md")} - {DOCS / "index.md"})
+PAGE_PATH = re.compile(r"\bdocs/[\w/-]+\.md")
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
 
 
@@ -42,11 +44,32 @@ def test_every_test_that_a_page_names_exists() -> None:
 
 
 def test_every_page_is_listed_in_the_index() -> None:
-    index = (DOCS / "index.md").read_text()
-    pages = {str(page.relative_to(DOCS).with_suffix("")) for page in DOCS.rglob("*.md") if "_build" not in page.parts}
-    unlisted = {page for page in pages - {"index"} if page not in index.split() and not page.startswith("design/")}
-    assert unlisted == set()
-    assert "design/*" in index
+    listed = {DOCS / "index.md"}
+    for index in (DOCS / "index.md", DOCS / "reference/index.md"):
+        listed |= {index.parent / f"{word}.md" for word in index.read_text().split()}
+    assert {*GUIDES, *DOCS.glob("reference/*.md")} - listed == set()
+
+
+def test_every_earlier_address_leads_to_a_page() -> None:
+    redirects = tomllib.loads((DOCS / "redirects.toml").read_text())
+    assert [new for new in redirects.values() if not (DOCS / f"{new}.md").exists()] == []
+    assert [old for old in redirects if (DOCS / f"{old}.md").exists()] == []
+
+
+def test_every_page_that_the_source_names_exists() -> None:
+    named = {path for file in ROOT.glob("converge-*/src/**/*.py") for path in PAGE_PATH.findall(file.read_text())}
+    assert named
+    assert [path for path in named if not (ROOT / path).exists()] == []
+
+
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: str(page.relative_to(DOCS)))
+def test_a_guide_is_short_and_shows_what_it_says(page: Path) -> None:
+    text = BLOCK.sub("\0", page.read_text())  # each example or diagram leaves a mark
+    prose = re.sub(r"\]\([^)]*\)", "]", text)
+    assert sum(bool(re.search(r"\w", word)) for word in prose.split()) <= 900
+    sections = re.split(r"(?m)^##+ ", text.partition("\n## Next\n")[0])  # the last one is a list of links
+    bare = [section.partition("\n")[0] for section in sections if "\0" not in section and "![" not in section]
+    assert len(bare) <= 0.4 * len(sections), f"no example or picture in {bare}"
 
 
 def test_every_python_block_is_python() -> None:

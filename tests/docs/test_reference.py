@@ -76,7 +76,7 @@ def test_every_command_and_each_of_its_options_has_help() -> None:
 
 
 def test_every_command_is_in_the_overview() -> None:
-    listed = re.findall(r"(?:^\| `|converge )(\w+)", (ROOT / "docs/commands.md").read_text(), re.MULTILINE)
+    listed = re.findall(r"(?:^\| `|converge )(\w+)", (ROOT / "docs/reference/commands.md").read_text(), re.MULTILINE)
     assert set(cli.list_commands(click.Context(cli))) - set(listed) == set()
 
 

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from converge.extensions.llm import ChatMessage
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/workers.md").read_text()
+PAGE = (ROOT / "docs/reference/workers.md").read_text()
 BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-LLM_BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/llm.md").read_text(), re.DOTALL)
+LLM_BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/llm.md").read_text(), re.DOTALL)
 EXAMPLES = ROOT / "examples/first_steps"
 PEERS = ROOT / "benchmarks/peers/first_steps"
 

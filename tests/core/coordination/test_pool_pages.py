@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs/reference"
 PRINTED = re.compile(r"^ *print\(.*\)  # ([^:\n]+)", re.MULTILINE)
 
 

@@ -1,7 +1,8 @@
 """Random histories with crashes at any store operation and clocks that jump: what must hold whatever happens.
 
 Where `test_task_model` knows after each step exactly what is, here a process may die in the middle of a step, so that
-only what was acknowledged is known; and wall clocks jump by an hour. The invariants are G5 to G9 of docs/guarantees.md.
+only what was acknowledged is known; and wall clocks jump by an hour. The invariants are G5 to G9 of
+docs/reference/guarantees.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import pytest
 from converge.plugins import KINDS, PluginManager, PluginOptionsError
 from converge.plugins._installed import GROUPS
 
-TEXT = (Path(__file__).parents[3] / "docs" / "plugins.md").read_text("utf-8")
+TEXT = (Path(__file__).parents[3] / "docs/reference/plugins.md").read_text("utf-8")
 
 
 def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:
@@ -16,7 +16,7 @@ def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:
     assert len(blocks) >= 4
     namespace: dict[str, object] = {"__name__": "page"}
     for block in blocks:
-        exec(compile(block, "docs/plugins.md", "exec", dont_inherit=True), namespace)
+        exec(compile(block, "docs/reference/plugins.md", "exec", dont_inherit=True), namespace)
 
 
 def test_the_page_names_each_kind_with_its_group() -> None:
@@ -27,7 +27,12 @@ def test_the_page_names_each_kind_with_its_group() -> None:
 def test_the_error_shown_on_the_page_is_what_one_gets() -> None:
     namespace: dict[str, object] = {"__name__": "page"}
     exec(
-        compile(re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)[1], "docs/plugins.md", "exec", dont_inherit=True),
+        compile(
+            re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)[1],
+            "docs/reference/plugins.md",
+            "exec",
+            dont_inherit=True,
+        ),
         namespace,
     )
     manager = PluginManager()

@@ -13,7 +13,7 @@ import pytest
 from converge.plugins import hookimpl
 from converge.runtime.lifecycle import EVENTS, Lifecycle, LifecycleSpecs
 
-PAGE = (Path(__file__).parents[3] / "docs" / "hooks.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/hooks.md").read_text("utf-8")
 
 
 class Notes:
@@ -155,5 +155,5 @@ def test_the_page_has_each_hook_with_its_arguments_and_a_place_in_the_diagram(ev
 def test_the_code_on_the_page_runs() -> None:
     (block,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     namespace: dict[str, Any] = {"__name__": "page"}
-    exec(compile(block, "docs/hooks.md", "exec", dont_inherit=True), namespace)
+    exec(compile(block, "docs/reference/hooks.md", "exec", dont_inherit=True), namespace)
     assert namespace["lifecycle"].listens("message_sent")

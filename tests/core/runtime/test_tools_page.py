@@ -21,7 +21,7 @@ from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime.executor import ProcessExecutorOptions, StandardExecutorOptions
 from converge.testing.tool import ToolContract
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs/reference"
 PAGE = (DOCS / "tools.md").read_text("utf-8")
 CONFIGURATION = (DOCS / "configuration.md").read_text("utf-8")
 RUNTIME = (DOCS / "runtime.md").read_text("utf-8")
@@ -31,9 +31,9 @@ BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 def test_the_tools_on_the_page_can_be_called() -> None:
     count, refund, pay, _ = BLOCKS
     made: dict[str, object] = {"__name__": "page"}
-    exec(compile(count, "docs/tools.md", "exec", dont_inherit=True), made)
-    exec(compile(pay, "docs/tools.md", "exec", dont_inherit=True), made)
-    exec(compile(refund, "docs/tools.md", "exec", dont_inherit=True), made)
+    exec(compile(count, "docs/reference/tools.md", "exec", dont_inherit=True), made)
+    exec(compile(pay, "docs/reference/tools.md", "exec", dont_inherit=True), made)
+    exec(compile(refund, "docs/reference/tools.md", "exec", dont_inherit=True), made)
     assert made["refund"].approval is True
     assert made["word_count"].run({"text": "a b a"}) == {"a": 2, "b": 1}  # type: ignore[attr-defined]  # a tool
     assert made["word_count"].parameters["properties"]["longest"]["default"] == 40  # type: ignore[attr-defined]  # as above
@@ -100,7 +100,7 @@ async def test_the_handlers_on_the_page_of_the_runtime_carry_out_what_they_say()
 
     block = next(each for each in re.findall(r"```python\n(.*?)```", RUNTIME, re.DOTALL) if "HANDLERS" in each)
     made: dict[str, object] = {"__name__": "page"}
-    exec(compile(block, "docs/runtime.md", "exec", dont_inherit=True), made)
+    exec(compile(block, "docs/reference/runtime.md", "exec", dont_inherit=True), made)
     ((kind, shout),) = made["HANDLERS"].items()  # type: ignore[attr-defined]  # a mapping
     assert await shout(kind("hey")) == "HEY"
     with pytest.raises(Refused):

@@ -12,10 +12,10 @@ _FILE = re.compile(r"`([\w./]+\.(?:py|toml))`[^`]*:\n\n```(?:python|toml)\n(.*?)
 
 
 class Page:
-    """The page `docs/<name>.md`."""
+    """The page `docs/reference/<name>.md`."""
 
     def __init__(self, name: str) -> None:
-        self.text = (Path(__file__).parents[3] / "docs" / f"{name}.md").read_text("utf-8")
+        self.text = (Path(__file__).parents[3] / "docs/reference" / f"{name}.md").read_text("utf-8")
         self.files: dict[str, str] = dict(_FILE.findall(self.text))
 
     @property

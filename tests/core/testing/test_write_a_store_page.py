@@ -52,7 +52,7 @@ with default_manager().build("store", table) as store:
 
 def test_the_index_of_a_feed_is_as_shown() -> None:
     (block,) = re.findall(r"```python\n(from converge.core.store import Feed.*?)```", PAGE.text, re.DOTALL)
-    exec(compile(block, "docs/write-a-store.md", "exec", dont_inherit=True), {})
+    exec(compile(block, "docs/reference/write-a-store.md", "exec", dont_inherit=True), {})
 
 
 def test_a_damaged_file_is_an_error_that_names_it(package: Path) -> None:

@@ -14,7 +14,7 @@ from tests.llm.providers.loopback import LoopbackVendor
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[3] / "docs" / "llm-providers.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/llm-providers.md"
 
 
 def class_of_the_page(name: str) -> type[Any]:

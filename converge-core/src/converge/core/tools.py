@@ -256,8 +256,8 @@ def tool(
     The name and description default to the function's name and docstring. Each parameter needs a type hint, from which
     the JSON schema and the check of the parameters are made. `Annotated[int, "text"]` describes one, and a `Field` of
     pydantic works in a hint and as a default. A method becomes one tool per instance. `isolation` says where it runs
-    (docs/tools.md); `timeout_sec` overrides the executor's. With `approval`, a person has to allow each call that an
-    agent makes; your own code can still call the function.
+    (docs/reference/tools.md); `timeout_sec` overrides the executor's. With `approval`, a person has to allow each call
+    that an agent makes; your own code can still call the function.
 
     Raises `TypeError` when a parameter has no hint, or one without a JSON form, or the function takes `*args`,
     `**kwargs` or positional-only parameters; `ValueError` for an isolation that does not exist.

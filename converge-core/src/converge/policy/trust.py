@@ -73,7 +73,7 @@ class TrustOptions:
 class TrustModel:
     """A trust score between 0 and 1 for each agent; an unknown agent has `default_trust`. Thread-safe.
 
-    Outcomes change the trust by the rule in docs/trust.md and lose half their weight every `half_life_sec`; a
+    Outcomes change the trust by the rule in docs/reference/trust.md and lose half their weight every `half_life_sec`; a
     correction by `update_trust` stays. With a `store`, everything is kept there under `name` (or "default"), one record
     per agent, and shared by all models with this name in any process; calls may then wait for the store. Without one,
     it is kept in this object.

@@ -1,4 +1,4 @@
-"""The code of docs/auctions.md runs and prints what the page says; the figures on it are those of the code."""
+"""The code of docs/reference/auctions.md runs and prints what the page says; its figures are those of the code."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from converge._features.polls import auction_record
 from converge.coordination.bidding import AuctionType
 from converge.coordination.negotiation import NegotiationState
 
-TEXT = (Path(__file__).parents[4] / "docs" / "auctions.md").read_text("utf-8")
+TEXT = (Path(__file__).parents[4] / "docs/reference/auctions.md").read_text("utf-8")
 
 
 def test_the_code_on_the_page_runs_from_top_to_bottom(capsys: pytest.CaptureFixture[str]) -> None:
@@ -21,7 +21,7 @@ def test_the_code_on_the_page_runs_from_top_to_bottom(capsys: pytest.CaptureFixt
     blocks = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
     assert len(blocks) == 4
     for block in blocks:
-        exec(compile(block, "docs/auctions.md", "exec", dont_inherit=True), namespace)
+        exec(compile(block, "docs/reference/auctions.md", "exec", dont_inherit=True), namespace)
     printed = capsys.readouterr().out.splitlines()
     assert printed[:3] == re.findall(r"print\(.*\)  # (.*)", TEXT)
     assert printed[3] == f"False delegation {namespace['first']!r} has been revoked"

@@ -47,9 +47,9 @@ _log = logging.getLogger("converge.coordination.approvals")
 class Approvals:
     """The decisions in `store` that wait for approval, or in memory without a store.
 
-    Each is a record under `approval:<id>`; docs/approvals.md shows its states. One denial is final. An answer that
-    comes too late raises `ApprovalRefused`, and one about an unknown id `UnknownApproval`. Anyone who can write to the
-    store can answer; the name given in `by` is stored and not checked. Safe to use from multiple threads, and from
+    Each is a record under `approval:<id>`; docs/reference/approvals.md shows its states. One denial is final. An answer
+    that comes too late raises `ApprovalRefused`, and one about an unknown id `UnknownApproval`. Anyone who can write to
+    the store can answer; the name given in `by` is stored and not checked. Safe to use from multiple threads, and from
     processes that share the store.
     """
 
@@ -111,7 +111,7 @@ class Approvals:
 
         The other arguments are fields of `ApprovalRecord`; `about` is the text of the decision by default. Raises
         `ApprovalRefused` when `MAX_WAITING` decisions of the agent already wait, and `TypeError` or `ValueError` for a
-        decision that cannot be stored (docs/approvals.md).
+        decision that cannot be stored (docs/reference/approvals.md).
         """
         approval_id = str(uuid4())
         self._ask(approval_id, agent_id, decision, about, timeout_sec, needs=needs, task_id=task_id, attempt=attempt)

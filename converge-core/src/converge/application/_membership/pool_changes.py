@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
 
 _OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
-_HOW = "docs/cooperate.md says which agents can"
+_HOW = "docs/reference/cooperate.md says which agents can"
 _log = logging.getLogger("converge.application._pool_changes")
 
 

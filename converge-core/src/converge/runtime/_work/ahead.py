@@ -1,6 +1,7 @@
 """The short tasks that a worker claims before it has a slot for them. No I/O; times are given.
 
-Without them, a worker with two slots pays for a commit every two tasks: see the plain functions in docs/capacity.md.
+Without them, a worker with two slots pays for a commit every two tasks: see the plain functions in
+docs/reference/capacity.md.
 """
 
 from __future__ import annotations

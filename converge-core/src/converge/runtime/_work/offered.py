@@ -131,7 +131,7 @@ class OfferedTasks(TaskSource):
     shown lists until that has passed.
 
     Claims and reports are decisions wherever somebody can see or refuse them. If nobody can, and the worker's `decide`
-    `is_standard`, they go to the task manager as one move: see "coroutines" in docs/capacity.md.
+    `is_standard`, they go to the task manager as one move: see "coroutines" in docs/reference/capacity.md.
     """
 
     takes_offers = True

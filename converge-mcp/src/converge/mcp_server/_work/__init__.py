@@ -1,1 +1,1 @@
-"""`converge work` and `converge fence`: coding agents as members of a pool (docs/coding-agents.md)."""
+"""`converge work` and `converge fence`: coding agents as members of a pool (docs/reference/coding-agents.md)."""

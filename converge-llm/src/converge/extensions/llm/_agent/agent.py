@@ -115,7 +115,7 @@ class LLMAgent(Host):
     a whole call; without it, a call ends after 300 s of silence. Without `max_output_tokens`, the provider's limit
     applies, or else 4096. `verbose` prints the conversation to stderr.
 
-    docs/llm-limits.md describes what a reply can cause. Refusals are counted in `counts` and, as
+    docs/reference/llm-limits.md describes what a reply can cause. Refusals are counted in `counts` and, as
     `converge_llm_…_total`, in `metrics` (default: those of the runtime). While a `budget` is used up the model is not
     called: the agent logs it, sets `exhausted`, claims nothing, and keeps the last 64 messages. Spending and each
     sender's history are kept in the store of the runtime, and shared by the replicas of its name.

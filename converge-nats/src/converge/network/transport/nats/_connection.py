@@ -180,7 +180,7 @@ def _advice_for(error: Exception) -> str | None:
     if "authorization violation" in text:
         return "check the login: user and password, token, or credentials"
     if "permissions violation" in text:
-        return "allow this user the subjects that docs/nats.md lists"
+        return "allow this user the subjects that docs/reference/nats.md lists"
     if isinstance(error, ssl.SSLCertVerificationError):
         return "set ca to the authority that signed its certificate, and use a host name from that certificate"
     if isinstance(error, ssl.SSLError):

@@ -112,7 +112,9 @@ class Streams:
             # Limits only rise: a script with the defaults must not take replicas or messages from a deployment.
             limits = {key: max(config[key], wanted[key]) for key in ("num_replicas", "max_age", "max_msgs_per_subject")}
             if name == self._mail and not self._created and wanted | limits != wanted:
-                text = "the NATS stream %s keeps its higher replicas, maxsize or retention_sec; see docs/nats.md"
+                text = (
+                    "the NATS stream %s keeps its higher replicas, maxsize or retention_sec; see docs/reference/nats.md"
+                )
                 _log.warning(text, name)
             if config | limits != config:
                 await self._connection.api(f"STREAM.UPDATE.{name}", config | limits)
