@@ -1,4 +1,4 @@
-"""Each command, as the installed program, beside a run of the README's example. `make wine` runs this on Windows."""
+"""Each command, as the installed program, beside a run of a small depot. `make wine` runs this on Windows."""
 
 from __future__ import annotations
 
@@ -23,11 +23,36 @@ from converge.extensions.storage.sqlite import SQLiteStore
 pytestmark = pytest.mark.soak  # it starts fifty processes
 
 CONVERGE = shutil.which("converge", path=sysconfig.get_path("scripts"))
-README = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
 IS_WINDOWS = sys.platform == "win32"
-MORE = """
-
+DEPOT = """
 import asyncio
+
+from converge.app import App, Member
+
+app = App()
+fleet = app.pool("fleet")
+
+
+class Courier(Member):
+    def __init__(self, identity, price: float) -> None:
+        super().__init__(identity)
+        self.price = price
+
+    def bid(self, item: str) -> float:
+        return self.price
+
+    async def work(self, task) -> str:
+        return f"{self.name} delivered {task.objective}"
+
+
+for name, price in {"van": 9, "bike": 4, "drone": 7}.items():
+    fleet.add(app.add(name, Courier, price))
+
+
+@app.workflow
+async def ship(parcel: str) -> str:
+    sale = await fleet.auction(parcel, reverse=True)
+    return await app.agents[sale.winner].ask(parcel)
 
 
 @app.task
@@ -101,15 +126,14 @@ def fetch(url, data=None, **headers):
 def converge(tmp_path_factory):
     project = Project(tmp_path_factory.mktemp("commands") / "my dépôt")
     project.folder.mkdir()
-    config, program = (re.search(f"```{kind}\n(.*?)```", README, re.DOTALL)[1] for kind in ("toml", "python"))
-    (project.folder / "converge.toml").write_text(config, "utf-8")
-    (project.folder / "depot.py").write_text(program + MORE, "utf-8")
+    (project.folder / "converge.toml").write_text('[store]\nuse = "sqlite"\npath = "converge.db"\n', "utf-8")
+    (project.folder / "depot.py").write_text(DEPOT, "utf-8")
     with project.serving("run", str(project.folder / "depot.py"), until=r"stop with (.*) \d+") as started:
         assert started[1] == ("taskkill /F /PID" if IS_WINDOWS else "kill")
         yield project
 
 
-def test_the_readme_example_delivers(converge):
+def test_the_winner_of_an_auction_delivers(converge):
     assert converge("submit", "ship", '{"parcel": "books"}', "--wait") == '"bike delivered books"\n'
 
 

@@ -1,4 +1,4 @@
-"""The program of docs/chat.md, with a scripted model in place of the vendor's."""
+"""The program of docs/recipes/support-chat.md, with a scripted model in place of the vendor's."""
 
 import asyncio
 import runpy
@@ -16,7 +16,8 @@ def reply(messages):
 
 
 async def test_the_refund_waits_for_a_person(tmp_path, monkeypatch, capsys, caplog):
-    program, *_, sample_log = [each for each in blocks_of(ROOT / "docs/chat.md") if each.language != "console"][:4]
+    blocks = blocks_of(ROOT / "docs/recipes/support-chat.md")
+    program, sample_log = (next(block for block in blocks if block.language == kind) for kind in ("python", "text"))
     (tmp_path / "chat.py").write_text(program.text)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(llm, "AnthropicProvider", lambda: llm.ScriptedProvider(reply))

@@ -41,7 +41,8 @@ def read(page: Path) -> list[Block]:
     ]
 
 
-TUTORIAL = [f"docs/tutorial/{step}.md" for step in ("workers", "agents", "model", "second-machine", "dashboard")]
+STEPS = ("workers", "workflow", "agents", "model", "second-machine", "dashboard")
+TUTORIAL = [f"docs/tutorial/{step}.md" for step in STEPS]
 BLOCKS = {name: read(page) for page in PAGES if (name := str(page.relative_to(ROOT))) not in OWN_TESTS}
 BLOCKS["tutorial"] = [block for step in TUTORIAL for block in BLOCKS.pop(step)]
 CODE = [block for blocks in BLOCKS.values() for block in blocks if block.is_code and not block.is_excused]
@@ -74,8 +75,8 @@ def test_a_reader_gets_what_the_page_shows(page: str, tmp_path: Path) -> None:
 
 @pytest.mark.soak
 def test_the_tutorial_works_without_postgresql(tmp_path: Path) -> None:
-    (command,) = re.findall(r"Run `(export .*)` instead", (ROOT / TUTORIAL[3]).read_text())
-    instead = Block(TUTORIAL[3], "", "sh", command)
+    (command,) = re.findall(r"Run `(export .*)` instead", (ROOT / TUTORIAL[4]).read_text())
+    instead = Block(TUTORIAL[4], "", "sh", command)
     follow([instead if DATABASE in block.text else block for block in BLOCKS["tutorial"]], tmp_path)
 
 
