@@ -15,9 +15,10 @@ import pytest
 from tests.docs.reader import ROOT, blocks_of, environment, eventually, free_port
 
 pytestmark = pytest.mark.soak
-UNIT = blocks_of(ROOT / "docs/service.md")[0].text.replace("/srv/shop/.venv", sys.prefix)
+(UNIT,) = (block.text for block in blocks_of(ROOT / "docs/service.md") if block.language == "ini")
+UNIT = UNIT.replace("/srv/shop/.venv", sys.prefix)
 SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)", UNIT))
-DOCKERFILE = blocks_of(ROOT / "docs/containers.md")[0].text
+(DOCKERFILE,) = (block.text for block in blocks_of(ROOT / "docs/containers.md") if block.language == "dockerfile")
 HEALTHCHECK, CMD = (json.loads(words) for words in re.findall(r"CMD (.*)", DOCKERFILE))
 
 
