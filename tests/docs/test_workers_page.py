@@ -1,4 +1,4 @@
-"""What the page on workers says is so: its programs run, and are as short as it says."""
+"""What the pages on workers say is so: their programs run, and are as short as they say."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/reference/workers.md").read_text()
-BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/workers.md").read_text() + PAGE, re.DOTALL)
 LLM_BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/llm.md").read_text(), re.DOTALL)
 EXAMPLES = ROOT / "examples/first_steps"
 PEERS = ROOT / "benchmarks/peers/first_steps"

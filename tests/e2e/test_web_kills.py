@@ -1,4 +1,4 @@
-"""The web example of docs/reference/workers.md, killed under load."""
+"""The web example of docs/workers.md, killed under load."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from local_postgres import LocalPostgres
 from converge.application import named_store
 from converge.coordination.task_manager import TaskManager
 
-PAGE = Path(__file__).parents[2] / "docs/reference/workers.md"
+PAGE = Path(__file__).parents[2] / "docs/workers.md"
 CLIENTS, IDS_PER_KILL = 16, 200
 
 

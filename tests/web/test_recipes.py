@@ -1,4 +1,4 @@
-"""The recipes of docs/web.md, with the real frameworks."""
+"""The recipes of docs/reference/web.md, with the real frameworks."""
 
 import importlib
 import json
@@ -16,7 +16,7 @@ from fastapi.testclient import TestClient
 
 from converge.app import App
 
-PAGE = (Path(__file__).parents[2] / "docs/web.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/web.md").read_text()
 FILES = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
 JOBS = """
 import asyncio
