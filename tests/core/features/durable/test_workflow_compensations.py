@@ -443,3 +443,25 @@ async def test_compensations_wait_for_the_retries_of_a_finally(shop):
     shop.cancel()
     await shop.work(10)
     assert shop.world.effects == "book:a alert alert back:a=1"
+
+
+def test_a_script_on_the_memory_store_compensates_before_it_ends(converge_sandbox):
+    app, undone = App(), []
+
+    @app.step(retries=1, backoff=5)
+    async def undo() -> None:
+        undone.append(True)
+        if len(undone) == 1:
+            raise ConnectionError
+
+    @app.step(compensate=undo)
+    async def do() -> None: ...
+
+    @app.workflow
+    async def fail() -> None:
+        await do()
+        raise GiveUp("on purpose")
+
+    with pytest.raises(TaskFailed, match="on purpose"):
+        app.run(fail.submit())
+    assert undone == [True, True]
