@@ -21,6 +21,8 @@ extensions = [
 ]
 html_theme = "furo"
 html_title = "Converge"
+html_static_path = ["_static"]
+html_css_files = ["diagrams.css"]
 exclude_patterns = ["_build"]
 suppress_warnings = ["toc.not_included"]  # design records are built, but are not in the sidebar
 myst_heading_anchors = 3
