@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.append(str(Path(__file__).parents[1]))  # last, or our agents.py would hide an installed `agents`
 
 from _llm_jobs import CHAT
 from pydantic_ai import Agent

@@ -4,7 +4,7 @@ import json
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.append(str(Path(__file__).parents[1]))  # last, or our agents.py would hide an installed `agents`
 
 from _llm_jobs import MAX_CALLS, MAX_OUTPUT_TOKENS, Job, score
 from pydantic_ai import Agent, NativeOutput, UsageLimits
