@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
@@ -43,6 +44,12 @@ class Counting(MemoryStore):
         return super().get_many(keys)
 
 
+def virtual_app(store):
+    """Make an app without a background thread, for which virtual time would not wait."""
+    with patch("converge.app._client.has_green_threads", lambda: True):
+        return App(store)
+
+
 def run(main):
     return run_in_virtual_time(main)
 
@@ -52,7 +59,7 @@ async def read(handle):
 
 
 def calls_for(streams):
-    app = App(store := Counting())
+    app = virtual_app(store := Counting())
 
     @app.task
     async def talk(offset: float) -> None:
@@ -76,7 +83,7 @@ def test_many_streams_take_about_as_many_calls_as_one():
 
 
 def test_a_page_that_the_store_refuses_fails_only_its_own_task():
-    app = App(Counting())
+    app = virtual_app(Counting())
 
     @app.step
     async def say(word: str) -> str:
@@ -103,7 +110,7 @@ def test_a_page_that_the_store_refuses_fails_only_its_own_task():
 
 
 def test_workflows_share_the_commits_of_their_journals():
-    app = App(store := Counting())
+    app = virtual_app(store := Counting())
 
     @app.step
     async def double(number: int) -> int:
