@@ -5,6 +5,7 @@ BIN := $(VENV)/bin
 DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-nats converge-websocket converge-otel converge-llm converge-mcp converge-acp converge-dashboard converge-guests
 ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents converge-a2a  # they bring frameworks that the demo does not need
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
+BUILD_BACKENDS := 'hatchling>=1.27' 'editables>=0.5' 'setuptools>=70.1'  # setuptools builds nkeys, which has no wheel
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 
 .PHONY: demo demo-frameworks demo-guests test check soak releases lowest clients frameworks api wine docs screenshots bench build clean
@@ -92,7 +93,7 @@ clean:  ## remove what the targets made
 $(VENV)/installed: $(MANIFESTS)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Converge needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12" % sys.version.split()[0])'
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1' 'hatchling>=1.27' 'editables>=0.5'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1' $(BUILD_BACKENDS)
 	$(BIN)/python -m pip uninstall -qq --yes converge-cli  # the name of converge-commands in 0.1; both own the command
 	$(INSTALL) $(DISTRIBUTIONS:%=-e ./%)
 	$(BIN)/python -m compileall -q $(DISTRIBUTIONS:%=%/src)  # as pip does with a wheel
