@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overload
 
 from attrs import evolve
 
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from converge._features.durable.source import Site
     from converge._features.durable.waits import Events
     from converge.app._typed_function import TypedFunction
-    from converge.app._worker import Worker
     from converge.coordination._journal import Entry
     from converge.core.decisions import Decision
 
@@ -309,6 +308,13 @@ def changed(name: str) -> bool:
     return current_journal()._replay.is_changed(name)
 
 
+class _Restartable(Protocol):
+    """What `restart` needs of a `Worker`. A worker imports the journal, so naming its class would close a cycle."""
+
+    def _inputs_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, Plain]:
+        """Return the inputs that its task has after `restart` with these arguments."""
+
+
 def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
     """Leave a durable function as `return` does, and run it again with these arguments and an empty journal.
 
@@ -316,7 +322,7 @@ def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
     retries. In a `Worker`, the keywords are the new inputs. Raises `TypeError` at once for an invalid argument.
     """
     replay = current_journal()._replay
-    agent = cast("Worker", replay.attempt.agent)  # only a worker has a journal
+    agent = cast("_Restartable", replay.attempt.agent)  # only a worker has a journal
     if "session" in replay.attempt.task.constraints:
         raise GiveUp("a task of a session cannot restart, as the next task would wait for it; submit another task")
     inputs = _storable(agent._inputs_for(args, kwargs), "the arguments of its restart")
