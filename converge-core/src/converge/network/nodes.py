@@ -108,6 +108,8 @@ class NodeRecord:
     build: str | None = field(default=None, validator=_optional_text)
     clock_error: float = field(default=0.0, validator=validators.instance_of((int, float)))
     """As `VersionedStore.clock_error` said at the last heartbeat."""
+    reads_format: int = field(default=3, validator=validators.instance_of(int))
+    """The newest records format that the process reads. The default is that of 0.4, whose heartbeats do not say."""
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as it is stored."""

@@ -359,6 +359,8 @@ class Replay:
                 if not self.has_ended(call):
                     waits = self.attempt.waits
                     outcome = await perform()
+                    if self.attempt.writes_at_gate:
+                        await self.attempt.wait_at_gate()  # a recorded step would not submit them again
                     if "error" in outcome or (call.kind == "step" and self.attempt.waits != waits):
                         await self._stop_if_lost()
                     if "error" in outcome:

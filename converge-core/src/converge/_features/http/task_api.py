@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from converge._features.http.server import Response, Timeouts
+from converge.coordination._gate import OlderReleaseRuns
 from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
@@ -74,6 +75,8 @@ class TaskApi:
             return _error(400, f"the body has more than {_MAX_VALUES} values; put them into a file, and pass its name")
         try:
             return await self._carry_out(operation, request, body)
+        except OlderReleaseRuns as error:
+            return _error(503, str(error), ("Retry-After", "5"))
         except (StoreError, OSError) as error:
             _log.warning("cannot answer %s /tasks/%r: %r", request.method, "/".join(request.segments), error)
             return _error(503, "the store is not available; try again", ("Retry-After", "1"))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from converge.app._background import BackgroundLoop, at_exit, running_loop
 from converge.app._client.caller import Caller, in_event_loop, in_tool
+from converge.app._client.gate_wait import GateWait, WritesAtGate
 from converge.app._client.opened import NotOpen
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
@@ -48,20 +49,20 @@ class Submitter:
 
     def submit(self, task: Task) -> None:
         """Store `task`. If that could block an event loop, it happens in the background; see `take_write`."""
-        self._prepare([task])
+        gate_wait = self._prepare([task])
         if self._would_block():
-            self._submit_in_background([task])
+            self._submit_in_background([task], gate_wait)
         else:
             self._caller.tasks().submit(task)
             self._expect_workers()
 
     def submit_many(self, tasks: Sequence[Task]) -> None:
         """Like `submit`, in batches. Raises `NotStored` for the batch that fails here and for those after it."""
-        self._prepare(tasks)
+        gate_wait = self._prepare(tasks)
         would_block = self._would_block()
         for start, batch in _batches(tasks, by_size=not would_block):  # the background divides its commits itself
             if would_block:
-                self._submit_in_background(batch)
+                self._submit_in_background(batch, gate_wait)
                 continue
             manager, stored = self._caller.tasks(), f"the first {start} of {len(tasks)} tasks are stored"
             try:
@@ -97,6 +98,8 @@ class Submitter:
 
     async def confirm(self, submitted: Sequence[tuple[Task, Write | None]]) -> None:
         """Wait until the tasks are stored where a worker can find them. Raises `NotStored` or `NotOpen`."""
+        if (attempt := Attempt.current()) is not None and attempt.writes_at_gate:
+            await attempt.wait_at_gate()  # which is no outage, and has no timeout
         await self.writes.confirm([write for _, write in submitted if write is not None])
         if self._app_store.stranded is not None and self._caller.lacks_workers():
             for task, _ in submitted:
@@ -107,9 +110,13 @@ class Submitter:
         current = asyncio.current_task()
         await self.writes.flush(lambda write: write.caller is current)
 
-    def _prepare(self, tasks: Sequence[Task]) -> None:
-        """Check that the calling code may submit tasks, and record in them who does."""
+    def _prepare(self, tasks: Sequence[Task]) -> GateWait | None:
+        """Check that the calling code may submit tasks, and record in them who does.
+
+        A running task may have to wait at the release gate. Where it cannot do so here, this returns that wait.
+        """
         check_main_guard()
+        gate_wait = None
         if in_tool():
             if not in_event_loop() and self._caller.lacks_workers():
                 raise NotOpen(
@@ -118,12 +125,17 @@ class Submitter:
                     "CONVERGE_STORE=sqlite:converge.db"
                 )
             self._make_subtasks(tasks)
+            gate_wait = GateWait.of_submission(tasks, self._caller)
+            if gate_wait is not None and gate_wait.may_block:
+                gate_wait.block()
+                gate_wait = None
         if self._exit_pid != os.getpid():
             self._exit_pid = os.getpid()
             at_exit(self._exit)
         sender = self._caller.sender()
         for task in tasks:
             object.__setattr__(task, "submitted_by", sender)  # it has no converter for attrs to look for
+        return gate_wait
 
     def _make_subtasks(self, tasks: Sequence[Task]) -> None:
         """Give the tasks the budgets of the current call, and its task as their parent."""
@@ -146,7 +158,7 @@ class Submitter:
         must_open_store = self._app_store.tasks_if_open is None and self._caller.job_agent() is None
         return must_open_store or self._caller.tasks().blocking
 
-    def _submit_in_background(self, tasks: Sequence[Task]) -> None:
+    def _submit_in_background(self, tasks: Sequence[Task], gate_wait: GateWait | None) -> None:
         from converge.coordination._tasks.record import pack_request  # the processes of functions import this module
         from converge.coordination.task_manager import SubmitMove
 
@@ -157,8 +169,11 @@ class Submitter:
         writes = [Write(task, SubmitMove(task, traceparent), loop, is_submission=True) for task in tasks]
         if (unlocated := self._caller.unlocated_job()) is not None:
             self._caller.unlocated.update({task.id: unlocated for task in tasks})
-        self.writes.add(writes, self._background_route if unlocated else self._route())
+        route = self._background_route if unlocated else self._route()
+        self.writes.add(writes, route if gate_wait is None else gate_wait.before(route))
         if (attempt := Attempt.current()) is not None:
+            if gate_wait is not None:
+                attempt.writes_at_gate += (WritesAtGate(self.writes, writes),)
             bypasses_batcher = unlocated is not None or self._caller.job_agent() is None
             if bypasses_batcher:  # then only the attempt can keep its result behind these writes
                 attempt.writes_elsewhere += (partial(self.writes.confirm, writes),)

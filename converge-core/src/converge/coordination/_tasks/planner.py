@@ -157,7 +157,9 @@ class MovePlanner:
         return self._sorted(new, existing) if is_unusual and any(each.depends_on for each in new.values()) else new
 
     def submission(self, record: TaskRecord) -> Change:
-        """Return the change that stores a new task, unless the same task exists."""
+        """Return the change that stores a new task, unless the same task exists. Raises `OlderReleaseRuns`."""
+        if record.rules.gated_feature is not None:
+            self._tasks.gate.admit(record.rules.gated_feature)
         return new_change((record.id, self._check_same, (record,), record))
 
     def _check_same(self, known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:

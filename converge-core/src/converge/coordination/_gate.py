@@ -1,0 +1,87 @@
+"""The gate that a feature passes before it stores what the previous release would get wrong.
+
+Until a feature has passed it, this release stores nothing of that kind: the two can share a store, and a rollback needs
+no backup. Passing raises the records format, so that the previous release refuses the store from then on.
+
+Only what a user asks for may use the gate. A feature that is a constraint of tasks lists itself in `GATED_CONSTRAINTS`.
+Any other calls `ReleaseGate.admit` before its first write.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from converge.core._store.format import GATED_FORMAT, PREVIOUS_RELEASE, raise_for_feature, rollback_ended_by
+from converge.core.errors import StoreError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.core.clock import Clock
+    from converge.core.store import Store
+    from converge.network.nodes import NodeDirectory, NodeRecord
+
+GATED_CONSTRAINTS: dict[str, str] = {}
+"""The constraints that the previous release would ignore, each with its feature as users know it, in the plural."""
+
+_log = logging.getLogger(__name__)
+
+
+class OlderReleaseRuns(StoreError, ValueError):
+    """`feature` cannot be used while `node`, a process of an older release, is alive. Nothing was stored.
+
+    As a `ValueError`, it is not taken for an outage and retried.
+    """
+
+    def __init__(self, feature: str, node: NodeRecord) -> None:
+        super().__init__(feature, node)
+        self.feature = feature
+        self.node = node
+
+    def __str__(self) -> str:
+        node = self.node
+        return (
+            f"{self.feature} cannot be used while process {node.process_id} on {node.host} runs Converge "
+            f"{node.version}; upgrade or stop that process, or wait {node.ttl_sec:g} s if it was killed"
+        )
+
+
+def gated_feature(constraints: Collection[str]) -> str | None:
+    """Return the feature for which a task with these constraints has to pass the gate, if any."""
+    for constraint, feature in GATED_CONSTRAINTS.items():
+        if constraint in constraints:
+            return feature
+    return None
+
+
+class ReleaseGate:
+    """The gate of one store. Creating one does no I/O. Thread-safe."""
+
+    def __init__(self, store: Store, clock: Clock | None = None) -> None:
+        self.is_passed = False
+        """Whether the store is known to keep the previous release out. That is for good, so it is not read again."""
+        self._store = store
+        self._clock = clock
+
+    def admit(self, feature: str) -> None:
+        """Allow `feature` to be stored, or raise `OlderReleaseRuns`. May block, and raise what the store raises."""
+        if self.is_passed:
+            return
+        if rollback_ended_by(self._store) is None:
+            for node in self._nodes.nodes():
+                if node.reads_format < GATED_FORMAT:
+                    raise OlderReleaseRuns(feature, node)
+            raise_for_feature(self._store, feature)
+            _log.warning(
+                "%s are in use from now on, so Converge %s can no longer use this store", feature, PREVIOUS_RELEASE
+            )
+        self.is_passed = True
+
+    @cached_property
+    def _nodes(self) -> NodeDirectory:
+        """One directory for all attempts: from its second read, it tells the dead without trusting their clocks."""
+        from converge.network.nodes import NodeDirectory  # most processes never come to the gate
+
+        return NodeDirectory(self._store, self._clock)

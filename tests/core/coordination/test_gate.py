@@ -1,0 +1,366 @@
+"""A feature that the previous release would get wrong is stored once that release has stopped, and keeps it out."""
+
+import asyncio
+import json
+from importlib.metadata import version
+
+import pytest
+
+from converge._features.http.server import Address, HttpServer
+from converge._features.http.task_api import TaskApi
+from converge.app import App, NotStored, tool
+from converge.coordination._gate import ReleaseGate
+from converge.coordination.ballots import BallotBox
+from converge.coordination.task_manager import TaskManager
+from converge.core._store.format import FORMAT, FORMAT_KEY, GATED_FORMAT, PREVIOUS_RELEASE, migrate
+from converge.core.errors import StoreError
+from converge.core.task import Task, TaskState
+from converge.extensions.llm import LLMAgent, ScriptedProvider
+from converge.extensions.storage.memory import MemoryStore
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView, TaskSubmitter, rollback_ended_by
+from converge.network.nodes import NodeDirectory, NodeRecord
+from tests.cli.conftest import _same_log, converge  # noqa: F401  # fixtures
+from tests.core.coordination import made_up_feature
+from tests.core.coordination.conftest import ManualClock
+from tests.core.coordination.made_up_feature import CONSTRAINT, coloured
+from tests.core.features.http.test_task_api import TOKEN, call
+
+REFUSAL = "colours cannot be used while process 77 on attic runs Converge 0.4.0; upgrade or stop that process"
+
+
+@pytest.fixture(autouse=True)
+def _colours(monkeypatch):
+    made_up_feature.install(monkeypatch.setattr, monkeypatch.setitem)
+    monkeypatch.setattr("converge.runtime.node._HEARTBEATS_PER_TTL", 1_000)  # `why` reads the heartbeat
+    monkeypatch.setattr("converge.application.application.HEARTBEAT_SEC", 0.06)
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    monkeypatch.setenv("CONVERGE_STORE", f"sqlite:{tmp_path / 'tasks.db'}")
+    with SQLiteStore(tmp_path / "tasks.db") as opened:
+        migrate(opened)
+        yield opened
+
+
+@pytest.fixture
+def app(store):
+    return App(store)
+
+
+def start_old(store, release="0.4.0", clock=None):
+    """Write a heartbeat as 0.4 does, without `reads_format`."""
+    NodeDirectory(store, clock).write(NodeRecord("old", "attic", 77, 1.0, release))
+    heartbeat = store.get("node:old")
+    del heartbeat["reads_format"]
+    store.put("node:old", heartbeat)
+
+
+def stop_old(store):
+    NodeDirectory(store).remove("old")
+
+
+def red_task():
+    return Task(constraints={CONSTRAINT: "red"})
+
+
+def painted(store):
+    return [key for key in store.list("task:") if CONSTRAINT in store.get(key).get("constraints", {})]
+
+
+def blocked_agents(store):
+    return [agent for node in NodeDirectory(store).nodes() for agent in node.agents if agent.blocked]
+
+
+async def says_why_it_waits(store, task_id):
+    async with asyncio.timeout(30):
+        while True:
+            view = StoreView(store)
+            task = view.task(task_id)
+            if task is not None and REFUSAL in view.why(task).text(view.now):
+                return
+            await asyncio.sleep(0.02)
+
+
+def test_the_previous_release_is_the_minor_one_before_this():
+    major, minor, _ = version("converge-core").split(".", 2)
+    assert f"{major}.{int(minor) - 1}" == PREVIOUS_RELEASE
+
+
+def test_work_without_a_gated_feature_leaves_the_format_of_the_previous_release(app, store):
+    @app.task
+    async def add(a: int, b: int) -> int:
+        return a + b
+
+    assert app.run(add.submit(1, 2)) == 3
+    assert store.get(FORMAT_KEY) == {"format": 3}
+    assert rollback_ended_by(store) is None
+
+
+# -- outside a task
+
+
+def test_a_submission_is_refused_beside_the_old_release_and_stores_nothing(app, store):
+    @app.task
+    async def paint(wall: int) -> None: ...
+
+    async def in_event_loop():
+        await coloured(paint).submit(1).stored()
+
+    start_old(store)
+    before = store.changes()
+    with pytest.raises(StoreError, match=REFUSAL):
+        coloured(paint).submit(1)
+    with pytest.raises(NotStored, match=REFUSAL):
+        coloured(paint).submit_many([1, 2])
+    with pytest.raises(NotStored, match=REFUSAL):
+        asyncio.run(in_event_loop())
+    with pytest.raises(StoreError, match=REFUSAL):
+        app.tasks.submit_many([Task(), red_task()])
+    assert store.changes() == before
+    assert app.tasks.get_task(paint.submit(1).id) is not None
+
+
+async def test_an_http_client_is_told_why_and_to_try_again(store, monkeypatch):
+    start_old(store)
+    monkeypatch.setattr(TaskSubmitter, "submit", lambda *_, **__: TaskManager(store).submit(red_task()))
+    routes = {"/tasks/": TaskApi(store, TOKEN).handle}
+    async with HttpServer({}, Address("127.0.0.1", 0), mounts=routes) as server:
+        status, answer = await call(server.url, "POST /tasks/paint", "{}")
+    assert status == 503
+    assert REFUSAL in answer["error"]
+
+
+def test_the_first_use_raises_the_format_and_later_ones_read_nothing(store, monkeypatch):
+    tasks = TaskManager(store)
+    start_old(store)
+    with pytest.raises(StoreError, match=REFUSAL):
+        tasks.submit(red_task())
+    stop_old(store)
+    tasks.submit(red_task())
+    assert store.get(FORMAT_KEY)["format"] == GATED_FORMAT
+    assert rollback_ended_by(store) == "colours"
+
+    monkeypatch.setattr(SQLiteStore, "get", None)
+    monkeypatch.setattr(SQLiteStore, "changes", None)
+    tasks.submit(red_task())
+
+
+def test_a_killed_process_counts_for_a_minute():
+    store = MemoryStore()
+    clock = ManualClock()
+    start_old(store, clock=clock)
+    tasks = TaskManager(store, clock=clock)
+    clock.advance(59)
+    with pytest.raises(StoreError, match="wait 60 s if it was killed"):
+        tasks.submit(red_task())
+    clock.advance(2)
+    tasks.submit(red_task())
+    assert len(painted(store)) == 1
+
+
+async def test_workers_of_this_release_do_not_shut_the_gate(app, store):
+    @app.task
+    async def paint() -> str:
+        return "done"
+
+    async with app.workers():
+        assert await coloured(paint).submit() == "done"
+
+
+# -- inside a task
+
+
+def running_work(app, done):
+    """Return each way in which running work submits a coloured task, by name. Effects are appended to `done`."""
+
+    @app.task
+    async def paint() -> None:
+        done.append("paint")
+
+    @app.step
+    async def refund() -> None:
+        done.append("refund")
+
+    @app.step(compensate=refund)
+    async def pay() -> None:
+        done.append("pay")
+
+    @app.step
+    async def hand_over() -> None:
+        coloured(paint).submit()
+
+    @app.step
+    def hand_over_in_thread() -> None:
+        coloured(paint).submit()
+
+    @app.workflow
+    async def order(how: str) -> None:
+        await pay()
+        if how == "subtask":
+            await coloured(paint).submit()
+        elif how == "step":
+            await hand_over()
+        else:
+            await hand_over_in_thread()
+        done.append("went on")
+
+    @app.task
+    async def errand(how: str) -> None:
+        handle = coloured(paint).submit()
+        if how == "stored":
+            await handle.stored()
+        elif how == "awaited":
+            await handle
+        elif how == "raises":
+            raise OSError("after its submission")
+
+    @tool
+    async def decorate() -> str:
+        """Have the wall painted."""
+        return coloured(paint).submit().id
+
+    def model(messages):
+        return "Done." if len(messages) > 2 else json.dumps([{"type": "InvokeTool", "tool_name": "decorate"}])
+
+    decorator = app.add("decorator", LLMAgent, ScriptedProvider(model), tools=[decorate])
+    return {
+        **{how: lambda how=how: order.submit(how) for how in ("subtask", "step", "thread")},
+        **{how: lambda how=how: errand.submit(how) for how in ("forgotten", "stored", "awaited", "raises")},
+        "tool": lambda: decorator.submit("Paint it."),
+    }
+
+
+@pytest.mark.parametrize("how", ["subtask", "step", "thread", "forgotten", "stored", "awaited", "raises", "tool"])
+async def test_running_work_waits_says_why_and_goes_on_when_the_old_release_has_stopped(app, store, how, monkeypatch):
+    monkeypatch.setattr("converge.app._writes._STORED_TIMEOUT_SEC", 0.01)  # the wait is no outage
+    done = []
+    submit = running_work(app, done)[how]
+    start_old(store)
+    async with app.workers():
+        task_id = submit().id
+        await says_why_it_waits(store, task_id)
+        assert app.tasks.get_task(task_id).state is TaskState.ASSIGNED
+        assert set(done) <= {"pay"}
+        assert painted(store) == []
+
+        stop_old(store)
+        ended = await app.tasks.wait_async(task_id, 30)
+        assert ended.state is (TaskState.FAILED if how == "raises" else TaskState.COMPLETED)
+        (key,) = painted(store)
+        await app.tasks.wait_async(key.removeprefix("task:"), 30)
+    assert done.count("paint") == 1
+    assert "refund" not in done
+
+
+@pytest.mark.parametrize("how", ["subtask", "step", "thread", "forgotten"])
+async def test_a_wait_at_the_gate_survives_a_restart_of_its_worker(app, store, how):
+    done = []
+    submit = running_work(app, done)[how]
+    start_old(store)
+    async with app.workers():
+        task_id = submit().id
+        await says_why_it_waits(store, task_id)
+    assert app.tasks.get_task(task_id).state is TaskState.PENDING
+
+    stop_old(store)
+    async with app.workers():
+        assert (await app.tasks.wait_async(task_id, 30)).state is TaskState.COMPLETED
+    assert len(painted(store)) == 1
+    assert done.count("pay") <= 1
+    assert "refund" not in done
+
+
+async def test_a_cancel_ends_the_wait_and_the_submission_is_never_stored(app, store):
+    submit = running_work(app, [])["forgotten"]
+    start_old(store)
+    async with app.workers():
+        handle = submit()
+        await says_why_it_waits(store, handle.id)
+        handle.cancel()
+        async with asyncio.timeout(30):
+            while blocked_agents(store):  # noqa: ASYNC110  # a heartbeat has no event
+                await asyncio.sleep(0.02)
+        stop_old(store)
+    assert painted(store) == []
+    assert rollback_ended_by(store) is None
+
+
+async def test_a_function_in_a_process_waits_too(store):
+    from tests.core.coordination import gated_jobs
+
+    start_old(store)
+    async with gated_jobs.app.workers():
+        handle = gated_jobs.order.submit()
+        await says_why_it_waits(store, handle.id)
+        stop_old(store)
+        painted_id = await handle
+    assert painted(store) == [f"task:{painted_id}"]
+
+
+# -- commands
+
+
+def release_findings(converge):  # noqa: F811  # the fixture
+    findings = json.loads(converge("doctor", "--json").out)
+    return [(each["status"], each["text"]) for each in findings if each["check"] == "release" or "runs" in each["text"]]
+
+
+def test_doctor_says_whether_a_rollback_is_possible_and_which_feature_has_ended_that(converge, store):  # noqa: F811
+    possible = ("ok", "a rollback to the previous minor release is possible")
+    ended = ("ok", "a rollback is no longer possible, because colours have been used")
+    mixed = f"attic runs converge-core 0.4.0, and this is {version('converge-core')}"
+    assert release_findings(converge) == [possible]
+    start_old(store)
+    assert release_findings(converge) == [possible, ("ok", mixed)]
+    start_old(store, "0.3.0")
+    assert release_findings(converge) == [possible, ("warning", mixed.replace("0.4.0", "0.3.0"))]
+
+    stop_old(store)
+    TaskManager(store).submit(red_task())
+    assert release_findings(converge) == [ended]
+    start_old(store)  # it was frozen, and wakes up
+    assert release_findings(converge) == [ended, ("problem", f"{mixed}; that process ignores colours")]
+
+
+def test_a_repair_never_lets_the_old_release_back_in(converge, store):  # noqa: F811
+    ReleaseGate(store).admit("colours")
+    store.put("task:damaged", 1)
+    store.put("vote:lunch", {"ann": "soup"})  # of 0.1, so the migrations have to run again
+    formats = []
+    store_method = SQLiteStore.compare_and_set
+
+    def noting(self, key, value, expected):
+        if key == FORMAT_KEY:
+            formats.append(value["format"])
+        return store_method(self, key, value, expected)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SQLiteStore, "compare_and_set", noting)
+        assert converge("store", "check", "--repair").code == 0
+    assert set(formats) == {GATED_FORMAT}
+    assert BallotBox(store).votes("lunch") == {"ann": "soup"}
+    assert store.get(FORMAT_KEY).items() >= {"raised_for": "colours", "migrations": FORMAT}.items()
+
+
+def test_a_copy_of_some_records_passes_the_gate_of_its_destination(converge, store):  # noqa: F811
+    TaskManager(store).submit(red_task())
+    copy = ("store", "copy", "sqlite:tasks.db", "sqlite:copy.db", "--prefix", "task:")
+    with SQLiteStore("copy.db") as destination:
+        start_old(destination)
+        assert REFUSAL in converge(*copy).err
+        assert painted(destination) == []
+        stop_old(destination)
+        assert converge(*copy).code == 0
+        assert destination.get(FORMAT_KEY)["format"] == GATED_FORMAT
+        assert rollback_ended_by(destination) == "colours"
+
+
+def test_old_records_that_are_copied_into_a_gated_store_are_migrated(converge, store):  # noqa: F811
+    ReleaseGate(store).admit("colours")
+    with SQLiteStore("old.db") as source:
+        source.put("vote:lunch", {"ann": "soup"})
+    assert converge("store", "copy", "sqlite:old.db", "sqlite:tasks.db", "--prefix", "vote:").code == 0
+    assert store.get(FORMAT_KEY)["format"] == GATED_FORMAT
+    assert BallotBox(store).votes("lunch") == {"ann": "soup"}
