@@ -17,11 +17,12 @@ from converge.app import App, Limit, TaskFailed, Worker
 from converge.application.config import ApprovalsConfig, Config
 from converge.cli._commands.doctor import doctor
 from converge.coordination.approvals import Approvals
+from converge.core.store import update
 from converge.core.task import Task, TaskState
 from converge.guests import _invitations, guest
 from converge.inspection import StoreView, TaskSubmitter
 from converge.ops import Operator
-from tests.guests.labs import Lab, events, lab_at, on_both_stores, short_pauses, why  # noqa: F401  # a fixture
+from tests.guests.labs import Lab, events, expire, lab_at, on_both_stores, short_pauses, why  # noqa: F401  # a fixture
 from tests.guests.rig import Host, until
 
 pytestmark = on_both_stores
@@ -32,6 +33,24 @@ async def test_an_unchanged_app_works_as_a_guest_and_streams_its_progress(host):
         handle = guest("lab", app).submit("ocr", pages=3)
         assert [item async for _, item in handle.stream()] == [{"page": page} for page in range(3)]
         assert await handle == 900
+
+
+async def test_the_records_of_a_guest_keep_the_fields_of_a_later_release(host):
+    def keys_of_lab():
+        return [key for kind in ("guest", "presence", "ask") for key in host.store.list(f"guests.{kind}:lab")]
+
+    async with lab_at(host) as (app, lab):
+        handle = guest("lab", app).submit("slow", number=1)
+        await until(lambda: lab.begun)
+        (ask_key,) = host.store.list("guests.ask:lab")
+        receipt_key = host.store.get(ask_key)["receipt"]
+        for key in [*keys_of_lab(), receipt_key]:
+            update(host.store, key, lambda record: record | {"later": 1})
+        lab.may_end.set()
+        assert await handle == 1
+        expire(host.store, "lab")
+    assert host.store.get(receipt_key)["tokens"] is not None
+    assert {host.store.get(key).get("later") for key in [*keys_of_lab(), receipt_key]} == {1}
 
 
 # -- the host's rules

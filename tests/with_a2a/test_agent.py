@@ -467,3 +467,17 @@ async def test_a_task_that_names_nobody_leaves_the_house_only_with_a_warning(giv
         assert (app.tasks.get_task(payroll).state is TaskState.COMPLETED) == is_sent
     assert len(remote.started) == 1 + is_sent
     assert sum("addressed_only=True" in line for line in caplog.messages) == is_told
+
+
+async def test_the_record_of_a_remote_task_keeps_the_fields_of_a_later_release(remote):
+    app, far = app_for(remote.url, store := MemoryStore())
+    async with app.workers():
+        handle = await far.submit("ask").stored()
+        await until(lambda: is_parked(store, handle))
+        (key,) = store.list("a2a")
+        store.put(key, store.get(key) | {"later": 1})
+        await handle.send("input", "again")
+        await until(lambda: store.get(key)["turn"] == 1 and is_parked(store, handle))
+        assert store.get(key)["later"] == 1
+        handle.cancel()
+        await until(lambda: remote.cancelled and not store.list("a2a"))

@@ -163,6 +163,16 @@ async def test_saving_keeps_unknown_fields_and_an_unreadable_memory(memory, afte
     assert (kept["memory"], kept["mood"], kept["spent"]["cached"], kept["spent"]["requests"]) == (after, "fine", "x", 1)
 
 
+async def test_the_history_of_a_sender_keeps_unknown_fields(me):
+    store = MemoryStore()
+    async with running(LLMAgent(me, Model()), store) as send:
+        await send("hello")
+        (key,) = store.list("agent-session:")
+        store.put(key, store.get(key) | {"mood": "fine"})
+        await send("again")
+    assert (len(store.get(key)["state"]), store.get(key)["mood"]) == (2, "fine")
+
+
 async def test_a_budget_whose_record_is_damaged_allows_no_call(me: Identity) -> None:
     store, model = MemoryStore(), Model()
     store.put(f"conversation:{me.fingerprint}", {"memory": [], "spent": {"requests": "none"}})

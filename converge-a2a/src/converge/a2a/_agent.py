@@ -220,12 +220,12 @@ class A2AAgent(Worker):
             now = self._tasks.get_task(task.id)
             if now is None or now.state is not TaskState.ASSIGNED or now.attempt != task.attempt:
                 raise Retry  # this attempt is over, and must send nothing
-            version = store.compare_and_set(key, record, version)
+            version = store.compare_and_set(key, stored | record, version)  # with the fields of a later release
 
         async def save(record: dict[str, Plain]) -> None:
             await self.context.run(write, record)
 
-        sent = Sent(**stored)
+        sent = Sent.from_record(stored)
         if sent.turn != turn:
             shown = sent.shown if "question" in before else {}
             sent = Sent(turn=turn, task_id=before.get("task_id", ""), url=sent.url, shown=shown)
@@ -263,7 +263,7 @@ class A2AAgent(Worker):
 
         for key, record, is_done in await self.context.run(self._ended):
             try:
-                if not is_done and not await cancel(self._remote, Sent(**record)):
+                if not is_done and not await cancel(self._remote, Sent.from_record(record)):
                     continue
             except Refused as error:
                 what = f"task {record['task_id']}" if record["task_id"] else f"context {record['context_id']}"

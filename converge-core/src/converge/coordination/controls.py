@@ -109,7 +109,7 @@ class Control:
         key = CONTROL + digest(
             self.kind, self.name, self.where and [*self.where], self.host, self.build, self.per, rate
         )
-        records.put(key, asdict(self) | {LANE: [CONTROLS, 0]})
+        records.put(key, asdict(self) | {"kind": self.kind, LANE: [CONTROLS, 0]})
         ended = {
             key: version
             for key, (control, version) in _stored(store).items()
@@ -129,10 +129,27 @@ def _stored(store: Store) -> dict[str, tuple[Control, int]]:
     changes: list[Any] = versioned(store).changes(0, CONTROL)[1]
     for key, value, version in changes:
         try:
-            found[key] = Control(**known_fields(Control, value)), version
+            found[key] = _parsed(value), version
         except UNREADABLE as error:
             _log.warning("ignoring the record %r, which is not a control: %s", key, error)
     return found
+
+
+def _parsed(stored: dict[str, Any]) -> Control:
+    """Return a stored control. Raises one of `UNREADABLE`, also for a kind that a later release has added.
+
+    Such a kind sets none of our limits, so it would pass for a pause. A control of 0.4 does not name its kind.
+    """
+    known = known_fields(Control, stored)
+    control = Control(**known)
+    if "kind" in stored:
+        is_of_later_kind = stored["kind"] != control.kind
+    else:
+        has_later_fields = bool(stored.keys() - known.keys() - {LANE})
+        is_of_later_kind = has_later_fields and control.kind == "pause"
+    if is_of_later_kind:
+        raise ValueError("only a later release knows its kind; upgrade Converge here")
+    return control
 
 
 def _readings(text: str) -> list[Plain]:

@@ -132,9 +132,9 @@ def vote_prefix(poll_id: str) -> str:
     return f"{VOTE}{digest(poll_id)[:32]}:"
 
 
-def plain(record: Struct) -> Any:  # noqa: ANN401  # plain data
-    """Return a record as it is stored."""
-    return msgspec.to_builtins(record, builtin_types=[bytes])
+def plain(record: Struct, replaces: Any = None) -> Any:  # noqa: ANN401  # plain data
+    """Return a record as it is stored, with the fields that a later release has added to the value it `replaces`."""
+    return {**(replaces or {}), **msgspec.to_builtins(record, builtin_types=[bytes])}
 
 
 def typed(key: str, stored: object, kind: type[_R]) -> _R:
@@ -177,7 +177,7 @@ class Records:
 
         def changed(stored: Any) -> Any:  # noqa: ANN401  # plain data
             new = change(None if stored is None else typed(key, stored, kind))
-            return stored if new is None else plain(new)
+            return stored if new is None else plain(new, stored)
 
         stored = update(self.store, key, changed)
         return None if stored is None else typed(key, stored, kind)

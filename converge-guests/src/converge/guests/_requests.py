@@ -168,9 +168,9 @@ def seal_answer(
             _check_answer(said, receipt.payload, found[1])
             seal = signer.sign("seal", Seal(digest(token), time.time()))
             tokens = guest.guest_pass, signer.sign("ask", receipt.payload), token, seal
-            writes.append(Write(receipt_key, plain(StoredReceipt(None, tokens, receipt.deadline)), version))
+            writes.append(Write(receipt_key, plain(StoredReceipt(None, tokens, receipt.deadline), stored), version))
         if found is not None and not found[1].is_answered:
-            writes.append(Write(found[0], plain(replace(found[1], is_answered=True)), found[2]))
+            writes.append(Write(found[0], plain(replace(found[1], is_answered=True), found[3]), found[2]))
         versions = records.store.compare_and_set_many(writes) if writes else []
         changed += [(write.key, write.value, new) for write, new in zip(writes, versions, strict=True) if new]
         if None not in versions:
@@ -180,12 +180,14 @@ def seal_answer(
     return tokens[3], [change for change in changed if change[0].startswith(ASK)]
 
 
-def _find(records: Records, name: str, ask_id: str, key: str, place: str | None) -> tuple[str, OpenAsk, int] | None:
-    """Return the key of an open ask of this guest, the ask, and its version."""
+def _find(
+    records: Records, name: str, ask_id: str, key: str, place: str | None
+) -> tuple[str, OpenAsk, int, Any] | None:
+    """Return the key of an open ask of this guest, the ask, its version, and its stored value."""
     store = records.store
     for found_key, (stored, version) in store.get_many([place] if place else store.list(f"{ASK}{name}:")).items():
         if (ask := typed(found_key, stored, OpenAsk)).id == ask_id and ask.key == key:
-            return found_key, ask, version
+            return found_key, ask, version, stored
     return None
 
 

@@ -26,6 +26,7 @@ from converge.application._program import is_config_file, load_target
 from converge.application._signals import signal_grace
 from converge.application.application import Application, _choose_retention_log, check, log_as_configured
 from converge.application.config import load_config
+from converge.core._store.format import NewerFormat
 from converge.core.errors import ConvergeError
 from converge.plugins import PluginError
 from converge.runtime.errors import AgentFailed, ConfigError
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 
 EXIT_CONFIG: Final = 78
 """The exit code for errors that a restart cannot fix; EX_CONFIG of BSD's sysexits.h."""
+EXIT_NEWER_FORMAT: Final = 65
+"""The exit code when the store has a format that this version does not read; EX_DATAERR of sysexits.h."""
 EXIT_NOT_STARTED: Final = 70
 """The exit code for an error before all agents have started; EX_SOFTWARE of sysexits.h."""
 EXIT_TERMINATED: Final = 128 + signal.SIGTERM
@@ -91,6 +94,8 @@ def main(request: StopRequest) -> int:
         print(f"Error: {error}", file=sys.stderr)  # noqa: T201  # the parent shows it, and quotes it as the last line
         if isinstance(error, (ConfigError, PluginError)):
             return EXIT_CONFIG
+        if isinstance(error, NewerFormat):
+            return EXIT_NEWER_FORMAT
         return 1 if isinstance(error, AgentFailed) else EXIT_NOT_STARTED
     return 0 if request.number is None else EXIT_TERMINATED
 

@@ -17,6 +17,7 @@ from attrs import define, field
 
 from converge._features.supervisor.child import (
     EXIT_CONFIG,
+    EXIT_NEWER_FORMAT,
     EXIT_NOT_STARTED,
     OPTIONS_VARIABLE,
     STACK_SIGNAL,
@@ -237,6 +238,8 @@ class _Supervisor:
                 return
             if code == EXIT_CONFIG and not process.has_started:
                 raise ConfigError(self._config.file.name, f"process {process.number} cannot run it; its error is above")
+            if code == EXIT_NEWER_FORMAT:
+                raise ProcessFailed(process.ended(code, "and cannot start again"))
             failures = 1 if now() - began > _BACKOFF_RESET_SEC else failures + 1
             if not process.has_started and failures >= _MAX_STARTS:
                 raise ProcessFailed(process.ended(code, f"before its agents had started, {failures} times in a row"))
