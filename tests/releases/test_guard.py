@@ -90,13 +90,13 @@ def test_a_test_that_reads_the_files_of_its_release_always_runs(tmp_path):
     ],
 )
 def test_the_list_of_differences_must_be_exact(outcomes, timing, expected):
-    listed = Difference(kind="newer default kept", reason="why", tests=["f::a"], timing=timing)
+    listed = Difference(kind="break", reason="why", tests=["f::a"], timing=timing)
     reports = {test: (outcome, "") for test, outcome in outcomes.items()}
     assert compare(reports, [listed], ["f::a", "f::ab"]) == expected
 
 
 def test_a_listed_test_must_exist():
-    listed = Difference(kind="newer default kept", reason="why", tests=["f::misspelt"], timing=True)
+    listed = Difference(kind="break", reason="why", tests=["f::misspelt"], timing=True)
     assert compare({}, [listed], ["f::a"]) == ([], ["f::misspelt"])
 
 

@@ -5,7 +5,17 @@ import tomllib
 import attrs
 from attrs.validators import in_, instance_of, min_len
 
-KINDS = ("corrected wrong result", "newer default kept", "outside the promise")
+KINDS = (
+    # A program that uses only what docs/reference/versions.md covers now fails, or behaves differently. A changed
+    # default is a break too, however good its reason. The upgrade page says what a user does about each.
+    "break",
+    # What was refused or failed now works, or a record has gained a key.
+    "compatible addition",
+    # The release had a bug, and the test expects it.
+    "corrected wrong result",
+    # The test relies on what versions.md does not cover, such as private names or wording.
+    "outside the promise",
+)
 
 
 @attrs.frozen(kw_only=True)
