@@ -7,8 +7,9 @@ ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents conve
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 BUILD_BACKENDS := 'hatchling>=1.27' 'editables>=0.5' 'setuptools>=70.1'  # setuptools builds nkeys, which has no wheel
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
+PYTEST_IN_PARALLEL := $(BIN)/python -m pytest -n auto --no-loadscope-reorder  # tests/workers.py says how many processes
 
-.PHONY: demo demo-frameworks demo-guests test check soak releases lowest clients frameworks api wine docs screenshots bench build clean
+.PHONY: demo demo-frameworks demo-guests test test-slow check soak releases lowest clients frameworks api wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
@@ -19,34 +20,56 @@ demo-frameworks: $(VENV)/adapters  ## a Pydantic AI agent, a graph and a remote 
 demo-guests: $(VENV)/installed  ## two organisations: an invitation, an auction, a vote and a receipt
 	$(BIN)/python examples/guests/demo.py
 
-test soak releases: export PYTHONDONTWRITEBYTECODE =  # else each process that a test starts compiles all that it imports
-test: $(VENV)/developing  ## run the tests
-	$(BIN)/python -m pytest -m "not soak" -n auto --no-loadscope-reorder $(TESTS)
+test test-slow soak releases: export PYTHONDONTWRITEBYTECODE =  # else each process that a test starts compiles all that it imports
+test: $(VENV)/developing  ## the quick tier of the tests: under 4 minutes on 2 cores
+	$(PYTEST_IN_PARALLEL) --tier=quick $(TESTS)
 
-check: $(VENV)/developing  ## lint, format, types, layers, private imports, the calls that a task costs
+test-slow: $(VENV)/developing  ## the other tier; tests/tiers.py says which tests are in it
+	$(PYTEST_IN_PARALLEL) --tier=slow $(TESTS)
+
+check: $(VENV)/developing  ## lint, format, types, layers, private imports, the shape, the calls that a task costs
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python scripts/check_private_imports.py
+	$(BIN)/python scripts/check_shape.py
 	$(BIN)/python scripts/count_calls.py
 
+SOAK_PARTS := model alone thorough releases lowest
+IN_OTHER_PARTS := --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
+.PHONY: $(SOAK_PARTS:%=soak-%)
+
 soak: export CONVERGE_TESTS = thorough
-soak: $(VENV)/developing  ## the long runs, a real model, and the tests of `make test` with all of their random examples
-	$(BIN)/python -m pip install --quiet --group docs --group real-model
-	$(BIN)/python -m pytest tests/real_model  # skipped without llama-server
-	$(BIN)/python -m pytest -m alone --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
-	$(BIN)/python -m pytest -m "not alone" -n auto --no-loadscope-reorder --timeout 3600 --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
-	$(MAKE) releases GUARD=--changed  # what the present suite has unchanged has just run
-	$(MAKE) lowest
+soak:  ## the long runs, one part after the other, whether or not the last was red; PART= chooses parts
+	$(foreach part,$(filter-out $(SOAK_PARTS),$(PART)),$(error there is no part $(part); the parts are $(SOAK_PARTS)))
+	@red=; for part in $(or $(PART),$(SOAK_PARTS)); do $(MAKE) soak-$$part || red="$$red $$part"; done; \
+		test -z "$$red" || { echo "red parts:$$red" >&2; exit 1; }
 
-releases: $(VENV)/developing  ## run the tests and programs of each release on the present code; RELEASE= and TESTS= choose a part
-	$(if $(RELEASE)$(TESTS),,$(BIN)/python -m pytest -n auto --no-loadscope-reorder --timeout 3600 tests/releases)
-	$(BIN)/python -m tests.releases.guard $(GUARD) $(RELEASE:%=--release %) $(TESTS)
+soak-model: $(VENV)/developing  # a real model; skipped without llama-server
+	$(BIN)/python -m pip install --quiet --group real-model
+	$(BIN)/python -m pytest tests/real_model
 
-lowest: $(VENV)/developing  ## run the tests with the lowest allowed version of each dependency
+soak-alone: $(VENV)/developing  # deadlines in real time
+	$(BIN)/python -m pytest -m alone $(IN_OTHER_PARTS)
+
+soak-thorough: $(VENV)/developing  # the long tests, and those of both tiers with all of their random examples
+	$(BIN)/python -m pip install --quiet --group docs
+	$(PYTEST_IN_PARALLEL) -m "not alone" --timeout 3600 $(IN_OTHER_PARTS)
+
+soak-releases:  # what the present suite has unchanged is in the part `thorough`
+	$(MAKE) releases GUARD=--changed
+
+soak-lowest: lowest
+
+releases: $(VENV)/developing  ## the previous release beside this one, and each release's tests on the present code; RELEASE= and TESTS= choose a part
+	red=0; \
+	$(if $(TESTS),,$(PYTEST_IN_PARALLEL) --timeout 3600 $(RELEASE:%=-k %) tests/releases || red=1;) \
+	$(BIN)/python -m tests.releases.guard $(GUARD) $(RELEASE:%=--release %) $(TESTS) && exit $$red
+
+lowest: $(VENV)/developing  ## both tiers with the lowest allowed version of each dependency
 	$(BIN)/python scripts/release.py lowest > $(VENV)/lowest.txt
-	CONVERGE_TESTS= $(MAKE) test VENV=$(VENV)/lowest CONSTRAINTS='-c $(VENV)/lowest.txt'
+	CONVERGE_TESTS= $(MAKE) --keep-going test test-slow VENV=$(VENV)/lowest CONSTRAINTS='-c $(VENV)/lowest.txt'
 
 clients: $(VENV)/developing  ## the real Claude Code and Codex (750 MB) as workers, against a scripted model
 	-$(BIN)/python -m pip install --quiet --no-deps claude-agent-sdk openai-codex-cli-bin  # without them, the tests are skipped

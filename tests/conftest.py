@@ -16,6 +16,8 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from tests.thorough import THOROUGH, examples
+from tests.tiers import is_slow
+from tests.workers import worker_count
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from xdist.remote import Producer
 
 # How long an example takes is up to the machine and to what runs beside it: no test is timed.
-# `make test` tries the same examples each time, `make soak` new ones.
+# The two tiers try the same examples each time, `make soak` new ones.
 settings.register_profile("converge", deadline=None, max_examples=examples(100), derandomize=not THOROUGH)
 settings.load_profile("converge")
 if not THOROUGH:
@@ -34,6 +36,7 @@ if not THOROUGH:
 pytest_plugins = ["tests.windows"] if os.name == "nt" else []
 
 WORKER = os.environ.get("PYTEST_XDIST_WORKER")
+TESTS = Path(__file__).parent
 MEMORY = Path("/dev/shm")
 SHARED_FOLDERS = ("tests/guests", "tests/llm/providers", "tests/packaging", "tests/storage_postgres")
 """Folders whose files share something costly: vendors' SDKs, the wheels, a server."""
@@ -58,9 +61,29 @@ if os.name != "nt" and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)  # under nohup: unlike SIG_IGN, a child does not inherit a handler
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=["quick", "slow"], help="only the tests of `make test`, or of `make test-slow`")
+
+
+def is_slow_file(path: Path) -> bool:
+    return path.is_relative_to(TESTS) and is_slow(path.relative_to(TESTS).as_posix())
+
+
+def tier_of(item: pytest.Item) -> str:
+    if item.get_closest_marker("soak"):
+        return "soak"
+    return "slow" if item.get_closest_marker("slow") or is_slow_file(item.path) else "quick"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The quick tier does not even import the slow files."""
+    if config.getoption("tier") == "quick" and collection_path.suffix == ".py" and is_slow_file(collection_path):
+        return True
+    return None  # False would override `--ignore`
+
+
 def pytest_xdist_auto_num_workers() -> int:
-    """With `-n auto`, three for two cores: the tests wait a third of their time, mostly for what they have started."""
-    return -(-3 * (os.cpu_count() or 1) // 2)
+    return worker_count()
 
 
 class ByFile(LoadFileScheduling):  # type: ignore[misc]  # xdist ships no types
@@ -89,8 +112,11 @@ def pytest_make_collect_report(
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give all workers the same order. The shared folders take longest, so they come first."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the chosen tier. Give all workers the same order, with the shared folders first, as they take longest."""
+    if (tier := config.getoption("tier")) is not None:
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+        items[:] = [item for item in items if tier_of(item) == tier]
     if WORKER:
         items.sort(key=lambda item: (not item.nodeid.startswith(SHARED_FOLDERS), item.path.parts))
 

@@ -1,4 +1,4 @@
-"""How much a test tries. `make test` tries little of what is random or repeated; `make soak` tries all of it."""
+"""How much a test tries. The two tiers try little of what is random or repeated; `make soak` tries all of it."""
 
 from __future__ import annotations
 

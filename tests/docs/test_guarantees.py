@@ -1,4 +1,4 @@
-"""Each promise in docs/reference/guarantees.md names tests that exist and that `make test` runs."""
+"""Each promise in docs/reference/guarantees.md names tests that exist and that one of the two tiers runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEST = re.compile(r"(?m)^- `(tests/.*)`$")
 
 
 def is_soak(mark: pytest.Mark) -> bool:
-    """Whether this mark leaves no case of a test in `make test`."""
+    """Whether this mark leaves no case of a test outside the soak."""
     if mark.name == "parametrize":
         return all(any(map(is_soak, getattr(case, "marks", ()))) for case in mark.args[1])
     return mark.name == "soak"

@@ -221,6 +221,7 @@ TWO_PROCESSES = ["--set", "run.processes=2"]
 RUN = [sys.executable, "-c", "from converge.cli.main import main; main()", "run", "jobs.py"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [RUN, [*RUN, *TWO_PROCESSES], [sys.executable, "jobs.py"]],

@@ -22,6 +22,7 @@ from tests.releases.guard.differences import compare, read_differences
 from tests.releases.guard.suite import Suite
 from tests.releases.recorded import FOLDER, RELEASES, ROOT
 from tests.releases.snapshot import read_snapshot
+from tests.workers import worker_count
 
 NOT_RUN = ("tests/packaging/", "tests/releases/", "tests/real_")
 """They test how the release was built, or need a real model or coding agent."""
@@ -142,7 +143,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.releases.guard", description=__doc__)
     parser.add_argument("paths", nargs="*", default=["tests"], help="only the tests whose ids start like this")
     parser.add_argument("--release", choices=RELEASES, help="only this release")
-    parser.add_argument("--workers", default="auto", help="the number of processes")
+    parser.add_argument("--workers", default=str(worker_count()), help="the number of processes")
     parser.add_argument("--changed", action="store_true", help="leave out what the present suite has unchanged")
     arguments = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)

@@ -1,0 +1,79 @@
+"""Which tests `make test` runs, and which are left to `make test-slow`. Each test without `soak` is in one of the two.
+
+A new test needs no entry here. It is quick, unless its file matches `SLOW` or it has the marker `slow`.
+"""
+
+from fnmatch import fnmatchcase
+
+SLOW = (
+    # Anywhere: contract suites, random histories, and tests that start many processes.
+    "*contract.py",
+    "*_fuzz.py",
+    "*_processes.py",
+    "*_property.py",
+    "*_races.py",
+    # Folders whose tests start servers, programs or a framework. `QUICK` keeps a part of most.
+    "agent_contract/*",
+    "core/features/durable/*",
+    "core/testing/*",
+    "dashboard/*",
+    "e2e/*",
+    "examples/*",
+    "guests/*",
+    "llm/providers/*",
+    "llm/relay/*",
+    "mcp/*",
+    "otel/*",
+    "releases/*",
+    "storage_postgres/*",
+    "stores/*",
+    "web/*",
+    "websocket/*",
+    "with_*",
+    # The costly files of the other folders.
+    "cli/test_check.py",
+    "cli/test_init.py",
+    "cli/test_plugins_*",
+    "cli/test_reload.py",
+    "cli/test_run_*",
+    "cli/test_store_*",
+    "core/app/test_batches.py",
+    "core/app/test_bounds.py",
+    "core/app/test_latecomers.py",
+    "core/app/test_machines.py",
+    "core/features/approvals/test_gate.py",
+    "core/runtime/test_executor_tools.py",
+    "core/runtime/test_health.py",
+    "core/runtime/test_waiting.py",
+    "llm/agent/test_delegation.py",
+    "llm/agent/test_replicas.py",
+    "packaging/test_environments.py",
+    "packaging/test_features.py",
+    "storage_file/test_file_store.py",
+    "storage_sqlite/test_sqlite_store.py",
+)
+"""Patterns of paths under `tests`, in which `*` also matches a slash."""
+
+QUICK = (
+    "core/features/durable/test_durable.py",
+    "core/features/durable/test_workflow_journals.py",
+    "dashboard/test_server.py",
+    "guests/test_seats.py",
+    "llm/providers/test_agent.py",
+    "mcp/test_work.py",
+    "otel/test_plugin.py",
+    "releases/test_api.py",
+    "storage_postgres/test_feed.py",
+    "storage_postgres/test_hosts.py",
+    "websocket/test_transport.py",
+    "with_a2a/test_voting.py",
+    "with_langgraph/test_agent.py",
+    "with_openai_agents/test_agent.py",
+    "with_pydantic_ai/test_agent.py",
+)
+"""The exceptions to `SLOW`, so that `make test` tries each distribution."""
+
+
+def is_slow(path):
+    """Return whether the file with this path under `tests` belongs to the slow tier."""
+    return path not in QUICK and any(fnmatchcase(path, pattern) for pattern in SLOW)
