@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -67,8 +68,10 @@ def anonymize(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def record(python: Path, source: Path, target: Path) -> None:
-    """Write api.txt, and archives of each kind of store that the release has, into `target`."""
+    """Write version.txt, api.txt, and archives of each kind of store that the release has, into `target`."""
     target.mkdir(exist_ok=True)
+    manifest = tomllib.loads((source / "converge-core/pyproject.toml").read_text("utf-8"))
+    (target / "version.txt").write_text(manifest["project"]["version"] + "\n", encoding="utf-8")
     api = run(python, "-m", "tests.releases.record", "api", source)
     (target / "api.txt").write_text(api, encoding="utf-8")
     folders = {"store": target}

@@ -10,7 +10,7 @@ from local_postgres import LocalPostgres
 
 from converge.plugins import default_manager
 from scripts import add_release
-from tests.releases.recorded import DURABLE_STORES, FOLDER, STORES
+from tests.releases.recorded import DURABLE_STORES, FOLDER, STORES, version_of
 from tests.releases.samples import WRITTEN_AT, clock_set_to
 
 
@@ -59,6 +59,8 @@ def pytest_generate_tests(metafunc):
     is_durable = getattr(metafunc.module, "READS_DURABLE_WORK", False)
     cases = []
     for *folders, kind in DURABLE_STORES if is_durable else STORES:
+        if version_of(folders[0]) < getattr(metafunc.function, "since", ()):
+            continue
         is_quick = "stopped" not in folders and (kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False))
         cases.append(pytest.param((*folders, kind, "committed"), marks=() if is_quick else pytest.mark.soak))
         cases.append(pytest.param((*folders, kind, "fresh"), marks=pytest.mark.soak))

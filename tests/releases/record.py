@@ -3,6 +3,7 @@
 python -m tests.releases.record api SOURCE              prints the public API
 python -m tests.releases.record store TABLE             fills the store that TABLE configures, in JSON
 python -m tests.releases.record stopped|killed TABLE    leaves durable work half done in that store
+python -m tests.releases.record converge TIME ARG ...   runs a command, with the clock set to that Unix time
 """
 
 import json
@@ -27,5 +28,12 @@ if __name__ == "__main__":
                 from tests.releases.write_durable import write_durable
 
                 write_durable(json.loads(table), ending)
+        case ["converge", moment, *arguments]:
+            with clock_set_to(float(moment)):
+                from converge.cli.main import cli
+                from converge.core.clock import SystemClock
+
+                SystemClock.origin = "elsewhere"  # see write_everything
+                cli(arguments)
         case _:
             sys.exit(__doc__)

@@ -11,3 +11,22 @@ DURABLE_STORES = sorted(
     (file.parents[1].name, file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*/*.tar.xz")
 )
 """The release, how its workers ended ("stopped" or "killed"), and the kind of store."""
+
+
+def version_of(release):
+    """The version of a release, such as (0, 4, 0)."""
+    text = (FOLDER / release / "version.txt").read_text("utf-8")
+    return tuple(int(number) for number in text.split("."))
+
+
+PREVIOUS_RELEASE = max(RELEASES, key=version_of)
+
+
+def since(*version):
+    """Run a test only on the stores of this version and later ones. conftest.py reads the mark."""
+
+    def mark(test):
+        test.since = version
+        return test
+
+    return mark

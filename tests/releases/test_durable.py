@@ -20,8 +20,9 @@ from converge.inspection import StoreView
 from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
+from tests.releases import durable_programs_0_4 as programs_0_4
 from tests.releases.durable_programs import QUOTE
-from tests.releases.recorded import DURABLE_STORES, RELEASES
+from tests.releases.recorded import DURABLE_STORES, RELEASES, since
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
 
 READS_DURABLE_WORK = True  # for conftest.py
@@ -62,7 +63,7 @@ async def test_a_journal_keeps_its_results_events_subtasks_approvals_and_stream(
         await handle.send("item", "jam", key="second")  # the release has stored this one
         await handle.send("item", "scones")
         await shop.pack.handle(shop.saved("pack")).send("box", "small")
-        (request,) = Approvals(store).waiting()
+        (request,) = [request for request in Approvals(store).waiting() if request.task_id == handle.id]
         Approvals(store).approve(request.id, by="cy")
         quoted, seen = await handle
         stream = [item async for item in handle.stream()]
@@ -220,3 +221,55 @@ async def test_a_restarted_task_and_the_cleanup_of_a_cancelled_one_go_on(upgrade
         await handle.send("arrived")
         assert await handle is True
     assert agency.effects == ["book waiting", "book cancelled", "unbook cancelled", "unbook waiting"]
+
+
+@since(0, 4)
+async def test_workflows_resume_and_each_compensation_runs_once(upgrade):
+    agency = upgrade(programs_0_4.Holidays)
+    booked = ["book room", "book seat"]
+    freed = ["free seat 3", "free room 7"]
+    assert agency.effects_of("cancelled") == [*booked, "free seat 3"]
+    async with agency.app.workers():
+        agency.app.tasks.cancel_task(agency.saved("called off"))
+        await agency.holiday.handle(agency.saved("confirmed")).send("confirm")
+        retry_id = agency.app.tasks.requeue(agency.saved("failed"))  # it has its event already
+        for task_id in (agency.saved("confirmed"), retry_id):
+            assert await agency.holiday.handle(task_id) == [True, "room 7", "seat 3"]
+        await until(lambda: agency.is_cleaned_up("called off") and agency.is_cleaned_up("cancelled"))
+    assert {name: agency.effects_of(name) for name in agency.NAMES} == {
+        "confirmed": [*booked, "charge"],
+        "called off": [*booked, *freed],
+        "cancelled": [*booked, *freed],
+        "failed": [*booked, *freed, *booked, "charge"],
+    }
+
+
+@since(0, 4)
+async def test_a_workflow_that_waits_for_fitting_code_goes_on_with_it(upgrade, store):
+    press = upgrade(programs_0_4.Deploys)
+    assert "calls translate where the task had called proofread" in programs_0_4.why(store, press.saved("publish"))
+    async with press.app.workers():
+        assert await press.publish.handle(press.saved("publish")) == "On tea"
+    assert press.effects == ["proofread"]
+
+
+@since(0, 4)
+async def test_a_chat_stays_with_its_specialist_whose_tool_runs_once_it_is_approved(upgrade, store):
+    desk = upgrade(programs_0_4.Support)
+    before = ["triage", "billing", "billing"]
+    assert desk.effects == before
+    async with desk.app.workers():
+        (request,) = desk.requests()
+        Approvals(store).approve(request.id, by="cy")
+        assert await desk.triage.handle(desk.saved("second")) == "invoice A7"
+        assert await desk.triage.options(session="ann").ask("Many thanks.") == "invoice A7 thanks"
+    assert desk.effects == [*before, "pay back A7", "billing", "billing"]
+
+
+@since(0, 4)
+async def test_a_tool_that_is_marked_with_once_is_not_called_again(upgrade):
+    shop = upgrade(programs_0_4.Groceries)
+    async with shop.app.workers():
+        bought = await shop.groceries.handle(shop.saved("groceries"))
+    assert bought == ["tea from the release", "jam from the present code"]
+    assert shop.effects == ["buy tea", "buy jam"]

@@ -1,5 +1,6 @@
 """The present code reads what each release stored (see write_store.py), and finishes the work that was left open."""
 
+import json
 import math
 import time
 from contextlib import closing
@@ -25,7 +26,8 @@ from converge.core.decisions import SubmitTask
 from converge.core.message import Message
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
-from converge.extensions.llm import Budget, ChatMessage, LLMAgent, RecordingProvider, ScriptedProvider
+from converge.extensions.llm import Budget, ChatMessage, LLMAgent, RecordingProvider, Reply, ScriptedProvider, Usage
+from converge.inspection import Selector, StoreView
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.replay_window import StoredReplayWindow
 from converge.network.transport.local import LocalTransport
@@ -38,7 +40,8 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES
+from tests.releases.guests import gateway, guests_command, lab
+from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, since
 from tests.releases.samples import (
     AGED_TASKS,
     CROWD,
@@ -349,6 +352,67 @@ async def test_an_app_runs_the_waiting_call_and_catches_up_with_its_schedule(wri
     async with app.workers():
         await until(lambda: refreshed and app.tasks.get_task(waiting).result)
         assert [app.tasks.get_task(call).result for call in (done, waiting)] == [3, 7]
+
+
+@since(0, 4)
+async def test_a_chat_goes_on_and_adds_to_what_its_agent_has_spent(store, tasks):
+    def spent():
+        (row,) = [row for row in StoreView(store).spending() if row["name"] == "helper"]
+        return row["requests"], row["input_tokens"], row["output_tokens"], row["money"]
+
+    def repeat(messages):
+        said = " ".join(message.content for message in messages if message.role == "user")
+        return Reply(" ".join(word for word in ("tea", "jam", "coffee") if word in said), usage=Usage(1000, 200))
+
+    assert spent() == (3, 3000, 600, pytest.approx(0.012))
+    for task in tasks.list_pending_tasks():  # the agent would spend on those too
+        tasks.cancel_task(task.id)
+    app = App(store)
+    helper = app.add("helper", LLMAgent, ScriptedProvider(repeat), budget={"input_price": 2.0, "output_price": 10.0})
+    async with app.workers():
+        assert await helper.options(session="ann").ask("What do I like?") == "tea jam"
+    assert spent() == (4, 4000, 800, pytest.approx(0.016))
+
+
+@since(0, 4)
+def test_a_session_is_found_by_its_index_and_erased(store, tasks):
+    def turns(session):
+        return sorted(task.objective for task in StoreView(store).select(Selector(session=session)))
+
+    assert turns("ann") == ["And jam.", "I like tea."]
+    assert tasks.forget_session("ann") == (2, 1, {})
+    assert turns("ann") == []
+    assert turns("bob") == ["I like coffee."]
+
+
+def verify_receipts(written, folder, saved, about):
+    """What `converge guests verify` says of the receipts of a task, a ballot or an auction."""
+    file = folder / "receipts.json"
+    options = ("--store", written.address, "--key", str(folder / "host.pem"))
+    file.write_text(guests_command("receipt", saved[about], *options), "utf-8")
+    return guests_command("verify", str(file), "--host", saved["host"], "--pin", f"lab={saved['key']}")
+
+
+@since(0, 4)
+def test_guests_keep_their_standing_and_their_receipts_verify(written, store, tmp_path):
+    saved = store.get("mine:guests")
+    listed = json.loads(guests_command("list", "--json", "--store", written.address))
+    assert {guest["name"]: guest["state"] for guest in listed} == {"lab": "away", "late": "invited", "rogue": "revoked"}
+    assert "answered 'the text of the letter'" in verify_receipts(written, tmp_path, saved, "letter")
+    assert "gives 'yes', as the host has announced" in verify_receipts(written, tmp_path, saved, "ballot")
+    assert "give lab as the winner, for 4" in verify_receipts(written, tmp_path, saved, "auction")
+
+
+@since(0, 4)
+@pytest.mark.soak
+def test_a_guest_joins_again_with_its_key_and_resumes_its_task(written, store, tasks, tmp_path):
+    saved = store.get("mine:guests")
+    (tmp_path / "upgraded").touch()
+    with gateway(tmp_path, written.address) as (_, url, host_id), lab(tmp_path, url, saved["invitation"]) as key_id:
+        assert (host_id, key_id) == (saved["host"], saved["key"])
+        assert tasks.wait(saved["book"], 90).result == "the text of the book"
+    assert (tmp_path / "lab.effects").read_text("utf-8").splitlines() == ["scan letter", "scan book"]
+    assert "answered 'the text of the book'" in verify_receipts(written, tmp_path, saved, "book")
 
 
 @pytest.mark.usefixtures("written")

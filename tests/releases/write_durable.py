@@ -15,6 +15,10 @@ if importlib.util.find_spec("converge.ops"):  # new in 0.3
     from tests.releases import durable_programs_0_3
 
     PROGRAMS = [*PROGRAMS, *durable_programs_0_3.PROGRAMS]
+if importlib.util.find_spec("converge.guests"):  # new in 0.4
+    from tests.releases import durable_programs_0_4
+
+    PROGRAMS = [*PROGRAMS, *durable_programs_0_4.PROGRAMS]
 
 
 async def begin_all(store, ending):

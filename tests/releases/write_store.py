@@ -6,7 +6,9 @@ record.py runs it, and test_stores.py has a test for each writer.
 import asyncio
 import importlib.util
 import math
+import os
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -58,6 +60,11 @@ else:
     from converge.policy.limits import Limit, SharedLimiter
     from converge.runtime.dead_letters import DeadLetterQueue
     from converge.runtime.limits import DecisionLimits
+IS_SINCE_0_4 = importlib.util.find_spec("converge.guests") is not None
+if IS_SINCE_0_4:
+    from converge.extensions.llm import Reply, Usage
+    from converge.guests import guest
+    from tests.releases.guests import gateway, guests_command, lab
 
 ANN, BOB = identity("ann"), identity("bob")
 WRITERS = []
@@ -101,7 +108,52 @@ async def task_budget(store):
 
 
 @writer
+async def chats(store):
+    """Like `task_budget`, it comes before the writers that leave tasks open."""
+    if not IS_SINCE_0_4:
+        return
+    app = App(store)
+    model = ScriptedProvider(lambda messages: Reply("Noted.", usage=Usage(1000, 200)))
+    helper = app.add("helper", LLMAgent, model, budget={"input_price": 2.0, "output_price": 10.0})
+    async with app.workers():
+        for session, text in (("ann", "I like tea."), ("ann", "And jam."), ("bob", "I like coffee.")):
+            await helper.options(session=session).ask(text)
+
+
+@writer
+async def guests(store):
+    """One guest has worked, voted and bid, and is in the middle of a task. One is invited, and one is revoked."""
+    if not IS_SINCE_0_4:
+        return
+    os.environ["CONVERGE_RUN__STATE"] = str(Path.cwd() / "state")  # the members' keys are archived with the store
+    address = os.environ["STORE_ADDRESS"]
+    app = App(store)
+    partners = app.pool("partners", governance="democratic")
+    partners.add(app.add("lab", "guest"))
+    ocr = guest("lab", app)
+    with gateway(Path.cwd(), address) as (server, url, host_id):
+        rights = ("--may", "work", "--may", "bid", "--may", "vote")
+        invitation = guests_command("invite", "lab", *rights, "--store", address).strip()
+        guests_command("invite", "late", "--store", address)
+        guests_command("invite", "rogue", "--store", address)
+        guests_command("revoke", "rogue", "--store", address)
+        with lab(Path.cwd(), url, invitation) as key_id:
+            async with app.workers():
+                await (letter := ocr.submit("ocr", title="letter"))
+                ballot = await partners.ballot("Merge?", ["yes", "no"])
+                bidding = await partners.bidding("GPU")
+            book = await asyncio.to_thread(ocr.submit, "ocr", title="book")
+            await until(lambda: "book" in Path("lab.effects").read_text("utf-8"))
+            await asyncio.sleep(1)  # the guest stores its journal in batches
+            server.terminate()  # before the guest is killed, so that the ask stays and no claim does
+            await asyncio.to_thread(server.wait)
+    ids = {"letter": letter.id, "ballot": ballot.id, "auction": bidding.id, "book": book.id}
+    store.put("mine:guests", {"host": host_id, "key": key_id, "invitation": invitation, **ids})
+
+
+@writer
 async def functions(store):
+    """Comes after the other apps of this module, whose runs would retire its schedule."""
     if IS_FIRST_RELEASE:
         return
     app = App(store)
@@ -314,6 +366,7 @@ async def write_files():
 
 def write_everything(table):
     """Fill the store that `table` configures. The replay log and the recording go into the current folder."""
+    os.environ["STORE_ADDRESS"] = table.get("url") or f"{table['use']}:{table['path']}"  # for commands
     # Leases name the boot that made them. With the real one, the tests would take another path on this machine.
     with patch.object(SystemClock, "origin", "elsewhere", create=True):
         for write in WRITERS:
