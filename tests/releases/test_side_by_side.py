@@ -1,0 +1,219 @@
+"""The present code and the previous release share a store: each takes over the other's work, and both work together.
+
+Each feature that stores something by default needs a scenario here. Add a subclass of `Scenario` to
+side_by_side_program.py, beside the functions that it needs. It has three methods:
+
+    begin()             submits work, waits until that is half done, and returns the id of its task
+    take_over(task_id)  runs under the other release, and brings the work to its end
+    check(task_id)      runs under each release, and asserts the outcome and the effects
+
+The work notes its effects with `do(name, effect)`, and needs one before the handover and one after it. Nothing else has
+to change: every scenario runs in an upgrade, in a rollback and beside both workers. The previous release runs the same
+file, so put what only the present code has behind `if SIDE == "new"`.
+"""
+
+import json
+import signal
+import sys
+import time
+from contextlib import closing
+from importlib.metadata import version
+from uuid import uuid4
+
+import pytest
+
+from converge.application import named_store
+from tests.releases.deployment import PATIENCE_SEC, Side
+from tests.releases.recorded import PREVIOUS_RELEASE, ROOT, version_of
+
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.timeout(600, func_only=True),  # without the installation
+    pytest.mark.parametrize("release", [PREVIOUS_RELEASE]),
+]
+
+RENAME_THE_FOLLOW_UP = """
+from converge.coordination._tasks.dependents import Dependents
+
+add = Dependents.add
+Dependents.add = lambda self, action, *rest: add(self, "undo" if action == "compensate" else action, *rest)
+"""
+USE_A_GATED_FEATURE = f"""
+sys.path.append({str(ROOT)!r})
+from tests.core.coordination import made_up_feature
+
+made_up_feature.install()
+
+@app.task
+async def paint(name: str) -> None:
+    do(name, "paint")
+
+paint_red = made_up_feature.coloured(paint)
+
+@app.workflow
+async def decorate(name: str) -> None:
+    await pay(name)
+    await paint_red.submit(name)
+"""
+
+
+@pytest.fixture
+def address(kind, tmp_path, request):
+    if kind == "sqlite":
+        return f"sqlite:{tmp_path / 'store.db'}"
+    return f"{request.getfixturevalue('postgres').url}?schema=test_{uuid4().hex}"
+
+
+@pytest.fixture
+def old(release, install, address, tmp_path):
+    python, _ = install(release)
+    with closing(Side("old", python, address, tmp_path)) as side:
+        yield side
+
+
+@pytest.fixture
+def new(address, tmp_path):
+    with closing(Side("new", sys.executable, address, tmp_path)) as side:
+        yield side
+
+
+def stored(address, prefix):
+    """The records with this prefix, by key."""
+    with named_store(address).open(create=False, read_only=True) as store:
+        return {key: store.get(key) for key in store.list(prefix)}
+
+
+def format_of(address):
+    return stored(address, "converge:format")["converge:format"]["format"]
+
+
+def effects_in(file):
+    """Each effect, with the side whose worker has had it."""
+    return [tuple(json.loads(line)) for line in file.read_text("utf-8").splitlines()]
+
+
+def hand_over(round_name, first, second, how, shared):
+    """Begin all scenarios under the running worker of `first`, end it with the signal `how`, and finish them."""
+    first.client("begin", round_name)
+    first.end_worker(how)
+    (shared / f"{round_name}.handed-over").touch()
+    second.start_worker()
+    second.client("take_over", round_name)
+    first.client("check", round_name)
+    second.client("check", round_name)
+    files = list(shared.glob(f"{round_name}.*.effects"))
+    assert files
+    for file in files:
+        sides = {side for _effect, side in effects_in(file)}
+        assert sides == {"old", "new"}, f"only one release has worked on {file.stem}"
+
+
+def work_together(old, new, shared):
+    """Beside both workers, the client of each release finishes what the other's has begun."""
+    rounds = [("from-old", old, new), ("from-new", new, old)]
+    for round_name, first, _ in rounds:
+        first.client("begin", round_name)
+    for round_name, _, _ in rounds:
+        (shared / f"{round_name}.handed-over").touch()
+    for round_name, first, second in rounds:
+        second.client("take_over", round_name)
+        first.client("check", round_name)
+    for side in (old, new):
+        side.client("wait_for_workers", "old", "new")
+
+
+@pytest.mark.parametrize(
+    ("kind", "upgrade_signal", "rollback_signal"),
+    [
+        # A kill costs half a minute, so each store has one, in another direction.
+        pytest.param("sqlite", signal.SIGTERM, signal.SIGKILL, id="sqlite"),
+        pytest.param("postgres", signal.SIGKILL, signal.SIGTERM, id="postgres"),
+    ],
+)
+def test_each_release_takes_over_the_work_of_the_other(old, new, address, upgrade_signal, rollback_signal, tmp_path):
+    old.start_worker()
+    old_format = format_of(address)
+
+    hand_over("upgrade", old, new, upgrade_signal, tmp_path)
+    hand_over("rollback", new, old, rollback_signal, tmp_path)
+
+    new.start_worker()
+    work_together(old, new, tmp_path)
+    old.end_worker()
+    new.end_worker()
+
+    assert format_of(address) == old_format
+    checked = old.converge("store", "check")
+    assert (checked.returncode, checked.stdout) == (0, "sound: no problems found\n")
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_a_follow_up_that_the_previous_release_does_not_know_is_found(old, new, address):
+    new.add_to_program(RENAME_THE_FOLLOW_UP)
+    new.start_worker()
+    new.client("begin", "rollback", "Cancelled")
+    follow_ups = [record.get("then") for record in stored(address, "task-needs:").values()]
+    assert "undo" in follow_ups, "the follow-up was not planted"
+    new.end_worker()
+    old.start_worker()
+    # The cancel itself submits the cleanup, so a short wait is enough.
+    with pytest.raises(AssertionError, match="timed out waiting for the cleanup to be submitted"):
+        old.client("take_over", "rollback", "Cancelled", patience=2)
+
+
+def wait_until_why_says(side, task_id, text):
+    deadline = time.monotonic() + PATIENCE_SEC  # it may take a heartbeat
+    while text not in (reason := side.converge("why", task_id).stdout):
+        assert time.monotonic() < deadline, reason
+        time.sleep(1)
+
+
+def assert_refuses_the_store(side):
+    refused = side.converge("run", "jobs.py")
+    assert refused.returncode == 1, refused.stdout
+    assert "records format" in refused.stdout
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_a_gated_feature_waits_for_the_previous_release_and_then_keeps_it_out(release, old, new, address, tmp_path):
+    major, minor, _ = version_of(release)
+    if version("converge-core").startswith(f"{major}.{minor}."):
+        pytest.skip("there is no gate between the releases of one minor version")
+    names_the_release = f"runs Converge {major}.{minor}."
+    submit = "import jobs; jobs.paint_red.submit('wall').result(60)"
+    new.add_to_program(USE_A_GATED_FEATURE)
+    old.start_worker()
+    old_format = format_of(address)
+
+    # Outside a task, the submission is refused.
+    tasks_before = stored(address, "task:").keys()
+    refused = new.run("-c", submit)
+    assert refused.returncode == 1
+    assert names_the_release in refused.stdout
+    assert stored(address, "task:").keys() == tasks_before
+
+    # Inside a workflow, it waits.
+    new.start_worker()
+    assert new.converge("submit", "decorate", '{"name": "hall"}', "--id", "hall").returncode == 0
+    wait_until_why_says(new, "hall", names_the_release)
+    assert effects_in(tmp_path / "hall.effects") == [("pay", "new")]
+    assert format_of(address) == old_format
+
+    # When the old worker has stopped, both go through.
+    old.end_worker()
+    accepted = new.run("-c", submit)
+    assert accepted.returncode == 0, accepted.stdout
+    ended = new.run("-c", "import jobs; jobs.decorate.handle('hall').result(60)")
+    assert ended.returncode == 0, ended.stdout
+    assert effects_in(tmp_path / "wall.effects") == [("paint", "new")]
+    assert effects_in(tmp_path / "hall.effects") == [("pay", "new"), ("paint", "new")]
+    new.end_worker()
+    assert_refuses_the_store(old)
+
+    # A repair runs the migrations again, and must not let the old release back in.
+    with named_store(address).open(create=False) as store:
+        store.put("task:damaged", 1)
+    old.converge("store", "check", "--repair")
+    repaired = new.converge("store", "check", "--repair")
+    assert "task:damaged" not in stored(address, "task:"), repaired.stdout
+    assert_refuses_the_store(old)
