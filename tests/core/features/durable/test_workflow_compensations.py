@@ -8,6 +8,9 @@ import pytest
 from converge.app import App, GiveUp, TaskFailed, current_call
 from converge.coordination.approvals import Approvals
 from converge.coordination.errors import InvalidTransition
+from converge.extensions.storage.memory import MemoryStore
+from converge.inspection import StoreView
+from converge.runtime._work.job import Attempt
 from tests.core.features.durable import workflow_shop
 from tests.core.features.durable.durable_programs import program, virtual
 from tests.core.features.durable.workflow_shop import booking
@@ -15,6 +18,15 @@ from tests.core.features.durable.workflow_shop import booking
 shop = workflow_shop.shop
 TWO = booking("await book('a')\nawait book('b')")
 SUBTASK = "@app.task(compensate=back)\nasync def send(what: str = 's') -> int: return await world.do('send', what)"
+SLOW = """
+@app.step(compensate=back)
+async def slow(what: str) -> int:
+    request = asyncio.ensure_future(world.do("slow"))
+    while not request.done():
+        with contextlib.suppress(asyncio.CancelledError): await asyncio.shield(request)
+    return request.result()
+"""
+HOUR = 3600
 
 
 @pytest.mark.parametrize("ending", ["cancel", "deadline", "failure"])
@@ -233,16 +245,8 @@ async def test_a_subtask_cleans_up_before_its_parent(shop):
 
 @virtual
 async def test_a_step_that_ignores_the_cancel_keeps_its_lease_and_gives_its_result(shop):
-    slow = """
-@app.step(compensate=back)
-async def slow(what: str) -> int:
-    request = asyncio.ensure_future(world.do("slow"))
-    while not request.done():
-        with contextlib.suppress(asyncio.CancelledError): await asyncio.shield(request)
-    return request.result()
-"""
     shop.world.seconds["slow"] = 100
-    shop.start(booking("await slow('s')", slow))
+    shop.start(booking("await slow('s')", SLOW))
     async with shop.module.app.workers():
         await asyncio.sleep(1)
         shop.cancel()
@@ -269,9 +273,44 @@ async def test_the_cleanup_waits_for_the_lease_of_a_worker_that_has_died(shop):
     assert shop.world.effects == "book:a back:a=None"
 
 
+@pytest.mark.parametrize("ending", ["cancel", "timeout"])
+@virtual
+async def test_a_short_timeout_of_the_task_does_not_shorten_the_lease_of_its_step(shop, ending):
+    shop.world.seconds["slow"] = 100
+    shop.start(booking("await slow('s')", SLOW), options="timeout=2")
+    async with shop.module.app.workers():
+        await asyncio.sleep(1 if ending == "cancel" else 3)
+        records = shop.records()
+    # From here on the worker is silent: before it has noticed the cancel, or after it has reported its step.
+    shop.store = type(shop.store)()
+    shop.store.put_many(records)
+    shop.deploy(shop.file.read_text())
+    if ending == "cancel":
+        shop.cancel()
+    await shop.work(15)
+    assert shop.world.effects == "slow"
+    await shop.work(15)
+    assert shop.world.effects == "slow back:s=None"
+
+
+def time_out(attempt):
+    """Let the hour of this attempt be over. A short timeout could end it before its step has begun."""
+    attempt.context.tasks.begin_in(attempt.agent.id, attempt.task.id, -HOUR)
+    attempt.context.tasks.renew_claims(attempt.agent.id)
+
+
+def is_undo_waiting(store, task_id):
+    """Return whether the cleanup waits for the step, or the body has called its undo."""
+    view = StoreView(store)
+    if (cleanup := view.task(f"{task_id}~cleanup")) is not None:
+        return "the end of charge, which may still run" in view.sentence(cleanup)
+    return "undo" in [step["name"] for step in view.describe_work(view.task(task_id))["steps"]["items"]]
+
+
 @pytest.mark.parametrize("ending", ["cancel", "timeout of the step", "timeout of the task", "undo in the body"])
 def test_no_undo_overtakes_the_thread_of_its_step(ending):
-    app, seen = App(), []
+    store, seen, attempts = MemoryStore(), [], []
+    app = App(store=store)
     has_begun, may_end, has_refunded = threading.Event(), threading.Event(), threading.Event()
 
     @app.step
@@ -293,8 +332,9 @@ def test_no_undo_overtakes_the_thread_of_its_step(ending):
     async def undo() -> None:
         await refund("payment")
 
-    @app.workflow(timeout=0.1 if ending == "timeout of the task" else None)
+    @app.workflow(timeout=HOUR if ending == "timeout of the task" else None)
     async def order() -> None:
+        attempts.append(Attempt.current())
         try:
             await charge()
         except TaskFailed:
@@ -304,10 +344,15 @@ def test_no_undo_overtakes_the_thread_of_its_step(ending):
 
     async def main():
         handle = order.submit()
-        await asyncio.to_thread(has_begun.wait, 30)
+        assert await asyncio.to_thread(has_begun.wait, 30)
         if ending == "cancel":
             handle.cancel()
-        await asyncio.sleep(0.4)
+        if ending == "timeout of the task":
+            time_out(attempts[0])
+        async with asyncio.timeout(20):
+            while not seen and not is_undo_waiting(store, handle.id):  # noqa: ASYNC110  # it is a state of the store
+                await asyncio.sleep(0.01)
+        await asyncio.sleep(0.05)  # for an undo that does not wait to show itself; one that waits needs no pause
         may_end.set()
         await asyncio.to_thread(has_refunded.wait, 20)
 

@@ -130,16 +130,22 @@ async def open_for_cleanup(writer: JournalWriter, ended: TaskRecord | None) -> N
 
 def lease_end(ended: TaskRecord) -> float:
     """Return the Unix time until which a worker may hold a task that has ended without it."""
+    return ended.ended_at + ended.lease_sec if _was_taken(ended) else 0.0
+
+
+def _was_taken(ended: TaskRecord) -> bool:
+    """Return whether a task has ended while a worker held it."""
     events = [each.event for each in ended.events()]
-    was_taken = ended.claimed_at is not None and events[-1:] in (["cancelled"], ["overdue"], ["timed out"])
-    return ended.ended_at + ended.lease_sec if was_taken else 0.0
+    return ended.claimed_at is not None and events[-1:] in (["cancelled"], ["overdue"], ["timed out"])
 
 
 def _busy_until(ended: TaskRecord | None, log: JournalLog) -> float:
     mark = log.marks.get(_RUNNING, {})
     if ended is None or log.writer != (ended.id, ended.attempt) or mark.get("by") == [ended.id, ended.attempt]:
         return mark.get("until") or 0.0
-    return lease_end(ended) if _open_steps(log) else 0.0  # its worker has not noticed yet, or has died
+    if _was_taken(ended) and _open_steps(log):  # its worker has not noticed yet, or has died
+        return ended.ended_at + _step_lease_sec(ended.rules)
+    return 0.0
 
 
 def _open_steps(log: JournalLog) -> list[str]:
@@ -147,4 +153,13 @@ def _open_steps(log: JournalLog) -> list[str]:
 
 
 def _lease_sec(writer: JournalWriter) -> float:
-    return Rules(writer.attempt.task.constraints).lease_sec
+    return _step_lease_sec(Rules(writer.attempt.task.constraints))
+
+
+def _step_lease_sec(rules: Rules) -> float:
+    """Return how long a step counts as running after the last sign from its worker.
+
+    A task's timeout shortens its claim, but not this lease: the step outlasts the timeout, and a worker that stalls for
+    so short a time has not died.
+    """
+    return max(rules.claim_ttl_sec, rules.lease_sec)
