@@ -42,6 +42,7 @@ QUERIES = [
     DiscoveryQuery(capabilities=["x", "y"]),
 ]
 MICRO = 1_000_000
+EVERYBODY = "everybody"
 
 
 @define(eq=False)
@@ -57,7 +58,8 @@ class Modelled:
         return self.descriptor.id in SIGNERS
 
     def says(self) -> tuple[object, ...]:
-        return self.descriptor, self.leased, self.leased and self.issued_us
+        has_time = self.leased or self.is_signed
+        return self.descriptor, self.leased, has_time and self.issued_us
 
 
 def same(one: Modelled | None, other: Modelled | None) -> bool:
@@ -87,6 +89,14 @@ class Seen:
         self.known: dict[str, Known] = {}
         self.gone: dict[str, tuple[int, float]] = {}
         self.refused: set[Modelled] = set()  # the feed tells of each once
+        self.asked: set[str] | None = None  # the scopes of the queries since the last refresh, if there was one
+
+
+def scopes_of(query: DiscoveryQuery) -> set[str]:
+    """Which agents a query reads: those with one of its capabilities, or else with its namespaces, or else all."""
+    if query.capabilities:
+        return {f"capability {min(query.capabilities)}"}
+    return {f"namespace {topic.namespace}" for topic in query.topics} or {EVERYBODY}
 
 
 services_drawn = st.sampled_from([0, 1])
@@ -145,8 +155,15 @@ class DiscoveryLife(RuleBasedStateMachine):
             ends_at = self.clock.monotonic() + TTL - age if record.leased else math.inf
             seen.known[agent_id] = Known(record, ends_at, False, record)
 
-    def refresh(self, number: int) -> None:
-        for agent_id in AGENTS:
+    def read_for(self, number: int, query: DiscoveryQuery, refresh: bool) -> None:
+        """A refresh covers the agents of its query. Others are read by the first query that asks for them."""
+        seen = self.seen[number]
+        if refresh:
+            seen.asked = set()
+        if seen.asked is None or EVERYBODY in seen.asked or scopes_of(query) <= seen.asked:
+            return
+        seen.asked |= scopes_of(query)
+        for agent_id in AGENTS:  # this store has no listings, so each read covers all agents
             if self.there.get(agent_id) not in self.seen[number].refused:
                 self.meet(number, agent_id)
 
@@ -174,7 +191,7 @@ class DiscoveryLife(RuleBasedStateMachine):
     @rule(number=services_drawn, agent_id=st.sampled_from([*SIGNERS]))
     def register_unsigned(self, number: int, agent_id: str) -> None:
         self.services[number].query(DiscoveryQuery(), refresh_from_store=True)
-        self.refresh(number)
+        self.read_for(number, DiscoveryQuery(), refresh=True)
         if self.in_force(number, agent_id):
             with pytest.raises(DescriptorRefused):
                 self.services[number].register(AgentDescriptor(agent_id))
@@ -203,6 +220,8 @@ class DiscoveryLife(RuleBasedStateMachine):
 
     @rule(number=services_drawn, agent_id=agents_drawn)
     def unregister(self, number: int, agent_id: str) -> None:
+        if agent_id not in self.seen[number].known:  # it reads what it deletes, and so can refuse a replay of that
+            self.meet(number, agent_id)
         self.services[number].unregister(agent_id)
         self.there.pop(agent_id, None)
         self.seen[number].mine.pop(agent_id, None)
@@ -231,8 +250,7 @@ class DiscoveryLife(RuleBasedStateMachine):
     @rule(number=services_drawn, query=st.sampled_from(QUERIES), refresh=st.booleans())
     def ask(self, number: int, query: DiscoveryQuery, refresh: bool) -> None:
         found = self.services[number].query(query, refresh_from_store=refresh)
-        if refresh:
-            self.refresh(number)
+        self.read_for(number, query, refresh)
         there = [self.in_force(number, agent_id) for agent_id in sorted(AGENTS)]
         expected = [known.record.descriptor for known in there if known is not None]
         assert found == [descriptor for descriptor in expected if query.matches(descriptor)]
@@ -259,6 +277,33 @@ def run(examples: int) -> None:
 
 def test_two_services_on_one_store_do_what_the_model_does() -> None:
     run(examples(100))
+
+
+def test_a_refresh_for_some_agents_leaves_the_others_to_the_first_query_for_them() -> None:
+    life = DiscoveryLife()
+    life.ask(1, DiscoveryQuery([Topic("news")]), refresh=True)
+    life.come_go_and_be_replayed(0, AGENTS[0])
+    life.ask(1, DiscoveryQuery(), refresh=False)
+    life.register(0, PLAIN[0], [], [], leased=False)
+    life.ask(1, DiscoveryQuery(), refresh=False)
+    assert [descriptor.id for descriptor in life.services[1].query(DiscoveryQuery())] == [AGENTS[0]]
+
+
+def test_a_service_that_unregisters_an_unknown_agent_refuses_its_replay() -> None:
+    life = DiscoveryLife()
+    life.register(0, AGENTS[0], [], [], leased=True)
+    life.unregister(1, AGENTS[0])
+    life.replay(1)
+    life.ask(1, DiscoveryQuery(), refresh=True)
+    assert life.services[1].query(DiscoveryQuery()) == []
+
+
+def test_an_equal_descriptor_that_is_signed_later_takes_the_agent_over() -> None:
+    life = DiscoveryLife()
+    life.register(0, AGENTS[0], [], [], leased=False)
+    life.register(1, AGENTS[0], [], [], leased=False)
+    life.renew(0, AGENTS[0])
+    assert not life.services[0].renew(AGENTS[0])
 
 
 @pytest.mark.soak

@@ -506,9 +506,11 @@ class DiscoveryService:
         """Return the matching agents, sorted by id, from `candidates` if given or else from all known agents.
 
         `refresh_from_store` first reads what other processes registered since the last time: of the agents with one of
-        the capabilities, or else with the namespaces of the topics, or else of all. With a trust model and a threshold
-        above 0, agents with less trust are left out, as are those for which the model fails. A candidate whose key does
-        not match its id is left out and counted.
+        the capabilities, or else with the namespaces of the topics, or else of all. Without it, the result is at least
+        as recent as the last refresh: if that was for other agents, this query reads its own now.
+
+        With a trust model and a threshold above 0, agents with less trust are left out, as are those for which the
+        model fails. A candidate whose key does not match its id is left out and counted.
         """
         if candidates is None:
             with self._lock:
