@@ -408,8 +408,27 @@ def test_a_folder_is_sound_again_after_repair(converge: Converge) -> None:
 
 
 @pytest.mark.usefixtures("site")
-def test_a_store_that_cannot_repair_itself_says_what_to_do(converge: Converge) -> None:
-    done = converge("store", "check", made("shelf:s", {"k": 1}), "--repair")
+@pytest.mark.parametrize("kind", KINDS)
+def test_repair_says_that_a_sound_store_is_sound_and_changes_nothing(converge: Converge, kind: str) -> None:
+    name = made(f"{kind}:s", VALUES)
+    done = converge("store", "check", name, "--repair")
+    assert (done.code, done.out, done.err) == (0, "0 problems repaired\nsound: no problems found\n", "")
+    done = converge("store", "check", name, "--repair", "--json")
+    assert (done.code, json.loads(done.out)) == (0, {"sound": True, "problems": [], "repaired": []})
+    with opened(name) as store:
+        assert {key: store.get(key) for key in store.list()} == VALUES
+
+
+def test_a_store_may_mend_what_its_check_does_not_report(converge: Converge, site: Site) -> None:
+    tidying = "class Store(Base):\n    def repair(self):\n        self.delete('left')\n        return iter(())\n"
+    site.store("tidying", "from dummy_shelf_shelf import Store as Base\n" + tidying)
+    name = made("tidying:s", {"k": 1, "left": 2})
+    assert converge("store", "check", name, "--repair").code == 0
+    assert converge("store", "ls", name).out == "k\n"
+
+
+def test_a_damaged_store_that_cannot_repair_itself_says_what_to_do(converge: Converge) -> None:
+    done = converge("store", "check", damaged("sqlite:s"), "--repair")
     assert (done.code, done.out) == (1, "")
     assert "cannot repair itself; copy what can be read to a new store, or restore a backup" in done.err
 
