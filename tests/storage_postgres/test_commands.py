@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -20,7 +21,6 @@ COMMANDS = (
 )
 
 
-@pytest.mark.soak
 def test_commands_take_few_round_trips(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with named_store(url).open(create=True) as store:
         tasks = TaskManager(store)
@@ -49,6 +49,15 @@ def test_commands_that_only_read_create_nothing(server, url, schema, tmp_path):
             done = CliRunner().invoke(cli, [*command.split(), name])
             assert done.exit_code == 0, done.output
     assert execute(server, f"SELECT to_regnamespace('{schema}')") == [(None,)]
+
+
+def test_repair_says_that_a_sound_store_is_sound(url: str) -> None:
+    with named_store(url).open(create=True) as store:
+        TaskManager(store).submit(Task("t"))
+    done = CliRunner().invoke(cli, ["store", "check", url, "--repair"])
+    assert (done.exit_code, done.output) == (0, "0 problems repaired\nsound: no problems found\n")
+    done = CliRunner().invoke(cli, ["store", "check", url, "--repair", "--json"])
+    assert (done.exit_code, json.loads(done.output)) == (0, {"sound": True, "problems": [], "repaired": []})
 
 
 def test_the_doctor_does_not_show_the_password_of_a_server_that_refuses_it(url: str) -> None:

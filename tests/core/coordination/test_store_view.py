@@ -6,7 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
+from converge.coordination._tasks.store import PAGE
 from converge.coordination.errors import ClaimLost, InvalidTransition
+from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.inspection import StoreView
@@ -75,6 +77,31 @@ def test_a_killed_process_is_hidden_once_its_agents_run_again(manager: TaskManag
     for started_at, name in enumerate(["killed", "again"]):
         NodeDirectory(manager.store).write(NodeRecord(name, "host", 1, started_at, "1", (AgentStatus("a", "a", "A"),)))
     assert [node.id for node in StoreView(manager.store).nodes()] == ["again"]
+
+
+def test_nodes_and_pools_stay_as_they_were_read_until_a_refresh(manager: TaskManager) -> None:
+    view = StoreView(manager.store, clock=ManualClock())
+    assert (view.nodes(), view.pools()) == ([], [])
+    NodeDirectory(manager.store).write(NodeRecord("new", "host", 1, 0, "1"))
+    PoolManager(manager.store).create_pool({"id": "p"})
+    assert (view.nodes(), view.pools()) == ([], [])
+    view.refresh()
+    assert ([node.id for node in view.nodes()], [pool.id for pool in view.pools()]) == (["new"], ["p"])
+
+
+def test_a_program_that_polls_without_a_refresh_sees_a_new_node_soon(manager: TaskManager) -> None:
+    clock = ManualClock()
+    view = StoreView(manager.store, clock=clock)
+    assert view.nodes() == []
+    NodeDirectory(manager.store, clock).write(NodeRecord("new", "host", 1, 0, "1"))
+    clock.advance(3)
+    assert [node.id for node in view.nodes()] == ["new"]
+
+
+def test_a_listing_has_all_tasks_of_a_long_lane_and_of_those_beside_it(manager: TaskManager) -> None:
+    manager.submit_many(Task(f"t{number}", required_capabilities=["long"]) for number in range(PAGE + 1))
+    manager.submit(Task("other", required_capabilities=["short"]))
+    assert len(StoreView(manager.store).tasks()) == PAGE + 2
 
 
 def test_records_of_another_version_are_left_out(manager: TaskManager) -> None:
