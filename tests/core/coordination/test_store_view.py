@@ -79,8 +79,8 @@ def test_a_killed_process_is_hidden_once_its_agents_run_again(manager: TaskManag
     assert [node.id for node in StoreView(manager.store).nodes()] == ["again"]
 
 
-def test_nodes_and_pools_stay_as_they_were_read_until_a_refresh(manager: TaskManager) -> None:
-    view = StoreView(manager.store, clock=ManualClock())
+def test_a_snapshot_keeps_nodes_and_pools_until_a_refresh(manager: TaskManager) -> None:
+    view = StoreView(manager.store, snapshot=True)
     assert (view.nodes(), view.pools()) == ([], [])
     NodeDirectory(manager.store).write(NodeRecord("new", "host", 1, 0, "1"))
     PoolManager(manager.store).create_pool({"id": "p"})
@@ -89,12 +89,10 @@ def test_nodes_and_pools_stay_as_they_were_read_until_a_refresh(manager: TaskMan
     assert ([node.id for node in view.nodes()], [pool.id for pool in view.pools()]) == (["new"], ["p"])
 
 
-def test_a_program_that_polls_without_a_refresh_sees_a_new_node_soon(manager: TaskManager) -> None:
-    clock = ManualClock()
-    view = StoreView(manager.store, clock=clock)
+def test_a_program_that_polls_without_a_refresh_sees_a_new_node(manager: TaskManager) -> None:
+    view = StoreView(manager.store)
     assert view.nodes() == []
-    NodeDirectory(manager.store, clock).write(NodeRecord("new", "host", 1, 0, "1"))
-    clock.advance(3)
+    NodeDirectory(manager.store).write(NodeRecord("new", "host", 1, 0, "1"))
     assert [node.id for node in view.nodes()] == ["new"]
 
 
