@@ -310,7 +310,7 @@ def release_findings(converge):  # noqa: F811  # the fixture
 def test_doctor_says_whether_a_rollback_is_possible_and_which_feature_has_ended_that(converge, store):  # noqa: F811
     possible = ("ok", "a rollback to the previous minor release is possible")
     ended = ("ok", "a rollback is no longer possible, because colours have been used")
-    mixed = f"attic runs converge-core 0.4.0, and this is {version('converge-core')}"
+    mixed = f"process 77 on attic runs converge-core 0.4.0, and this is {version('converge-core')}"
     assert release_findings(converge) == [possible]
     start_old(store)
     assert release_findings(converge) == [possible, ("ok", mixed)]
@@ -321,7 +321,7 @@ def test_doctor_says_whether_a_rollback_is_possible_and_which_feature_has_ended_
     TaskManager(store).submit(red_task())
     assert release_findings(converge) == [ended]
     start_old(store)  # it was frozen, and wakes up
-    assert release_findings(converge) == [ended, ("problem", f"{mixed}; that process ignores colours")]
+    assert release_findings(converge) == [ended, ("problem", f"{mixed}; it ignores colours")]
 
 
 def test_a_repair_never_lets_the_old_release_back_in(converge, store):  # noqa: F811
