@@ -3,7 +3,7 @@
 from converge.coordination._gate import GATED_CONSTRAINTS
 from converge.coordination._tasks import rules
 
-CONSTRAINT = "colour"
+CONSTRAINT = "made_up_colour"  # no other test may use this name, because the check of constraints is cached
 FEATURE = "colours"
 
 
