@@ -171,6 +171,8 @@ def _type_name(kind: object) -> str:
         return " or ".join(_type_name(arm) for arm in typing.get_args(kind))
     if kind is None or kind is object or kind is Any:
         return "any value"
+    if typing.get_origin(kind) is Callable:
+        return "a function"
     if isinstance(kind, type) and not typing.get_args(kind):
         return {"NoneType": "None", "Path": "a path (str)"}.get(kind.__name__, kind.__name__)
     return str(kind).replace("typing.", "").replace("collections.abc.", "")
@@ -234,6 +236,7 @@ def _converter() -> Converter:
     add(_is_class, _refuse_type)  # asked last: cattrs would guess where the hooks below do not apply
     add(_is((object, Any)), lambda value, _: value)
     add(_is((typing.Literal,)), _literal)
+    add(_is((Callable,)), _function)
     add(_is(_ARRAYS), functools.partial(_array, converter))
     add(_is(_SETS), functools.partial(_set, converter))
     add(_is((tuple,)), functools.partial(_tuple, converter))
@@ -301,6 +304,12 @@ def _literal(value: object, kind: object) -> object:
 def _none(value: object, _: object) -> None:
     if value is not None:
         raise InvalidOptions(("", f"expected nothing, got {_value_text(value)}"))
+
+
+def _function(value: object, kind: object) -> object:
+    if not callable(value):
+        raise _unexpected(kind, value)
+    return value
 
 
 def read_secret(value: object) -> Secret:
