@@ -13,6 +13,7 @@ import logging
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from converge.core._grants.chain import GRANTS
 from converge.core._store.format import GATED_FORMAT, PREVIOUS_RELEASE, raise_for_feature, rollback_ended_by
 from converge.core.errors import StoreError
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from converge.core.store import Store
     from converge.network.nodes import NodeDirectory, NodeRecord
 
-GATED_CONSTRAINTS: dict[str, str] = {}
+GATED_CONSTRAINTS: dict[str, str] = {GRANTS: "grants"}
 """The constraints that the previous release would ignore, each with its feature as users know it, in the plural."""
 
 _log = logging.getLogger(__name__)
@@ -74,9 +75,9 @@ class ReleaseGate:
                 if node.reads_format < GATED_FORMAT:
                     raise OlderReleaseRuns(feature, node)
             raise_for_feature(self._store, feature)
-            _log.warning(
-                "%s are in use from now on, so Converge %s can no longer use this store", feature, PREVIOUS_RELEASE
-            )
+            level = logging.WARNING if self._store.blocking else logging.DEBUG  # nobody rolls back a store in memory
+            text = "%s are in use from now on, so Converge %s can no longer use this store"
+            _log.log(level, text, feature, PREVIOUS_RELEASE)
         self.is_passed = True
 
     @cached_property

@@ -17,6 +17,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 from weakref import WeakValueDictionary
 
+from converge.coordination._grants import GrantLedger
 from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
@@ -128,6 +129,7 @@ class TaskManager:
         self._retries = Retries(self._tasks, runs, self._planner, self._dependents, self._commit, self._clock)
         self._forgetting = Forgetting(self._tasks, self._family, runs, self._dependents, self._clock)
         self._progress = ProgressCounter(self._tasks)
+        self._grants = GrantLedger(self._tasks)
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
         self._listeners: dict[object, Callable[[], None]] = {}
@@ -508,7 +510,7 @@ class TaskManager:
             elif (record := result.record).is_assigned:
                 pauses.append((agent_id, min(record.lease_sec / 3, self._planner.time_left(record))))
             else:
-                _log.warning("%s", record.failed_attempt())
+                _log.warning("%s", self._terms.hidden.for_log(record.id, record.failed_attempt()))
         shortest = dict(sorted(pauses, key=itemgetter(1), reverse=True))
         return {**shortest, **errors}
 

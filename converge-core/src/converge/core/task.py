@@ -11,6 +11,7 @@ from attrs import define, field
 
 from converge.core._budgets import budgets_of, check_budget, inherit_budgets
 from converge.core._exact_form import plain_part
+from converge.core._grants.chain import GRANTS, Grants
 from converge.core._lineage import parent_of
 from converge.core.capability import Capability
 from converge.core.plain import Plain
@@ -141,6 +142,11 @@ class Task(_WithExactResult):
         """The id of the task that submitted this one, if any."""
         parent = parent_of(self.constraints)
         return None if parent is None else parent.id
+
+    @property
+    def _chain(self) -> Grants:
+        """Its grants, to ask what they allow."""
+        return Grants.of(self.constraints.get(GRANTS))
 
     def budgets(self) -> dict[str, Plain]:
         """Return the budgets that this task spends from, by the id of the task that owns each.

@@ -27,6 +27,7 @@ from typing import (
 
 from attrs import Factory, evolve, field, frozen
 
+from converge.core._grants.chain import Grants, StoredGrants, user_of
 from converge.core._lineage import digest
 from converge.core._meters import metered
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
@@ -181,6 +182,10 @@ class FunctionTool(Generic[P, R_co]):
     def run(self, params: dict[str, Any]) -> Any:  # noqa: ANN401  # as the protocol has it
         """Call the function with `params`. Raises `ToolParameterError` first if they are invalid."""
         return self._function(**self._schema.arguments(params))  # type: ignore[call-arg]  # the schema is the function's
+
+    def _validated_arguments(self, params: dict[str, Any]) -> dict[str, Any]:
+        """Return what `run` would call the function with, for the limits of a grant."""
+        return self._schema.arguments(params)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Call the function without validating the arguments."""
@@ -369,9 +374,20 @@ class ToolCall:
     budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
     once_key: str = field(default=Factory(lambda call: call.idempotency_key, takes_self=True), eq=False, repr=False)
     _evaluator: str = field(default="", eq=False, repr=False)  # of the task; a schedule writes its time there
+    _grants: StoredGrants | None = field(default=None, eq=False, repr=False)
     _made: dict[str, count[int]] = field(factory=dict, init=False, eq=False, repr=False)
     _memos: dict[str, object] = field(factory=dict, init=False, eq=False, repr=False)  # by key, while in use
     _innermost: Callable[[], ToolCall] | None = field(default=None, init=False, eq=False, repr=False)
+
+    @property
+    def user(self) -> str | None:
+        """For whom the call is made: the `user` in the options of its task, or of one above it. No model can set it."""
+        return user_of(self._grants)
+
+    @property
+    def _chain(self) -> Grants:
+        """Its grants, to ask what they allow."""
+        return Grants.of(self._grants)
 
     @property
     def scheduled_at(self) -> datetime | None:

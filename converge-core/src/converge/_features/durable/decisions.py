@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from attrs import evolve
 
+from converge.app._writes import outlast_outage
+from converge.coordination._grants import Asker
 from converge.core._budgets import inherit_budgets
+from converge.core._grants.chain import inherit_grants
 from converge.core._lineage import digest
 from converge.core._typed_values import as_plain
 from converge.core.decisions import Decision, InvokeTool, SubmitTask
-from converge.core.errors import ToolFailed
+from converge.core.errors import ToolFailed, ToolParameterError
 from converge.core.tools import current_call
 from converge.runtime._agent.agent_tools import standing_in
+from converge.runtime._agent.grants import DecisionCheck
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -23,6 +28,7 @@ if TYPE_CHECKING:
     from converge._features.durable.identity import Call
     from converge._features.durable.replay import Replay
     from converge.core.plain import Plain
+    from converge.core.tools import ToolCall
 
 _STORE_PAUSE_SEC = 1.0
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")
@@ -58,6 +64,14 @@ async def execute(replay: Replay, call: Call, decision: Decision, body: Callable
         await attempt.stream.flush()
     decision = _bound(replay, call, decision)
     tool = _StandIn(decision, body) if body is not None and isinstance(decision, InvokeTool) else None
+    if current_call()._grants and not attempt.context._decisions.checks_grants(decision):
+        try:
+            with standing_in(tool):
+                reason = await _refusal(replay, decision, current_call(), counts=True)
+        except ToolParameterError as error:
+            return {"status": "failed", "value": None, "error": str(error)}
+        if reason is not None:
+            return await _refused(reason)
     while True:
         with standing_in(tool):
             outcome = await attempt.context._decisions.execute_for_job(decision)
@@ -76,6 +90,28 @@ async def execute(replay: Replay, call: Call, decision: Decision, body: Callable
     return {"status": outcome.status, "value": value, "error": text}
 
 
+async def screen_decision(replay: Replay, decision: Decision, call: ToolCall) -> Callable[[], Awaitable[Plain]] | None:
+    """Return a body that refuses `decision` if the grants of `call` do, and else None."""
+    try:
+        reason = await _refusal(replay, decision, call, counts=False)
+    except ToolParameterError as error:  # its limits cannot be checked, and it would never run
+        reason = str(error)
+    return None if reason is None else partial(_refused, reason)
+
+
+async def _refusal(replay: Replay, decision: Decision, call: ToolCall, *, counts: bool) -> str | None:
+    context = replay.attempt.context
+    tasks = replay.writer.tasks
+    check = DecisionCheck(call._chain, decision, context.tools, Asker(call.task_id, call.once_key))
+    refusal = partial(context.node.caller(tasks), partial(check.refusal, tasks._grants, counts=counts))
+    reason: str | None = await outlast_outage(replay.attempt.task.id, refusal)
+    return reason
+
+
+async def _refused(reason: str) -> Plain:
+    return {"status": "refused", "value": None, "error": reason}
+
+
 def _bound(replay: Replay, call: Call, decision: Decision) -> Decision:
     """Tie a decision to the task: its agent may hold many."""
     task_id = replay.attempt.task.id
@@ -85,6 +121,7 @@ def _bound(replay: Replay, call: Call, decision: Decision) -> Decision:
         task = decision.task
         task.constraints = {"parent": [task_id, None], **task.constraints}
         inherit_budgets(task, current_call().budgets)
+        inherit_grants(task, current_call()._grants)
         if _RANDOM_ID.fullmatch(task.id):  # so that a step in flight does not submit a second one
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
             task.constraints["once_key"] = replay.once_key(call)

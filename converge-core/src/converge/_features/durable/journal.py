@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overlo
 from attrs import evolve
 
 from converge._features.durable.body import Wait
-from converge._features.durable.decisions import execute
+from converge._features.durable.decisions import execute, screen_decision
 from converge._features.durable.identity import Request
 from converge._features.durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
@@ -39,6 +39,10 @@ if TYPE_CHECKING:
     from converge.app._typed_function import TypedFunction
     from converge.coordination._journal import Entry
     from converge.core.decisions import Decision
+    from converge.core.tools import ToolCall
+
+    Screen = Callable[[ToolCall], Awaitable[Callable[[], Awaitable[Plain]] | None]]
+    """Looks at the grants of a call before a person is asked. Returns a body that refuses the call, or None."""
 
 MAX_RESULT_BYTES = 8 * 2**20
 DEPTH_IN_PAGE = 4
@@ -78,13 +82,18 @@ class Journal:
         return self._identified(Request("step", name, arguments, key), body, approval)()
 
     def _identified(
-        self, request: Request, body: Callable[[], Awaitable[Plain]], approval: bool, tries: Tries = _ONE_TRY
+        self,
+        request: Request,
+        body: Callable[[], Awaitable[Plain]],
+        approval: bool,
+        tries: Tries = _ONE_TRY,
+        screen: Screen | None = None,
     ) -> Callable[[], Coroutine[Any, Any, Plain]]:
         call = self._replay.identify(request)
         arguments: Any = request.arguments if call.earlier_arguments is None else call.earlier_arguments
         decision, gate = InvokeTool(request.name, arguments), self._replay.attempt.context._gate
         needs_approval = approval or (gate is not None and gate.needs(InvokeTool.__name__, decision))
-        return partial(self._step, call, body, decision if needs_approval else None, self._error_of, tries)
+        return partial(self._step, call, body, decision if needs_approval else None, self._error_of, tries, screen)
 
     def approve(self, decision: Decision, *, key: str | None = None) -> Coroutine[Any, Any, Plain]:
         """Ask a person once, wait without a worker, and return their name. Raises `TaskFailed` unless they approve."""
@@ -150,8 +159,9 @@ class Journal:
         asks = approval or (context._gate is not None and context._gate.needs(type(decision).__name__, decision))
         asks = asks and not (context._decisions is not None and context._decisions.is_forbidden(decision))
         body = partial(execute, self._replay, call, decision, tool and partial(tool, asks))
+        screen = partial(screen_decision, self._replay, decision) if asks else None
         try:
-            outcome: Any = await self._step(call, body, decision if asks else None, self._error_of)
+            outcome: Any = await self._step(call, body, decision if asks else None, self._error_of, screen=screen)
         except StepFailed as failed:
             if tool is not None and self._replay.has_ended(call):
                 raise
@@ -165,6 +175,7 @@ class Journal:
         to_approve: Decision | None,
         error_of: Callable[[Entry], Exception],
         tries: Tries = _ONE_TRY,
+        screen: Screen | None = None,
     ) -> Plain:
         replay = self._replay
         entry = replay.entries.get(call.slot, {})
@@ -172,9 +183,19 @@ class Journal:
             await self.approve(to_approve, key=call.slot)
         elif to_approve is not None and not replay.has_ended(call):
             await replay.admit(call)
-            replay.record(call, asks=True)
-            await self.approve(to_approve, key=call.slot)
+            if (refuse := await self._screened(call, screen)) is not None:
+                body = refuse  # nobody is asked to approve what the grant forbids
+            else:
+                replay.record(call, asks=True)
+                await self.approve(to_approve, key=call.slot)
         return await replay.result(call, partial(self._perform, call, body, tries), error_of)
+
+    async def _screened(self, call: Call, screen: Screen | None) -> Callable[[], Awaitable[Plain]] | None:
+        outer = current_call()
+        if screen is None or not outer._grants:
+            return None
+        with self._replay.working():
+            return await screen(evolve(outer, once_key=self._replay.once_key(call)))
 
     async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Entry:
         replay = self._replay

@@ -16,6 +16,7 @@ from converge._features.durable.writer import JournalWriter, needs_replay
 from converge.app._endings import GiveUp, Parked, Retry
 from converge.coordination._journal import MARK, undos_not_run
 from converge.coordination.errors import ClaimLost
+from converge.core._grants.chain import GRANTS
 from converge.core._lineage import workflow_kind
 from converge.core._user_code import call_user_code
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from converge.runtime._work.job import Attempt
 
     _Work = Callable[[Task], object]
+    _Check = Callable[[Attempt], Awaitable[None]]
 
 _FITS = MARK + "workflow"  # `code` is the version of the project that has last fitted the journal
 _log = logging.getLogger("converge.app._durable.running")
@@ -43,16 +45,22 @@ class Runner:
 
             self._run_class = LenientRun
 
-    def start(self, attempt: Attempt, work: _Work, kind: str | None) -> Awaitable[object]:
+    def start(self, attempt: Attempt, work: _Work, kind: str | None, require_grant: _Check) -> Awaitable[object]:
         """Return the result of `work` in `attempt`. Before a call is recorded, the task is kept for `kind`.
 
         Raises `Parked` if the task has to wait, also for other code, and `GiveUp` if it cannot be replayed.
+        `require_grant` raises `GiveUp` if the grants of the task do not let it begin.
         """
         writer = JournalWriter(attempt, workflow_kind(kind) if self._is_workflow else kind)
-        return call_user_code(self._clean_up if "cleans_up" in attempt.task.constraints else self._work, writer, work)
+        if "cleans_up" in attempt.task.constraints:
+            return call_user_code(self._clean_up, writer, work)
+        return call_user_code(self._work, writer, work, require_grant)
 
-    async def _work(self, writer: JournalWriter, work: _Work) -> object:
+    async def _work(self, writer: JournalWriter, work: _Work, require_grant: _Check) -> object:
         await writer.open()
+        # Work that has begun is refused call by call once its grant has ended, so that it can still clean up.
+        if GRANTS in writer.attempt.task.constraints and not writer.log.calls:
+            await require_grant(writer.attempt)
         is_same_code = await self._require_fit(writer, work)
         is_retry = writer.id != writer.attempt.task.id
         for slot, fields in [*changes_for_retry(writer.log)] if is_retry else ():

@@ -14,15 +14,18 @@ from converge._features.durable.defaults import earlier_forms
 from converge._features.durable.identity import Request
 from converge._features.durable.journal import compensation_of, current_journal
 from converge._features.durable.tries import Tries
+from converge.app._client.caller import in_tool
 from converge.app._endings import GiveUp, reason_of
 from converge.app._functions import TaskFunction
+from converge.app._grants import refusal_of, require_grant
 from converge.app._replaying import current_replay
 from converge.app._typed_function import TypedFunction
 from converge.core._exact_form import POSITIONAL, UNNAMED, plain_inputs
+from converge.core._grants.chain import for_compensation
 from converge.core._user_code import call_in_thread
 from converge.core.decisions import InvokeTool
 from converge.core.plain import check_text
-from converge.core.tools import calling, current_call
+from converge.core.tools import ToolCall, calling, current_call
 from converge.runtime._work.job import Attempt
 
 if TYPE_CHECKING:
@@ -102,7 +105,7 @@ class Step(Generic[P, R_co]):
         names = offered.keys() - {POSITIONAL, UNNAMED} if typed._keywords is not None else typed._parameters
         inputs = {name: offered[name] for name in names if name in offered}
         request = Request("step", self.name, plain_inputs(inputs), key)
-        run = functools.partial(self._run, inputs, replay)
+        run = functools.partial(self._run, inputs, replay, is_compensation=True)
         return current_journal()._identified(request, run, self._approval, self._tries)()
 
     def options(self, *, key: str) -> Self:
@@ -124,7 +127,8 @@ class Step(Generic[P, R_co]):
         compensation = compensation_of(self._typed, inputs, journal._replay)
         request = Request("step", self.name, plain, self._key, earlier, self._undoes, named, compensation, undos)
         run = functools.partial(self._run, inputs, journal._replay)
-        return self._restored(journal._identified(request, run, self._approval, self._tries))
+        screen = None if self._undoes else functools.partial(self._screen, inputs)
+        return self._restored(journal._identified(request, run, self._approval, self._tries, screen))
 
     async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
         result = await stored()
@@ -136,7 +140,28 @@ class Step(Generic[P, R_co]):
                 "rename the step to run it again"
             ) from None
 
-    async def _run(self, inputs: dict[str, Plain], replay: Replay | None = None) -> Plain:
+    async def _screen(self, inputs: dict[str, Plain], call: ToolCall) -> Callable[[], Awaitable[Plain]] | None:
+        """See `Screen`."""
+        reason = await refusal_of(call, self.name, functools.partial(self._typed.arguments, inputs), counts=False)
+
+        async def refuse() -> Plain:
+            raise GiveUp(reason)
+
+        return None if reason is None else refuse
+
+    async def _run(
+        self, inputs: dict[str, Plain], replay: Replay | None = None, *, is_compensation: bool = False
+    ) -> Plain:
+        call = current_call() if in_tool() else None
+        if call is None or not call._grants:
+            return await self._call_function(inputs, replay)
+        if is_compensation or self._undoes:  # what a grant has allowed must be taken back, even after its end
+            with calling(evolve(call, grants=for_compensation(call._grants, self.name))):
+                return await self._call_function(inputs, replay)
+        await require_grant(call, self.name, functools.partial(self._typed.arguments, inputs))
+        return await self._call_function(inputs, replay)
+
+    async def _call_function(self, inputs: dict[str, Plain], replay: Replay | None) -> Plain:
         typed = self._typed
         if typed.is_async:
             return typed.to_result(await typed.call(inputs))

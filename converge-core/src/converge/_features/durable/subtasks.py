@@ -22,9 +22,11 @@ from converge.app._protection import is_cleaning_up, is_shielded
 from converge.app._replaying import outside_replay
 from converge.coordination._journal import IF_CANCELLED
 from converge.core._exact_form import plain_inputs
+from converge.core._grants.chain import GRANTS, inherit_grants
 from converge.core._lineage import Parent, digest, parent_of
 from converge.core.plain import Plain, check, repack
 from converge.core.task import Task, TaskState
+from converge.core.tools import current_call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -55,6 +57,7 @@ class Subtask(Handle[R_co]):
         earlier = partial(_earlier, task, typed)
         request = Request("task", name, request_of(task), key, earlier, None, named, compensation, undos)
         call = self._call = replay.identify(request)
+        inherit_grants(task, current_call()._grants)  # now, so that the body gets the error for another user
         self._has_undo = named is not None and key is None
         self._is_resumed = call.slot in replay.entries
         if key is None:
@@ -202,5 +205,12 @@ class Subtask(Handle[R_co]):
 
 
 def _earlier(task: Task, typed: TypedFunction | None) -> Iterator[Plain]:
+    """Yield the requests that a call may have been before a deploy added defaults to it, or a user."""
+    forms = [task]
+    if GRANTS in task.constraints:
+        without_grant = {name: value for name, value in task.constraints.items() if name != GRANTS}
+        forms.append(evolve(task, constraints=without_grant))
+        yield request_of(forms[-1])
     for inputs in () if typed is None else earlier_forms(typed, task.inputs):
-        yield request_of(evolve(task, inputs=inputs))
+        for form in forms:
+            yield request_of(evolve(form, inputs=inputs))

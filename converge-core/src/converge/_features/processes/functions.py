@@ -18,6 +18,7 @@ from converge.app._endings import GiveUp, Retry, details_of, reason_of, types_of
 from converge.app._hooks import TaskHooks
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.core._digits import DIGITS
+from converge.core._grants.chain import GRANTS
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.observability.tracing import parse_traceparent
@@ -153,7 +154,7 @@ def _calls_behind(slot: Slot, number: int) -> list[tuple[ToolCall, object]]:
     calls: list[tuple[ToolCall, object]] = []
     for job in islice(slot.jobs, 1, MAX_CALLS):
         task = job.held
-        if "session" in task.constraints or DIGITS in task.constraints:
+        if "session" in task.constraints or DIGITS in task.constraints or GRANTS in task.constraints:
             break
         if task.traceparent is not None and (span := parse_traceparent(task.traceparent)) is not None:
             job.traceparent = span.traceparent

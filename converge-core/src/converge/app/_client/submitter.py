@@ -16,6 +16,7 @@ from converge.app._protection import is_cleaning_up, is_shielded
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
 from converge.core._batcher import commit_ranges
 from converge.core._budgets import inherit_budgets
+from converge.core._grants.chain import inherit_grants
 from converge.core._store.packing import task_sizes
 from converge.core._user_code import describe
 from converge.core.tools import current_call
@@ -138,7 +139,7 @@ class Submitter:
         return gate_wait
 
     def _make_subtasks(self, tasks: Sequence[Task]) -> None:
-        """Give the tasks the budgets of the current call, and its task as their parent."""
+        """Give the tasks the budgets and grants of the current call, and its task as their parent."""
         call = current_call()
         protection = {"protected": True} if is_cleaning_up() or is_shielded() else {}
         is_elsewhere = self._caller.detect_other_store()  # then the store of the tasks does not know their parent
@@ -148,6 +149,8 @@ class Submitter:
                 key = call._next_key(task.required_capabilities[0], request_of(task))
                 lineage: dict[str, Plain] = {"parent": [call.task_id, call.epoch], "once_key": key, **protection}
                 task.constraints = ({"once_key": key} if is_elsewhere else lineage) | task.constraints
+            if call._grants:
+                inherit_grants(task, call._grants)
 
     def _would_block(self) -> bool:
         """Return whether a write has to go to the background, so that it does not block the caller's event loop."""

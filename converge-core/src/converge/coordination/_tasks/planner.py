@@ -22,7 +22,9 @@ from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import ASSIGNED, PENDING, Claim, TaskRecord
 from converge.coordination._tasks.writer import Change, Changed, new_change
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
-from converge.core.plain import MAX_INT, Plain, check, pack, unpack_own
+from converge.core._grants.chain import GRANTS
+from converge.core._lineage import first_id
+from converge.core.plain import MAX_INT, Plain, check, pack, same, unpack_own
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -165,6 +167,9 @@ class MovePlanner:
     def _check_same(self, known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
         """Return `known`. Raises `TaskConflict` when `record` is a different task."""
         if known is not record and not self._tasks.one_whole(known).same_task_as(record):
+            if known.user != record.user:
+                text = f"the task {record.id} is not for the same user; give each user a key or an id of their own"
+                raise TaskConflict(text, record.id)
             raise TaskConflict(f"another task has the id {record.id}; choose a new id for this one", record.id)
         return known
 
@@ -172,6 +177,8 @@ class MovePlanner:
         """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
         if self._cache.unconfirmed:
             self._cache.confirm(record)
+        if "~" in record.id and record.state == PENDING and GRANTS not in record.constraints:
+            record = self._with_grants_of_original(record)
         if record.state == PENDING and not record.rules.has_conditions and _CONDITIONS.isdisjoint(record.__dict__):
             adopted = self._terms.adopt(record, agent_id)
             if adopted is record and not self._controls.active:  # as for most tasks, nothing below applies
@@ -203,6 +210,28 @@ class MovePlanner:
             fits = self._controls.try_start(adopted)
         claimed = adopted.try_claim(agent_id, now, fits=fits, is_expired=is_due, place=self._terms.place)
         return record if claimed is adopted else claimed
+
+    def _with_grants_of_original(self, copy: TaskRecord) -> TaskRecord:
+        """Return a retry or a cleanup with the grants that a program of 0.4 has dropped when it made that copy.
+
+        The gate cannot see such a program if it runs no agent.
+        """
+        original_id = first_id(copy.id)
+        if copy.attempt or original_id == copy.id:  # its first claim has looked, or it is no copy
+            return copy
+        found = self._tasks.read_many([original_id]).get(original_id)
+        if found is None or GRANTS not in found[0].constraints:
+            return copy
+        original = self._tasks.one_whole(found[0])
+        request = self._tasks.one_whole(copy)
+        # Anybody can choose an id, so only the same request gets those rights.
+        is_same_request = same(
+            [original.objective, original.inputs, [*original.required_capabilities]],
+            [request.objective, request.inputs, [*request.required_capabilities]],
+        )
+        if not (original.has_failed and is_same_request):
+            return copy
+        return copy.relabelled(constraints=copy.constraints | {GRANTS: [*original.grants()]})
 
     def _sorted(self, new: Mapping[str, TaskRecord], existing: Collection[str]) -> dict[str, TaskRecord]:
         """Sort the records with dependencies first, the order in which a store without commits must write them.

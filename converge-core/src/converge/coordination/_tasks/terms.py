@@ -7,6 +7,7 @@ import platform
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+from converge.coordination._tasks.hidden import HiddenInputs
 from converge.coordination._tasks.limits import LIMITS, Limits
 from converge.core._lineage import can_resume, for_any_code
 from converge.core._shapes import PARAMETERS
@@ -55,6 +56,7 @@ class Terms:
         self.app_agents: set[str] = set()
         self.details_of: dict[str, Callable[[str], Mapping[str, str] | None]] = {}
         """By agent: returns the `cause`, `traceback` and `log` of a task that is timing out. For any thread."""
+        self.hidden = HiddenInputs()
         self.place = host_and_build()
         """The host and the build of this process."""
         self.version = 0

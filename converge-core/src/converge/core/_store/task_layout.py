@@ -22,6 +22,7 @@ submitted again under the same id shares none with the earlier one.
 - `child:<parent>:<call>:<token>` lists a subtask under its parent.
 - `find:<token>:<n>`, in the lane `find/<digest of a field and its value>`, lets a search find the task.
 - `find:<token>:session`, in its `session_lane`, does the same for a task of a session, whichever agent was asked.
+- `find:<token>:user`, in its `user_lane`, does the same for a task that works for a user.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
 `failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
@@ -41,6 +42,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.core._exact_form import plain_part
+from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import digest, parent_of
 from converge.core._store.lanes import LANE
 from converge.core.plain import MAX_INT, Plain, _repack, repack
@@ -58,6 +60,7 @@ WANTED: Final = "task-wanted:"
 TURN, SESSION = "task-turn:", "agent-session:"
 HANDOFF: Final = "handoff "
 """Begins the name of a session in which a specialist goes on with the session of its task's parent."""
+REFUSALS: Final = "grant-refusals:"
 CONTROL: Final = "task-control:"
 CONTROLS: Final = "controls"  # their lane
 FIND: Final = "find"
@@ -138,6 +141,8 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         lane = session_name(task.get("required_capabilities", []), rules["session"])
         sides[TURN + token] = {"task": task["id"], LANE: [lane, 0]}
         sides[session_link_key(token)] = session_link(task, rules["session"])
+    if GRANTS in rules and (user := user_of(rules[GRANTS])) is not None:
+        sides[user_link_key(token)] = {"task": task["id"], LANE: [user_lane(user), milliseconds(task["submitted_at"])]}
     if sides:
         task["token"] = token
     return sides
@@ -220,6 +225,21 @@ def session_link_key(token: str) -> str:
 def session_link(task: Mapping[str, Any], session: str) -> dict[str, Any]:
     """Return the side record by which a search finds a task in `session`."""
     return {"task": task["id"], LANE: [session_lane(session), milliseconds(task["submitted_at"])]}
+
+
+def user_lane(user: str) -> str:
+    """Return the lane that lists the tasks that work for a user, with their subtasks."""
+    return find_lane("$user", user)
+
+
+def user_link_key(token: str) -> str:
+    """Return the key of the side record by which a search finds a task in its `user_lane`."""
+    return f"{FIND}:{token}:user"
+
+
+def refusals_key(task_id: str) -> str:
+    """Return the key of the calls that the grants of a task have refused."""
+    return REFUSALS + digest(task_id)
 
 
 def owned(family: str, task_id: str) -> str:

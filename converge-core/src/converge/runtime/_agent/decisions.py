@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import evolve
 
+from converge.coordination._tasks.hidden import HiddenInputs
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import Claim, FailedAttempt, FailMove
+from converge.core._grants.chain import Grants
+from converge.core._hidden import HiddenValues, hidden_now, hiding
 from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.clock import backoff
-from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitTask
+from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SubmitTask
 from converge.observability.logging import log_with_details
 from converge.observability.tracing import is_tracing
 from converge.runtime._inbox import loop_time
@@ -38,6 +41,7 @@ _TURN_EVENTS = (
     *("decision_executed", "decision_failed", "decision_waiting"),
 )
 _CANCELLED = ": it is cancelled; nothing was stored"  # how that `ClaimLost` ends
+_UNCHECKED = "this agent holds a task with `may`, which its executor does not check; use the standard one, or a Worker"
 _BAD = ("failed", "refused")
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
@@ -64,7 +68,9 @@ class DecisionRunner:
     ) -> None:
         self._agent = agent
         self._executor = executor
+        self._checks_all_grants = isinstance(executor, StandardExecutor) and not executor._custom_handlers
         self._tasks = tasks
+        self._hidden = HiddenInputs() if tasks is None else tasks._terms.hidden
         self._gate = gate
         self._limits = limits
         self._run = run
@@ -80,6 +86,9 @@ class DecisionRunner:
 
     async def carry_out(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
         """Execute `decisions` and return their outcomes. Those that cannot be stored yet are kept as `waiting`."""
+        if self._hidden.tasks and hidden_now.get() is None and (hidden := self._hidden_in(decisions)):
+            with hiding(hidden):
+                return await self.carry_out(decisions)
         outcomes = await self._execute(decisions)
         have_failed = bool([one for one in outcomes if one.status in _BAD or isinstance(one.decision, FailTask)])
         if have_failed:
@@ -122,6 +131,10 @@ class DecisionRunner:
         """Return whether the executor is known to refuse `decision`, so that nobody need be asked about it."""
         return isinstance(self._executor, StandardExecutor) and self._executor._forbids(decision)
 
+    def checks_grants(self, decision: Decision) -> bool:
+        """Return whether the executor is known to hold `decision` to the grants of its task."""
+        return isinstance(self._executor, StandardExecutor) and self._executor._checks_grants(decision)
+
     async def execute_for_job(self, decision: Decision, *, may_wait: bool = False) -> Outcome:
         """Execute a decision of a job, beside the turns. Unless it `may_wait`, a journal has asked for any approval."""
         cleared = set() if self._gate is None or may_wait else self._gate.cleared
@@ -154,7 +167,8 @@ class DecisionRunner:
         others = [one for one in self._agent.outcomes if one.status != "waiting" or one.value not in outcomes]
         self._agent.outcomes = (*others, *outcomes.values())
         if self._reporter.lifecycle is not None:
-            await self._reporter.lifecycle.notify_outcomes(self._agent, outcomes.values())
+            with hiding(self._hidden_in(outcome.decision for outcome in outcomes.values())):
+                await self._reporter.lifecycle.notify_outcomes(self._agent, outcomes.values())
         return bool(outcomes)
 
     async def fail_task(
@@ -173,7 +187,7 @@ class DecisionRunner:
         claim = None if attempt is None else Claim(task_id, self._agent.id, attempt, 0.0)
         fail = partial(self._tasks._move, FailMove(self._agent.id, task_id, reason, retry, claim, details=kept))
         try:
-            self._log_attempt(await self._on_store(fail), details)
+            self._log_attempt(task_id, await self._on_store(fail), details)
         except TaskError as error:
             _log.debug("%s", error)  # somebody else has it, or it has ended
             return False
@@ -204,7 +218,8 @@ class DecisionRunner:
         if self._unsaved:
             await self.save_again()
         for decision in self._unsaved:
-            _log.error("%s stops, and the store could not take %.200r", self._agent.name, decision)
+            text = self._hidden_in([decision]).redact(repr(decision))
+            _log.error("%s stops, and the store could not take %.200s", self._agent.name, text)
 
     def claim_waits(self) -> Mapping[str, float]:
         """Return the seconds until limits allow the claims that they have just refused, by task id."""
@@ -217,6 +232,9 @@ class DecisionRunner:
     async def _execute(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
         if not decisions:
             return ()
+        if not self._checks_all_grants and (unchecked := self._unchecked(decisions)):
+            refused = (Outcome(decision, "refused", error=_UNCHECKED) for decision in unchecked.values())
+            return (*await self._execute([other for other in decisions if id(other) not in unchecked]), *refused)
         try:
             outcomes: Any = await self._run.call(self._executor.execute, decisions)
             return tuple(outcomes or ())
@@ -224,6 +242,14 @@ class DecisionRunner:
             self._reporter.count("converge_execute_failures_total")
             _log.exception("the executor of %s has failed", self._agent.name)
             return tuple(Outcome(decision, "failed", error=describe(error)) for decision in decisions)
+
+    def _unchecked(self, decisions: Sequence[Decision]) -> dict[int, Decision]:
+        """Return the calls and submissions that a plugin would let past the `may` of a held task, by their `id`."""
+        calls = [decision for decision in decisions if isinstance(decision, InvokeTool | SubmitTask)]
+        held = self._tasks.claims_of(self._agent.id) if calls and self._tasks is not None else ()
+        if not any(Grants.of(claim._grants).has_may for claim in held):
+            return {}
+        return {id(decision): decision for decision in calls if not self.checks_grants(decision)}
 
     def _logged_or_kept(self, outcome: Outcome) -> Outcome:
         """Log a failed `outcome` and return it, as `waiting` if its decision will be retried."""
@@ -266,8 +292,15 @@ class DecisionRunner:
                     outcome.decision.task_id, reason, retry=may_pass, attempt=outcome.decision._attempt, kept=kept
                 )
 
-    def _log_attempt(self, failed: FailedAttempt, details: str | None) -> None:
+    def _hidden_in(self, decisions: Iterable[Decision]) -> HiddenValues:
+        """Return the hidden values of the tasks that `decisions` are about."""
+        return self._hidden.of(*(getattr(decision, "task_id", None) for decision in decisions))
+
+    def _log_attempt(self, task_id: str, failed: FailedAttempt, details: str | None) -> None:
         """Log a failed attempt: one line if it will be retried, and the details if not."""
+        if task_id in self._hidden.tasks:
+            failed = self._hidden.for_log(task_id, failed)
+            details = details and self._hidden.of(task_id).redact(details)
         is_last = failed.retry_in_sec is None
         level = logging.ERROR if is_last else logging.WARNING
         log_with_details(_log, level, f"{self._agent.name}: {failed}", details if is_last else None)
@@ -275,7 +308,7 @@ class DecisionRunner:
     def _log_outcome(self, outcome: Outcome) -> None:
         decision = outcome.decision
         if isinstance(outcome.value, FailedAttempt) and isinstance(decision, FailTask):
-            self._log_attempt(outcome.value, decision.details)
+            self._log_attempt(decision.task_id, outcome.value, decision.details)
         if outcome.status not in ("refused", "failed"):
             return
         repeats = ""

@@ -1,0 +1,210 @@
+"""The part of grants that needs the store: revocations, totals, and the refusals that people can look up.
+
+| key                              | holds                                        | retention keeps it while there is |
+|----------------------------------|----------------------------------------------|-----------------------------------|
+| `grant-revoked:<user>`           | the time of the user's latest revocation     | a task of that user               |
+| `grant-total:<user>:<account>`   | the amount of each call that counts          | its session or task               |
+| `grant-refusals:<task>`          | the latest refusals of a task's calls        | that task                         |
+
+Users, accounts and tasks stand in keys as digests.
+"""
+
+from __future__ import annotations
+
+import time
+from decimal import ROUND_CEILING, Context, Decimal
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, cast
+
+from converge.core._grants.chain import GRANTS
+from converge.core._lineage import digest
+from converge.core._store.task_layout import FIND, TASK, refusals_key, user_lane
+from converge.core.store import update
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core._grants.chain import Charge, Grants, Use
+    from converge.core.plain import Plain
+
+REVOKED: Final = "grant-revoked:"
+TOTAL: Final = "grant-total:"
+_MAX_REFUSALS: Final = 100  # of one task
+_MAX_REASON_LENGTH: Final = 500
+_SUMS: Final = Context(prec=60, rounding=ROUND_CEILING)  # exact for any real amount, and never too low
+
+
+class Revocation(TypedDict):
+    """The record under `grant-revoked:`."""
+
+    at: float
+    tasks_in: str
+    """The lane that lists the tasks of its user."""
+
+
+class Total(TypedDict):
+    """The record under `grant-total:`."""
+
+    calls: dict[str, tuple[str, float]]
+    """The amount and the time of each call."""
+    counts_until: float
+    holder: str | None
+
+
+class Refusals(TypedDict):
+    """The record under `grant-refusals:`."""
+
+    refusals: list[tuple[float, str, str, str]]
+    at: float
+    holder: str
+
+
+class Refusal(NamedTuple):
+    """A call that the grants of a task have refused. `at` is in Unix seconds."""
+
+    at: float
+    name: str
+    reason: str
+    once_key: str
+
+
+class Asker(NamedTuple):
+    """Who asks for a call: the task under which a refusal is listed, and the key by which the call counts once."""
+
+    task_id: str | None
+    once_key: str
+
+
+class _OverTotal(Exception):
+    def __init__(self, left: Decimal) -> None:
+        super().__init__(left)
+        self.left = left
+
+
+class GrantLedger:
+    """Decides whether the grants of a call allow it now. Thread-safe; the store may block, and its errors propagate."""
+
+    def __init__(self, tasks: TaskStore) -> None:
+        self._tasks = tasks
+        self._store = tasks.store
+
+    # -- calls
+
+    def admit(self, grants: Grants, use: Use, asker: Asker, *, counts: bool = True) -> str | None:
+        """Return why a call must not begin, and record that; or None.
+
+        If the call `counts`, it is added to its totals: once, however often it is admitted. Otherwise this only looks,
+        as before a person is asked to approve the call.
+        """
+        reason = self.ending(grants) or grants.refusal(use) or self._charge(grants, use, asker, counts=counts)
+        if reason is not None:
+            self.record_refusal(use.name, reason, asker)
+        return reason
+
+    def ending(self, grants: Grants) -> str | None:
+        """Return why the grants are no longer valid, or None."""
+        if grants.has_expired(time.time()):
+            return "the grant of this task has expired"
+        if (given_at := grants.given_at) is not None:
+            revocation = cast("Revocation | None", self._store.get(REVOKED + digest(grants.user)))
+            if revocation is not None and given_at <= revocation["at"]:
+                return "the grant of this task has been revoked"
+        return None
+
+    def _charge(self, grants: Grants, use: Use, asker: Asker, *, counts: bool) -> str | None:
+        """Add a call to all of its totals. If one would be exceeded, add it to none, and return why."""
+        charged: list[tuple[str, str]] = []
+        for charge in grants.charges(use):
+            key = f"{TOTAL}{digest(grants.user)}:{charge.account}"
+            call = digest(asker.once_key, str(charge.amount))  # with another amount, it is another call
+            add = partial(_with_call, call, charge, time.time())
+            try:
+                if counts:
+                    update(self._store, key, add)
+                    charged.append((key, call))
+                else:
+                    add(self._store.get(key))
+            except _OverTotal as over:
+                for charged_key, charged_call in charged:
+                    update(self._store, charged_key, partial(_without_call, charged_call))
+                limit = f"{charge.path} in {use.name} to a total of {charge.total}"
+                return f"the grant of this task limits {limit}, of which {over.left} is left"
+        return None
+
+    # -- refusals
+
+    def record_refusal(self, name: str, reason: str, asker: Asker) -> None:
+        """List a refusal under the task of `asker`, once for each call."""
+        if asker.task_id is not None:
+            refusal = Refusal(time.time(), name, reason[:_MAX_REASON_LENGTH], asker.once_key)
+            update(self._store, refusals_key(asker.task_id), partial(_with_refusal, asker.task_id, refusal))
+
+    def refusals(self, task_id: str) -> list[Refusal]:
+        """Return the latest 100 refusals of a task's calls, oldest first."""
+        return _refusals_in(self._store.get(refusals_key(task_id)))
+
+    # -- users
+
+    def revoke(self, user: str) -> None:
+        """End the grants that were given for `user` until now. Raises `OlderReleaseRuns`, as a first grant would."""
+        self._tasks.gate.admit(GRANTS)
+        update(self._store, REVOKED + digest(user), partial(_revoked_at, time.time(), user_lane(user)))
+
+    def forget_totals(self, user: str) -> int:
+        """Delete what counts towards the totals of `user`, and return the number of those totals."""
+        keys = self._store.list(f"{TOTAL}{digest(user)}:")
+        self._store.delete_many(keys)
+        return len(keys)
+
+    def is_needed(self, record: Mapping[str, Any]) -> bool:
+        """Return whether retention has to keep an old record of grants.
+
+        A workflow may sleep for longer than the retention time. It must not wake to find its grant valid again, or
+        its total unused.
+        """
+        if isinstance(lane := record.get("tasks_in"), str):
+            return bool(self._store.lanes(FIND).read([lane], 1))
+        holder = record.get("holder")
+        return isinstance(holder, str) and bool(self._store.versions_of([holder]))
+
+
+def _revoked_at(now: float, lane: str, stored: Plain) -> Plain:
+    earlier = now if stored is None else cast("Revocation", stored)["at"]
+    return {"at": max(now, earlier), "tasks_in": lane}  # a clock that is behind must not take back a revocation
+
+
+def _with_call(call: str, charge: Charge, now: float, stored: Plain) -> Plain:
+    """Return a total with one more call. Raises `_OverTotal`."""
+    calls = {} if stored is None else cast("Total", stored)["calls"]
+    if charge.period_sec is not None:
+        calls = {key: entry for key, entry in calls.items() if entry[1] > now - charge.period_sec}
+    if call in calls:  # it is repeated after a crash, or by a retry
+        return stored
+    used = _sum(Decimal(amount) for amount, _ in calls.values())
+    if _sum([used, charge.amount]) > charge.total:
+        raise _OverTotal(max(charge.total - used, Decimal(0)))
+    added: Plain = {**cast("dict[str, Plain]", calls), call: [str(charge.amount), now]}
+    return {"calls": added, "counts_until": now + (charge.period_sec or 0), "holder": charge.holder}
+
+
+def _without_call(call: str, stored: Any) -> Plain:  # noqa: ANN401  # as stored
+    if stored is None:
+        return None
+    return {**stored, "calls": {key: entry for key, entry in stored["calls"].items() if key != call}}
+
+
+def _sum(amounts: Iterable[Decimal]) -> Decimal:
+    return reduce(_SUMS.add, amounts, Decimal(0))
+
+
+def _refusals_in(stored: Plain) -> list[Refusal]:
+    return [] if stored is None else [Refusal(*entry) for entry in cast("Refusals", stored)["refusals"]]
+
+
+def _with_refusal(task_id: str, new: Refusal, stored: Plain) -> Plain:
+    refusals = _refusals_in(stored)
+    if any((known.once_key, known.reason) == (new.once_key, new.reason) for known in refusals):
+        return stored
+    latest: Plain = [[*refusal] for refusal in [*refusals, new][-_MAX_REFUSALS:]]
+    return {"refusals": latest, "at": new.at, "holder": TASK + task_id}

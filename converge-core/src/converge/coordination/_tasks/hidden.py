@@ -1,0 +1,89 @@
+"""Which inputs the agents hide, and the values that the log lines of this process's tasks must not show.
+
+Nothing of this is stored with a task, as an older release would not keep to it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from converge.core._hidden import HiddenValues
+from converge.core._task_text import call_text, shorten_ids
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from converge.coordination._tasks.record import FailedAttempt
+    from converge.core.task import Task
+
+_MAX_TASKS: Final = 10_000  # more than run at once in one process
+
+
+class _Noted(NamedTuple):
+    agent_id: str | None
+    values: HiddenValues
+    call: str
+
+
+class HiddenInputs:
+    """The hidden inputs of the tasks that have begun here. Change it only on the event loop; any thread may read it."""
+
+    def __init__(self) -> None:
+        self.names: dict[str, frozenset[str]] = {}
+        """By the id of each agent that hides inputs, and by each of its capabilities."""
+        self.tasks: OrderedDict[str, _Noted] = OrderedDict()
+        """By id, the latest last. Only tasks with hidden values."""
+        self._without: OrderedDict[str, None] = OrderedDict()  # parents, so that a fan-out reads its parent once
+
+    def declare(self, keys: Iterable[str], hidden: Collection[str]) -> None:
+        """Note that the agent with this id or these capabilities hides the inputs `hidden`."""
+        for key in keys if hidden else ():
+            self.names[key] = self.names.get(key, frozenset()).union(hidden)
+
+    def own_values(self, task: Task) -> HiddenValues:
+        """Return the inputs of `task` that its agent hides."""
+        keys = [task.assigned_to] if task.assigned_to in self.names else task.required_capabilities
+        hidden = {name for key in keys for name in self.names.get(str(key), ())}
+        return HiddenValues.among(task.inputs, hidden)
+
+    def note(self, task: Task, values: HiddenValues) -> None:
+        """Keep `values` out of the lines about `task`."""
+        if not values:
+            return
+        call = call_text(task.objective, task.inputs, task.required_capabilities, values)
+        self.tasks[task.id] = _Noted(task.assigned_to, values, call)
+        self.tasks.move_to_end(task.id)
+        if len(self.tasks) > _MAX_TASKS:
+            self.tasks.popitem(last=False)
+
+    def note_none(self, task_id: str) -> None:
+        """Note that neither this task nor any above it has a hidden input."""
+        self._without[task_id] = None
+        if len(self._without) > _MAX_TASKS:
+            self._without.popitem(last=False)
+
+    def has_none(self, task_id: str) -> bool:
+        """Return whether `note_none` was called for this task."""
+        return task_id in self._without
+
+    def of(self, *task_ids: object) -> HiddenValues:
+        """Return the values that were noted for these tasks."""
+        values = HiddenValues()
+        for task_id in task_ids:
+            if (noted := self.tasks.get(str(task_id))) is not None:
+                values = values.plus(noted.values)
+        return values
+
+    def of_agent(self, agent_id: str) -> list[HiddenValues]:
+        """Return the values of each task that this agent has begun."""
+        return [noted.values for noted in self.tasks.values() if noted.agent_id == agent_id]
+
+    def for_log(self, task_id: str, failed: FailedAttempt) -> FailedAttempt:
+        """Return the failed attempt of a task without its hidden values."""
+        noted = self.tasks.get(task_id)
+        if noted is None:
+            return failed
+        return failed._replace(
+            task=f"task {shorten_ids(task_id)}, {noted.call},", reason=noted.values.redact(failed.reason)
+        )

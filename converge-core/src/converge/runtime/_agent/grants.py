@@ -1,0 +1,114 @@
+"""What the grants of a task say to the decisions that an agent makes for it.
+
+An executor cannot tell a model's decision from one of the agent's code, so each counts as chosen by a model.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core._exact_form import plain_inputs
+from converge.core._grants.chain import Grants, Use
+from converge.core.decisions import FailTask, InvokeTool, ReleaseTask, ReportTask, SubmitTask
+from converge.core.errors import StoreError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.coordination._grants import Asker, GrantLedger
+    from converge.coordination.task_manager import Claim
+    from converge.core.decisions import Decision
+    from converge.core.tools import ToolRegistry
+
+_ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
+_NEEDS_TASK: Final = "this agent holds a task with a grant, so {what} must name the task that it is for: {how}"
+
+
+class NotChecked(StoreError):
+    """The store has failed while a grant was checked. Nothing has run, so the decision can be executed again."""
+
+
+class DecisionCheck:
+    """The check of one decision against `grants`.
+
+    Creating it validates the arguments of a tool that has limits, and raises what the tool would raise for them.
+    """
+
+    def __init__(self, grants: Grants, decision: Decision, tools: ToolRegistry | None, asker: Asker) -> None:
+        self._grants = grants
+        self._decision = decision
+        self._asker = asker
+        self._uses: list[Use] = []
+        self._is_final = False  # whether no task or agent behind the decision checks the call again, and counts it
+        if isinstance(decision, InvokeTool):
+            tool = None if tools is None else tools.get(decision.tool_name)
+            name = granted_name(tool) or decision.tool_name
+            arguments = _validated(tool, decision.params) if grants.limits(name) else None
+            self._uses = [Use(name, arguments, is_chosen=True)]
+            self._is_final = granted_name(tool) is None
+        elif isinstance(decision, SubmitTask):
+            inputs = plain_inputs(decision.task.inputs)
+            names = decision.task.required_capabilities or ["a task that names no capability"]
+            self._uses = [Use(name, inputs, is_chosen=True) for name in names]
+
+    def refusal(self, ledger: GrantLedger, *, counts: bool) -> str | None:
+        """Return why the decision is refused, or None; see `GrantLedger.admit`. May block, and raise `NotChecked`."""
+        try:
+            return self._refusal(ledger, counts=counts and self._is_final)
+        except (StoreError, OSError) as error:
+            if isinstance(error, ValueError | LookupError):  # such as a damaged record, which no repeat will mend
+                raise
+            raise NotChecked(f"the grant of this task cannot be checked: {error}") from error
+
+    def _refusal(self, ledger: GrantLedger, *, counts: bool) -> str | None:
+        for use in self._uses:
+            if (reason := ledger.admit(self._grants, use, self._asker, counts=counts)) is not None:
+                return reason
+        if self._uses or isinstance(self._decision, _ENDINGS) or not self._grants.has_may:
+            return None
+        # No grant goes along with a message, a pool or a vote, so its receiver would act without one.
+        name = type(self._decision).__name__
+        reason = f"the grant of this task allows only the tools and tasks that it lists, and no {name}"
+        ledger.record_refusal(name, reason, self._asker)
+        return reason
+
+
+def granted_name(tool: object) -> str | None:
+    """Return the name of the agent or function that a tool stands for, by which a grant lists it; else None."""
+    name: str | None = getattr(tool, "_granted_name", None)
+    return name
+
+
+def _validated(tool: object, params: dict[str, Any]) -> dict[str, object] | None:
+    """Return the arguments that a tool will get. An alias or a validator may make them differ from `params`."""
+    validate = getattr(tool, "_validated_arguments", None)
+    arguments: dict[str, object] | None = params if validate is None else validate(params)
+    return arguments
+
+
+def claim_with_grants(decision: Decision, held: Collection[Claim]) -> Claim | None:
+    """Return the claim that a call or a submission names, if its task has grants."""
+    task_id = _task_named_by(decision)
+    return next((claim for claim in held if claim.task_id == task_id and claim._grants), None)
+
+
+def lacks_task(decision: Decision, held: Collection[Claim]) -> str | None:
+    """Return why a decision is refused that could be for a task with grants, and does not say so; or None.
+
+    To guess would let a stranger's message run as the user of that task, or that task run without its limits.
+    """
+    if not isinstance(decision, InvokeTool | SubmitTask) or not any(claim._grants for claim in held):
+        return None
+    task_id = _task_named_by(decision)
+    if isinstance(decision, InvokeTool):
+        return _NEEDS_TASK.format(what="a call", how="InvokeTool(…, task_id=task.id)") if task_id is None else None
+    if any(claim.task_id == task_id for claim in held):
+        return None
+    return _NEEDS_TASK.format(what="a new task", how='constraints={"parent": [task.id, task.attempt]}')
+
+
+def _task_named_by(decision: Decision) -> str | None:
+    if isinstance(decision, SubmitTask):
+        parent_id: str | None = getattr(decision.task, "parent_id", None)  # an agent may have put anything there
+        return parent_id
+    return decision.task_id if isinstance(decision, InvokeTool) else None
