@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from contextlib import AsyncExitStack, contextmanager, suppress
+from contextvars import Context
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlsplit
@@ -14,10 +15,12 @@ from attrs import Factory, define
 
 from converge.core.clock import backoff
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
+from converge.extensions.mcp._headers import fixed_of
 from converge.plugins.processes import Diagnostics, reveal_secrets
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    import ssl
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
     from contextlib import AbstractAsyncContextManager
 
     import mcp_types
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
     from converge.extensions.mcp._tools import MCPToolsOptions
+    from converge.plugins import Secret
 
 
 MAX_BACKOFF_SEC = 30.0
@@ -70,10 +74,23 @@ class Connection:
 
     After a loss the next call restarts the server: at once the first time, then, until a call succeeds, after pauses
     that double up to 30 s. Calls during a pause fail at once.
+
+    `user_headers` are what the header functions have returned, if the connection serves one user. `tls` holds the
+    trusted certificates; by default they are read for each session.
     """
 
-    def __init__(self, options: MCPToolsOptions, monotonic: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        options: MCPToolsOptions,
+        monotonic: Callable[[], float] = time.monotonic,
+        *,
+        user_headers: Mapping[str, Secret] | None = None,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
         self._options, self._monotonic = options, monotonic
+        self._user_headers = user_headers
+        self._headers = {**fixed_of(options.headers), **(user_headers or {})}
+        self._tls = tls
         self._run: _Session | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._failures, self._not_before, self._closed = 0, 0.0, False
@@ -98,10 +115,10 @@ class Connection:
                     if self._is_loss(error, run):
                         raise await self._lost(run, error) from error
                     self._failures = 0
-                    raise MCPToolError(f"{self._options.label}: {error}"[:4_000]) from None
+                    raise MCPToolError(f"{self._options.label}: {self.mask(str(error))}"[:4_000]) from None
                 except (ValidationError, RuntimeError) as error:  # from the SDK, which validates answers
                     self._failures = 0
-                    said = " ".join(str(error).split())[:500]
+                    said = " ".join(self.mask(str(error)).split())[:500]
                     raise MCPToolError(f"{self._options.label}: invalid answer: {said}") from None
                 except (OSError, EOFError) as error:
                     raise await self._lost(run, error) from error
@@ -138,6 +155,10 @@ class Connection:
                 _log.warning("%s did not stop; cancelling its connection", self._options.label)
                 await asyncio.wait(late, timeout=1.0)
 
+    def mask(self, text: str) -> str:
+        """Return an error text of the server without the user's tokens. Call it before the text is shortened."""
+        return Diagnostics(self._user_headers).redact(text) if self._user_headers else text
+
     def _current(self) -> _Session:
         """Return the open session, or a new one."""
         if self._closed:
@@ -149,10 +170,12 @@ class Connection:
                 text = f"{self._options.label} was lost {self._failures} times in a row; next attempt in {wait:.1f} s"
                 raise MCPServerUnavailable(text if run is None else run.diagnostics.explain(text))
             query = dict(parse_qsl(urlsplit(self._options.url or "").query))
-            diagnostics = Diagnostics({**self._options.env, **self._options.headers, **query})
+            diagnostics = Diagnostics({**self._options.env, **self._headers, **query})
             run = self._run = _Session(asyncio.get_running_loop().create_future(), diagnostics)
             run.ready.add_done_callback(_ignore_exception)
-            run.task = asyncio.create_task(self._hold_open(run), name="converge-mcp")
+            # A user's session outlives the call that opens it, and must not count as a part of that call.
+            context = None if self._user_headers is None else Context()
+            run.task = asyncio.create_task(self._hold_open(run), name="converge-mcp", context=context)
             self._tasks.add(run.task)
             run.task.add_done_callback(self._tasks.discard)
         return run
@@ -188,10 +211,10 @@ class Connection:
         if not run.ended.is_set() or not run.ready.done():
             self._count_loss(run)
         if not run.ready.done():
-            text = f"{self._options.label} cannot be used: {run.diagnostics.explain(_reason(problem))}"
+            text = f"{self._options.label} cannot be used: {run.diagnostics.explain(_reason(problem, self.mask))}"
             run.ready.set_exception(MCPServerUnavailable(text))
         elif problem is not None and not self._closed:
-            _log.warning("%s: its connection broke: %s", self._options.label, _reason(problem))
+            _log.warning("%s: its connection broke: %s", self._options.label, _reason(problem, self.mask))
 
     def _is_loss(self, error: MCPError, run: _Session) -> bool:
         from mcp_types import CONNECTION_CLOSED
@@ -202,7 +225,7 @@ class Connection:
         self._count_loss(run)
         if run.task is not None and self._options.command is not None:
             await asyncio.wait([run.task], timeout=_LAST_WORDS_SEC)
-        reason = run.diagnostics.explain(_reason(error))
+        reason = run.diagnostics.explain(_reason(error, self.mask))
         return MCPServerUnavailable(f"{self._options.label} was lost during the call: {reason}")
 
     def _count_loss(self, run: _Session) -> None:
@@ -227,7 +250,8 @@ class Connection:
 
             return endpoint(
                 options.url,
-                reveal_secrets(options.headers),
+                reveal_secrets(self._headers),
+                tls=self._tls,
                 diagnostics=run.diagnostics,
                 timeout_sec=options.timeout_sec,
                 max_message_bytes=options.max_message_bytes,
@@ -247,12 +271,12 @@ class Connection:
         )
 
 
-def _reason(error: BaseException | None) -> str:
+def _reason(error: BaseException | None, mask: Callable[[str], str]) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if error is None or isinstance(error, asyncio.CancelledError):
         return "it was closed while starting"
-    text = " ".join(str(error).split())[:500]
+    text = " ".join(mask(str(error)).split())[:500]
     return text if isinstance(error, TimeoutError | MCPServerUnavailable) else f"{type(error).__name__}: {text}"
 
 

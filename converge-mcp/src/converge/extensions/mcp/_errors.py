@@ -10,7 +10,7 @@ class MCPServerUnavailable(ConvergeError, ConnectionError):
 
 
 class MCPToolError(ConvergeError, RuntimeError):
-    """The server reported that the call failed. The text comes from the server: treat it as untrusted data."""
+    """The call failed on the server, or in a header function. Treat the server's text as untrusted data."""
 
 
 class MCPToolsUnusable(ConvergeError, ValueError):

@@ -14,6 +14,8 @@ from converge.core.errors import ToolParameterError
 from converge.core.tools import Isolation
 from converge.extensions.mcp._connection import Connection
 from converge.extensions.mcp._errors import MCPToolsUnusable
+from converge.extensions.mcp._headers import HeaderFunction, functions_of, headers_text
+from converge.extensions.mcp._user_connections import UserConnections
 from converge.observability.http import is_loopback
 from converge.plugins import Secret
 
@@ -53,6 +55,10 @@ class MCPToolsOptions:
     `descriptions` use the server's names; `descriptions` replace those of the server. `timeout_sec` is for one call,
     `open_timeout_sec` for starting the server and listing its tools. `max_message_bytes` limits each message of the
     server.
+
+    In Python, a header may be a function without parameters, plain or async, that returns the value or None. It is
+    called for each tool call and can read `current_call().user`; each user then has a connection of their own. It is
+    also called once without a user, to list the tools.
     """
 
     command: str | None = field(default=None, validator=validators.optional(validators.min_len(1)))
@@ -61,7 +67,7 @@ class MCPToolsOptions:
     cwd: Path | None = None
     insecure: bool = False
     url: str | None = field(default=None, validator=_check_url)
-    headers: dict[str, str | Secret] = Factory(dict)
+    headers: dict[str, str | Secret | HeaderFunction] = field(factory=dict, repr=headers_text)
     prefix: str = field(default="", validator=validators.max_len(64))
     allow: list[str] | None = None
     deny: list[str] = Factory(list)
@@ -111,7 +117,7 @@ class MCPTool:
     timeout_sec: float
     server_name: str
     """Its name on the server."""
-    _connection: Connection
+    _connection: Connection | UserConnections
     isolation: Isolation = "inline"
 
     async def run(self, params: dict[str, Any]) -> Plain:
@@ -136,7 +142,8 @@ class MCPTools:
 
     def __init__(self, **options: Any) -> None:
         self._options = MCPToolsOptions(**options)
-        self._connection = Connection(self._options)
+        is_per_user = bool(functions_of(self._options.headers))
+        self._connection = UserConnections(self._options) if is_per_user else Connection(self._options)
         self._opened = False
 
     @classmethod

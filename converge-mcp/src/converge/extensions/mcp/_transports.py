@@ -19,6 +19,7 @@ from converge.extensions.mcp._messages import printable, read_messages, write_me
 from converge.plugins.processes import open_process
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
     from pathlib import Path
 
@@ -92,7 +93,13 @@ _IDLE_SEC = 60.0
 
 @asynccontextmanager
 async def endpoint(
-    url: str, headers: Mapping[str, str], *, timeout_sec: float, max_message_bytes: int, diagnostics: Diagnostics
+    url: str,
+    headers: Mapping[str, str],
+    *,
+    timeout_sec: float,
+    max_message_bytes: int,
+    diagnostics: Diagnostics,
+    tls: ssl.SSLContext | None = None,
 ) -> AsyncGenerator[TransportStreams, None]:
     """Yield the streams of messages from and to the server at `url`.
 
@@ -100,7 +107,7 @@ async def endpoint(
     passwords of the environment.
     """
     timeout = httpx2.Timeout(min(timeout_sec, 30.0), read=timeout_sec + _IDLE_SEC)
-    transport = _LimitedTransport(httpx2.AsyncHTTPTransport(), max_message_bytes, diagnostics)
+    transport = _LimitedTransport(httpx2.AsyncHTTPTransport(verify=tls or True), max_message_bytes, diagnostics)
     async with (
         httpx2.AsyncClient(headers=dict(headers), timeout=timeout, transport=transport, trust_env=False) as client,
         streamable_http_client(url, http_client=client, max_sse_event_size=max_message_bytes) as streams,
