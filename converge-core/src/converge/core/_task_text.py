@@ -14,6 +14,7 @@ from converge.core.text import shorten_ids
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
+    from converge.core._hidden import HiddenValues
     from converge.core.plain import Plain
 
 __all__ = ["call_text", "current_user", "shorten_ids"]
@@ -43,15 +44,23 @@ def current_user() -> str:
         return f"uid {os.getuid()}" if hasattr(os, "getuid") else "unknown"
 
 
-def call_text(objective: Plain, inputs: Mapping[str, Plain], required_capabilities: Collection[str]) -> str:
+def call_text(
+    objective: Plain,
+    inputs: Mapping[str, Plain],
+    required_capabilities: Collection[str],
+    hidden: HiddenValues | None = None,
+) -> str:
     """Describe a task briefly: a function call as `add(a=2, b=3)`, anything else by its objective."""
     if objective is None or objective == "":
         name = ", ".join(required_capabilities)
     else:
         name = objective if isinstance(objective, str) else _short.repr(objective)
-    inputs = plain_inputs(inputs)
-    if inputs or objective in required_capabilities:
-        name = f"{_clipped(name)}({', '.join(f'{key}={_short.repr(value)}' for key, value in inputs.items())})"
+    shown: Mapping[str, object] = plain_inputs(inputs)
+    if hidden:
+        name = hidden.redact(name)
+        shown = hidden.redact_inputs(plain_inputs(inputs))
+    if shown or objective in required_capabilities:
+        name = f"{_clipped(name)}({', '.join(f'{key}={_short.repr(value)}' for key, value in shown.items())})"
     return _clipped(name)
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, Type
 
 from attrs import define, field, frozen
 
+from converge.core._hidden import hidden_now
 from converge.observability import _opentelemetry
 
 if TYPE_CHECKING:
@@ -230,6 +231,8 @@ def end_span(span: Span, error: BaseException | str | None = None, *, end_ns: in
     span.end_ns = max(time.time_ns() if end_ns is None else end_ns, span.start_ns)
     if error is not None:
         span.error = error if isinstance(error, str) else _describe(error)
+        if hidden := hidden_now.get():
+            span.error = hidden.redact(span.error)
     if span.sampled:
         _export(span)
 

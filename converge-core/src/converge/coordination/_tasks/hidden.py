@@ -21,7 +21,7 @@ _MAX_TASKS: Final = 10_000  # more than run at once in one process
 
 
 class _Noted(NamedTuple):
-    agent_id: str | None
+    asker: str | None  # the agent that signs its questions, if that is known
     values: HiddenValues
     call: str
 
@@ -47,12 +47,12 @@ class HiddenInputs:
         hidden = {name for key in keys for name in self.names.get(str(key), ())}
         return HiddenValues.among(task.inputs, hidden)
 
-    def note(self, task: Task, values: HiddenValues) -> None:
-        """Keep `values` out of the lines about `task`."""
+    def note(self, task: Task, values: HiddenValues, *, has_job: bool = True) -> None:
+        """Keep `values` out of the lines about `task`. Without a job, its tools ask in the name of the app."""
         if not values:
             return
         call = call_text(task.objective, task.inputs, task.required_capabilities, values)
-        self.tasks[task.id] = _Noted(task.assigned_to, values, call)
+        self.tasks[task.id] = _Noted(task.assigned_to if has_job else None, values, call)
         self.tasks.move_to_end(task.id)
         if len(self.tasks) > _MAX_TASKS:
             self.tasks.popitem(last=False)
@@ -75,9 +75,9 @@ class HiddenInputs:
                 values = values.plus(noted.values)
         return values
 
-    def of_agent(self, agent_id: str) -> list[HiddenValues]:
-        """Return the values of each task that this agent has begun."""
-        return [noted.values for noted in self.tasks.values() if noted.agent_id == agent_id]
+    def of_asker(self, agent_id: str) -> list[HiddenValues]:
+        """Return the values of each task for which this agent may ask a question."""
+        return [noted.values for noted in self.tasks.values() if noted.asker in (agent_id, None)]
 
     def for_log(self, task_id: str, failed: FailedAttempt) -> FailedAttempt:
         """Return the failed attempt of a task without its hidden values."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, cast
 
 from attrs import field, fields, frozen
@@ -26,8 +28,10 @@ from converge.extensions.llm._agent.host import Counts, Host
 from converge.extensions.llm._agent.job import Job
 from converge.extensions.llm._agent.memory import MemoryWindow, Talk
 from converge.extensions.llm._agent.model import DEFAULT_LIMIT, Model
+from converge.extensions.llm._agent.offered import named_decisions
 from converge.extensions.llm._agent.prompt import (
     message_text,
+    open_parameters,
     pending_text,
     task_text,
 )
@@ -35,7 +39,7 @@ from converge.extensions.llm._agent.reading import ReplyReader
 from converge.extensions.llm._agent.records import Records
 from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
 from converge.extensions.llm._agent.result import ResultType
-from converge.extensions.llm._agent.specialists import Handoff, Handoffs, Specialist, as_tool, handoffs_of
+from converge.extensions.llm._agent.specialists import Handoff, Handoffs, Specialist, as_tool, asked_agents, handoffs_of
 from converge.extensions.llm._agent.tables import from_table, provider_of
 from converge.extensions.llm._providers.base import as_chat_provider, check_ready
 from converge.extensions.llm.chat import Attachment, ChatProvider, LLMProvider, Reply, Usage
@@ -100,7 +104,8 @@ class LLMAgent(Host):
     is the objective of the task, its inputs as data, and the agent's tools. The model ends the task with a result or
     a reason for failing. `result` is the type of the results (a class, any type hint, or a JSON schema); a task can
     bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections` times, and then
-    the task fails with the reason. Other decisions are offered to the model if `rules` list them.
+    the task fails with the reason. Other decisions are offered to the model if `rules` list them; in an app or a
+    config, it can make no others.
 
     `tools` may also hold agents and task functions of the app; see `AgentTool`. The model can hand its task and its
     session over to one of `handoffs`: added agents or their names, or a dict that tells the model what each is for.
@@ -129,6 +134,9 @@ class LLMAgent(Host):
     converge_options: ClassVar[type] = LLMAgentOptions
     durable: bool | Literal["strict"] = True
     answers_by_task: Collection[type[Decision]] = (Vote, SubmitBid)
+    _hidden_advice = (
+        "only a parameter of your own function gets the value, so call that tool from such a function, or remove it"
+    )
 
     def __init__(
         self,
@@ -158,7 +166,8 @@ class LLMAgent(Host):
         clock: Clock | None = None,
     ) -> None:
         super().__init__(identity)
-        if isinstance(hidden, str) or not all(isinstance(name, str) for name in hidden):
+        is_list = not isinstance(hidden, str | Iterator)  # a generator would be used up here, and hide nothing
+        if not is_list or not all(isinstance(name, str) for name in hidden):
             raise TypeError(f'hidden is a list of the names of inputs, such as ["token"], not {hidden!r:.80}')
         if handoffs and self._overrides_decide:
             raise ValueError(f"{type(self).__name__} overrides decide, so it has no handoffs; use DecisionRules")
@@ -277,6 +286,31 @@ class LLMAgent(Host):
         """Cancel the conversations about tasks."""
         self.cancel_jobs()
 
+    # -- what the start of a run asks, to warn
+
+    @property
+    def _hidden_inputs(self) -> Collection[str]:  # type: ignore[override]  # nobody sets it
+        return self.hidden
+
+    def _tool_schemas(self) -> dict[str, Mapping[str, Any]]:
+        return {tool.name: open_parameters(tool, self.hidden) for tool in self._requests.tools()}
+
+    def _asked_agents(self) -> dict[str, bool]:
+        asked = asked_agents(self._requests.tools(), self.hidden)
+        decisions = self.rules.offered | named_decisions(self, self._words)
+        if decisions & {"SendMessage", "SubmitTask"}:
+            asked["*"] = True
+        return asked
+
+    def _start_warnings(self) -> list[str]:
+        named = sorted(named_decisions(self, self._words))
+        if not named:
+            return []
+        # A list without `SendMessage` would end its answers to messages.
+        note = "" if "SendMessage" in named else ', and add "SendMessage" if it answers messages'
+        advice = f"list what it may decide, as in decisions={named}{note}"
+        return [f"its model may use {', '.join(named)} only because system_prompt names it; {advice}"]
+
     # -- deciding
 
     async def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:  # type: ignore[override]  # an agent's may be async
@@ -333,6 +367,8 @@ class LLMAgent(Host):
             try:
                 if "session" in task.constraints:
                     raise ValueError(f"{self.name} overrides decide, so it has no sessions; use DecisionRules instead")
+                if key not in before:
+                    self._hide_inputs(task)
                 self._work[key] = before.get(key) or self._begin(task)
             except ValueError as error:
                 self._decisions.append(FailTask(task.id, str(error), retry=False))
@@ -399,6 +435,7 @@ class LLMAgent(Host):
             self._ledger.in_a_row = 0
         files: list[Attachment] = []
         talk = Talk(task_text(task, files, self.hidden), task, self._result, budgets=task.budgets(), files=files)
+        talk.without_pieces = partial(self._without_hidden, task)
         if task.outputs is not None and (self._result is None or task.outputs != self._result.declared):
             talk.result = ResultType(task.outputs)
         return talk

@@ -1,0 +1,94 @@
+"""What the start of a run says about its models: above all, where one could choose the value of a hidden input."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from converge.application._declared import hidden_inputs_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from converge.core.agent import Agent
+
+_log = logging.getLogger("converge.application.application")  # the public name that users configure
+_ANY: Final = "*"
+
+
+class _Model(NamedTuple):
+    """What an agent with a model says about it, through the private methods of `LLMAgent` and the adapters."""
+
+    schemas: Mapping[str, Any]
+    """By tool: the JSON schema of what the model fills in."""
+    asked: Mapping[str, bool]
+    """By the name of each agent that the model can ask, or `*` for any: whether that one may have a model too."""
+
+    @classmethod
+    def of(cls, agent: Agent) -> _Model:
+        return cls(getattr(agent, "_tool_schemas", dict)(), getattr(agent, "_asked_agents", dict)())
+
+
+class ModelWarnings:
+    """Logs each warning once for a run, however many replicas an agent has and however often it restarts."""
+
+    def __init__(self) -> None:
+        self._logged: set[str] = set()
+
+    def log(self, agents: Mapping[str, Agent]) -> None:
+        """Log what is new about `agents`, which have started. They are given by the names of their entries."""
+        for name, agent in agents.items():
+            warnings = [f"{name}: {text}" for text in getattr(agent, "_start_warnings", list)()]
+            for hidden in hidden_inputs_of(agent):
+                warnings += _choices(name, hidden, agents)
+            for warning in warnings:
+                if warning not in self._logged:
+                    self._logged.add(warning)
+                    _log.warning("%s", warning)
+
+
+def _choices(first: str, hidden: str, agents: Mapping[str, Agent]) -> Iterator[str]:
+    """Yield a warning for each tool by which a model that works for `first` could choose the input `hidden`."""
+    start = f"{first} hides the input {hidden!r}, but"
+    paths = {first: [first]}
+    waiting = [first]
+    while waiting:
+        name = waiting.pop(0)
+        model = _Model.of(agents[name])
+        for tool, schema in model.schemas.items():
+            if _has_property(schema, hidden):
+                yield f"{start} {_choice(paths[name], hidden, tool, agents[name])}"
+        for other, may_have_model in model.asked.items():
+            reached = _agents_for(other, agents)
+            if may_have_model and not reached:
+                problem = f"{other}, which {name} can ask, does not run here, so its tools cannot be checked"
+                yield f"{start} {problem}; add hidden=[{hidden!r}] to {other}"
+            for found in reached:
+                # One that hides the input too has warnings of its own.
+                if found not in paths and hidden not in hidden_inputs_of(agents[found]):
+                    paths[found] = [*paths[name], found]
+                    waiting.append(found)
+
+
+def _choice(path: list[str], hidden: str, tool: str, agent: Agent) -> str:
+    if len(path) > 1:
+        owner = f"the model of {path[-1]} can choose it for the tool {tool!r}"
+        return f"{owner}; add hidden=[{hidden!r}] to {' and '.join(path[1:])}"
+    advice = getattr(agent, "_hidden_advice", "rename that parameter")
+    return f"its model can choose it for the tool {tool!r}; {advice}"
+
+
+def _agents_for(capability: str, agents: Mapping[str, Agent]) -> list[str]:
+    return [name for name, agent in agents.items() if capability == _ANY or capability in agent.capabilities]
+
+
+def _has_property(schema: object, name: str) -> bool:
+    """Return whether a JSON schema has the property `name`, at any depth."""
+    if isinstance(schema, list):
+        return any(_has_property(part, name) for part in schema)
+    if not isinstance(schema, dict):
+        return False
+    properties = schema.get("properties")
+    if isinstance(properties, dict) and name in properties:
+        return True
+    return _has_property([*schema.values()], name)

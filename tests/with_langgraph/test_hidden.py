@@ -1,0 +1,25 @@
+"""The start warns where the model of a graph could choose a hidden input."""
+
+from typing import Annotated
+
+from langchain.agents import create_agent
+from langchain_core.tools import InjectedToolArg
+
+from tests.with_langgraph.test_joining import Scripted
+
+
+def orders(customer: str) -> str:
+    """List the orders of a customer."""
+    return customer
+
+
+def injected(customer: Annotated[str, InjectedToolArg]) -> str:
+    """List the orders of the customer."""
+    return customer
+
+
+async def test_the_start_warns_of_a_tool_parameter_that_the_model_fills_in(app, caplog):
+    app.add("graph", create_agent(Scripted(script=str), [orders, injected]), hidden=["customer"])
+    async with app.workers():
+        (warning,) = [text for text in caplog.messages if "hides" in text]
+    assert "its model can choose it for the tool 'orders'" in warning
