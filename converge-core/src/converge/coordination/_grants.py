@@ -5,8 +5,9 @@
 | `grant-revoked:<user>`           | the time of the user's latest revocation     | a task of that user               |
 | `grant-total:<user>:<account>`   | the amount of each call that counts          | its session or task               |
 | `grant-refusals:<task>`          | the latest refusals of a task's calls        | that task                         |
+| `grant-session:<user>:<session>` | the user's turns; see `_user_sessions`       | a history of that session         |
 
-Users, accounts and tasks stand in keys as digests.
+Users, accounts, tasks and sessions stand in keys as digests.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, cast
 
 from converge.core._grants.chain import GRANTS
 from converge.core._lineage import digest
-from converge.core._store.task_layout import FIND, TASK, refusals_key, user_lane
+from converge.core._store.task_layout import FIND, SESSION, TASK, history_lane, refusals_key, user_lane
 from converge.core.store import update
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ class GrantLedger:
 
     def refusals(self, task_id: str) -> list[Refusal]:
         """Return the latest 100 refusals of a task's calls, oldest first."""
-        return _refusals_in(self._store.get(refusals_key(task_id)))
+        return refusals_in(self._store.get(refusals_key(task_id)))
 
     # -- users
 
@@ -165,6 +166,8 @@ class GrantLedger:
         """
         if isinstance(lane := record.get("tasks_in"), str):
             return bool(self._store.lanes(FIND).read([lane], 1))
+        if isinstance(session := record.get("session"), str):  # other users may keep its history alive
+            return bool(self._store.lanes(SESSION).read([history_lane(session)], 1))
         holder = record.get("holder")
         return isinstance(holder, str) and bool(self._store.versions_of([holder]))
 
@@ -198,12 +201,13 @@ def _sum(amounts: Iterable[Decimal]) -> Decimal:
     return reduce(_SUMS.add, amounts, Decimal(0))
 
 
-def _refusals_in(stored: Plain) -> list[Refusal]:
+def refusals_in(stored: Plain) -> list[Refusal]:
+    """Read a record under `grant-refusals:`, or None."""
     return [] if stored is None else [Refusal(*entry) for entry in cast("Refusals", stored)["refusals"]]
 
 
 def _with_refusal(task_id: str, new: Refusal, stored: Plain) -> Plain:
-    refusals = _refusals_in(stored)
+    refusals = refusals_in(stored)
     if any((known.once_key, known.reason) == (new.once_key, new.reason) for known in refusals):
         return stored
     latest: Plain = [[*refusal] for refusal in [*refusals, new][-_MAX_REFUSALS:]]

@@ -56,6 +56,7 @@ from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import HELD, LATER, PREFIX, READY, WAITING, held_lane, milliseconds
 from converge.core._user_code import call_directly
 from converge.core.clock import AwakeClock, Clock, SystemClock
+from converge.core.plain import check_text
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
 from converge.observability.tracing import get_current_traceparent
@@ -680,6 +681,25 @@ class TaskManager:
         `agents` has the name of the agent that was asked.
         """
         return self._forgetting.forget_session(session, agents)
+
+    def forget_user(self, user: str) -> tuple[int, int, dict[str, str]]:
+        """Erase the tasks that worked for `user` as by `forget_work`, their sessions' histories, and the user's totals.
+
+        Returns how many tasks and histories it has deleted, and by id or key why it has left others. An open task stays
+        with its subtasks, its session's history and the totals. A revocation always stays. It can be repeated.
+        """
+        from converge.coordination._tasks.user_erasure import UserErasure  # few processes need it
+
+        check_text(user, "the user")
+        return UserErasure(user, self._tasks, self._forgetting, self._grants).run(self._clock.time())
+
+    def revoke_grants(self, user: str) -> None:
+        """End the grants that were given for `user` until now, so that no further tool, step or subtask begins.
+
+        Raises `StoreError` while a process of a release without grants uses the store.
+        """
+        check_text(user, "the user")
+        self._grants.revoke(user)
 
     def forget_ended(self, older_than_sec: float, *, state: TaskState | None = None, limit: int | None = None) -> int:
         """Delete tasks that ended over `older_than_sec` seconds ago, in `state` if given, and return the count.

@@ -55,7 +55,7 @@ class Request(NamedTuple):
     The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
     After that, `wait_closed` returns when the client has closed its side of the connection.
     `start_stream` begins a response of the given content type, and returns a function that sends a part of it.
-    `peer` is the IP address of the client.
+    `peer` is the IP address of the client. `query` has only the last value of the parameters that are `repeated`.
     """
 
     method: str
@@ -66,6 +66,7 @@ class Request(NamedTuple):
     wait_closed: Callable[[], Awaitable[None]]
     start_stream: Callable[[str], Callable[[str], Awaitable[None]]]
     peer: str = ""
+    repeated: frozenset[str] = frozenset()
 
 
 Handler: TypeAlias = "Callable[[Request], Awaitable[Response | None]]"
@@ -248,10 +249,13 @@ class HttpServer:
         for prefix, handler in self._mounts.items():
             if path.startswith(prefix) and (rest := path.removeprefix(prefix)):
                 segments = [unquote(each) for each in rest.split("/")]
-                parameters = dict(parse_qsl(query, keep_blank_values=True))
+                pairs = parse_qsl(query, keep_blank_values=True)
+                counts = Counter(name for name, _ in pairs)
+                repeated = frozenset(name for name, count in counts.items() if count > 1)
+                peer = _peer_of(writer)
                 wait_closed, start = partial(_wait_closed, reader), partial(_start_stream, writer)
                 return await handler(
-                    Request(method, segments, parameters, headers, read_body, wait_closed, start, _peer_of(writer))
+                    Request(method, segments, dict(pairs), headers, read_body, wait_closed, start, peer, repeated)
                 )
         route = self._routes.get(path)
         if route is None:

@@ -39,7 +39,8 @@ _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
 _KEEP_ALIVE_SEC: Final = 15.0
 _STREAM, _EVENT = "a stream", "an event"
-_SUBMITTING: Final = ("wait", "pool", "priority", "ask", "session")
+_GRANTING: Final = ("user", "may", "expires")
+_SUBMITTING: Final = ("wait", "pool", "priority", "ask", "session", *_GRANTING)
 _PARAMETERS: Final = {"GET": ("wait",), "POST": _SUBMITTING, _STREAM: ("wait", "after"), _EVENT: ()}
 _log = logging.getLogger("converge.application._task_api")
 
@@ -163,6 +164,7 @@ class TaskApi:
             objective=question,
             session=session,
             check=True,
+            **_grant_of(request),
         )
 
     def _show(self, task_id: str) -> Response:
@@ -207,6 +209,23 @@ def _parsed(body: bytes, *, as_object: bool = False) -> Plain:
         return parse_json(read_text(io.BytesIO(body), name="the body"), as_object=as_object, exact=True)
     except json.JSONDecodeError as error:
         raise ValueError(f"the body is not JSON: {error}") from None
+
+
+def _grant_of(request: Request) -> dict[str, Any]:
+    """Return the arguments of the grant that a request gives. The submitter checks their values."""
+    # A client that puts a customer's text into the URL unescaped must not have its own values replaced.
+    if repeated := request.repeated.intersection(_GRANTING):
+        raise ValueError(f"{min(repeated)} is given twice; give it once")
+    grant: dict[str, Any] = {name: request.query[name] for name in _GRANTING if name in request.query}
+    if "may" in grant:
+        try:
+            grant["may"] = parse_json(grant["may"])
+        except json.JSONDecodeError as error:
+            raise ValueError(f'may is not JSON ({error}); write a list or an object, such as ["orders"]') from None
+    if "expires" in grant:
+        with suppress(ValueError):  # the submitter refuses a text, and says what it takes
+            grant["expires"] = float(grant["expires"])
+    return grant
 
 
 def _wait_of(operation: str, request: Request) -> float:
@@ -268,6 +287,9 @@ def _openapi() -> dict[str, Any]:
             parameter("query", "priority", "Tasks with a higher one are taken first.", type="integer"),
             parameter("query", "ask", "The question for an agent.", type="string", minLength=1),
             parameter("query", "session", "The conversation in which it is asked.", type="string", minLength=1),
+            parameter("query", "user", "For whom it works. The token's holder may name any.", type="string"),
+            parameter("query", "may", "What its models may use, as JSON: a list of names, or limits.", type="string"),
+            parameter("query", "expires", "Seconds after which no tool, step or subtask begins.", type="number"),
             parameter("header", "Idempotency-Key", "Requests with the same key submit one task.", type="string"),
         ],
         "requestBody": {
