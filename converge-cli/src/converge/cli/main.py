@@ -35,6 +35,7 @@ _COMMANDS = {
     "release": "Take running tasks from their agents.",
     "resume": "End a pause.",
     "retry": "Submit failed tasks again.",
+    "revoke": "End the grants that were given for a user.",
     "run": "Run the agents of a config file.",
     "send": "Send a message to an agent.",
     "store": "Show, check and copy the contents of a store.",
@@ -51,7 +52,7 @@ _MODULES = {
     **dict.fromkeys(("limit", "pause", "resume"), "controls"),
 }
 """The module of each command that has no module of its own."""
-_ADDED_LATER = ("audit", "check", "keys", "limit", "pause", "resume", "topics")
+_ADDED_LATER = ("audit", "check", "keys", "limit", "pause", "resume", "revoke", "topics")
 """Plugins could have these names before the commands existed, and keep them."""
 
 
