@@ -83,10 +83,15 @@ def _needs(view: StoreView, agents: list[AgentStatus], groups: list[_Group]) -> 
 
 
 def tasks_query(
-    status: str = "", *, name: str | None = None, cause: str | None = None, session: str | None = None
+    status: str = "",
+    *,
+    name: str | None = None,
+    cause: str | None = None,
+    session: str | None = None,
+    user: str | None = None,
 ) -> dict[str, str]:
-    """The query of the Tasks page for a function, a cause or a session."""
-    return {"q": selector_text(Selector(name=name, cause=cause, session=session)), "status": status}
+    """The query of the Tasks page for a function, a cause, a session or a user."""
+    return {"q": selector_text(Selector(name=name, cause=cause, session=session, user=user)), "status": status}
 
 
 def pauses_only(control: Control, field: str) -> bool:

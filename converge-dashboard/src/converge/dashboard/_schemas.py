@@ -23,6 +23,9 @@ class Wait(Strict):
 class Submit(Wait):
     pool: Text | UnsetType = UNSET
     priority: int = 0
+    user: Annotated[str, Meta(description="For whom it works. The key's holder may name any.")] | UnsetType = UNSET
+    may: Annotated[str, Meta(description="What its models may use, as JSON: names, or limits.")] | UnsetType = UNSET
+    expires: Annotated[float, Meta(description="Seconds after which its grant ends.")] | UnsetType = UNSET
 
 
 class Ask(Submit):
@@ -34,6 +37,7 @@ class Listing(Strict):
     name: Text | UnsetType = UNSET
     status: tuple[Status, ...] = ()
     session: Text | UnsetType = UNSET
+    user: Text | UnsetType = UNSET
     where: Annotated[tuple[str, ...], Meta(description="Inputs, such as customer=c42.")] = ()
     cause: Text | UnsetType = UNSET
     since: Annotated[str, Meta(description="An age such as 2h, or an ISO time.")] | UnsetType = UNSET
@@ -120,6 +124,7 @@ class Approval(Struct):
     deadline: float
     needs: int
     approved_by: list[str]
+    user: Annotated[str, Meta(description="For whom its task works.")] | UnsetType = UNSET
 
 
 class Schedule(Struct):
