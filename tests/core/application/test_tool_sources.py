@@ -19,7 +19,7 @@ from converge.core.decisions import Decision, InvokeTool
 from converge.core.message import Message
 from converge.core.task import Task
 from converge.core.tools import Tool, ToolRegistry, tool
-from converge.plugins import default_manager
+from converge.plugins import Secret, default_manager
 from converge.runtime.errors import ConfigError
 
 EVENTS: list[str] = []
@@ -185,3 +185,17 @@ async def test_what_gives_no_list_is_an_error_with_the_place() -> None:
     opened.register(Empty(), "empty", ToolRegistry(), "here")
     with pytest.raises(ConfigError, match=r"here: its tools are not available: .*NoneType"):
         await opened.open()
+
+
+async def test_sources_whose_options_only_look_alike_are_not_shared() -> None:
+    class Vault:
+        def token(self) -> None: ...
+
+        def __repr__(self) -> str:
+            return "Vault()"
+
+    vault, shared = Vault(), ToolSources()
+    for header in (Secret("one"), Secret("one"), Secret("two"), vault.token, vault.token, Vault().token):
+        shared.register(Source("one", "well"), {"use": "source", "header": header}, ToolRegistry(), "here")
+    await shared.open()
+    assert EVENTS == ["open one"] * 4

@@ -39,6 +39,8 @@ class OneOf:
     def _has(self, argument: object) -> bool:
         if isinstance(argument, Enum):
             argument = argument.value
+        if isinstance(argument, bool):  # to Python, True is also 1
+            return any(value is argument for value in self.values)
         if not isinstance(argument, str) and (amount := number_in(argument)) is not None:
             return any(number_in(value) == amount for value in self.values)  # 5 is also 5.0
         try:
