@@ -69,6 +69,7 @@ ROUTES = {
     "subclass": lambda app, model: app.add("desk", Checking, model),
     "plugin": lambda app, model: app.add("desk", "llm", provider=model),
     "replicas": lambda app, model: app.add("desk", LLMAgent, model, count=2),
+    "member": lambda app, model: app.add("desk", LLMAgent, model, pools=[app.pool("office").name]),
     "judge": lambda app, model: app.add("desk", LLMAgent, model, rules=DecisionRules(judge=lambda _: "allow")),
 }
 
@@ -78,6 +79,13 @@ ROUTES = {
 def test_a_decision_that_was_not_offered_is_refused(route, reply):
     app, _, paid = shop()
     assert "SubmitTask is not allowed here" in ask(app, ROUTES[route](app, once(reply)))
+    assert paid == []
+
+
+def test_the_sandbox_refuses_it_too(converge_sandbox):
+    app, _, paid = shop()
+    desk = app.add("desk", LLMAgent, once(calls("SubmitTask", task=PAY)))
+    assert "not allowed" in app.run(desk.ask("Summarize."))
     assert paid == []
 
 

@@ -212,6 +212,7 @@ def test_what_was_handed_a_hidden_value_does_not_log_it(kind, of_front, written)
     assert leaks_in(text) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["task", "agent"])
 def test_a_worker_of_another_app_does_not_log_it(kind, tmp_path, written):
     back, app = (App(f"sqlite:{tmp_path}/store.db") for _ in range(2))

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, cast
 from converge.app._endings import Retry
 from converge.app._handle import TaskFailed
 from converge.coordination._tasks.hidden import HiddenInputs
-from converge.core._hidden import HIDDEN_INPUTS, HiddenValues, hidden_now
+from converge.core._hidden import HIDDEN_INPUTS, HiddenValues
+from converge.core._hidden_now import hidden_now
 from converge.core._lineage import parent_of
 from converge.network.discovery import DiscoveryQuery
 from converge.observability._hidden import filter_own_loggers

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from converge.core._exact_form import plain_part
@@ -71,20 +69,6 @@ class HiddenValues(NamedTuple):
         if isinstance(value, str):
             return self.redact(value)
         return value if self.texts.isdisjoint(_texts_in(value)) else _Mark()
-
-
-hidden_now: ContextVar[HiddenValues | None] = ContextVar("converge_hidden_now", default=None)
-"""The values that Converge's log lines and spans must not show, in the running code."""
-
-
-@contextmanager
-def hiding(values: HiddenValues | None) -> Iterator[None]:
-    """Keep `values` out of the log lines and spans of the block."""
-    token = hidden_now.set(values)
-    try:
-        yield
-    finally:
-        hidden_now.reset(token)
 
 
 def _texts_in(value: object) -> Iterator[str]:

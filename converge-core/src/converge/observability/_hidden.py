@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from converge.core._hidden import hidden_now
+from converge.core._hidden_now import hidden_now
 from converge.observability.logging import _FIELDS, _exception, _loggers, _message
 
 _FORMATTER = logging.Formatter()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, Type
 
 from attrs import define, field, frozen
 
-from converge.core._hidden import hidden_now
+from converge.core._hidden_now import hidden_now
 from converge.observability import _opentelemetry
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from converge.coordination._tasks.hidden import HiddenInputs
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import Claim, FailedAttempt, FailMove
 from converge.core._grants.chain import Grants
-from converge.core._hidden import HiddenValues, hidden_now, hiding
+from converge.core._hidden_now import hidden_now, hiding
 from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.clock import backoff
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from converge.coordination.task_manager import TaskManager
+    from converge.core._hidden import HiddenValues
     from converge.runtime._agent.gate import Gate
     from converge.runtime._agent.reporter import Reporter
     from converge.runtime._agent.run_state import RunState

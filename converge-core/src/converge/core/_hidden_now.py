@@ -1,0 +1,25 @@
+"""The hidden values of the running code. Logging and tracing import this, so it must load nothing heavy."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.core._hidden import HiddenValues
+
+hidden_now: ContextVar[HiddenValues | None] = ContextVar("converge_hidden_now", default=None)
+"""The values that Converge's log lines and spans must not show, in the running code."""
+
+
+@contextmanager
+def hiding(values: HiddenValues | None) -> Iterator[None]:
+    """Keep `values` out of the log lines and spans of the block."""
+    token = hidden_now.set(values)
+    try:
+        yield
+    finally:
+        hidden_now.reset(token)
