@@ -18,7 +18,6 @@ from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, InvokeTool, ReportTask, SubmitTask
 from converge.core.errors import ForeignRecord, StoreUnavailable
 from converge.core.task import Task
-from converge.ops import Operator
 
 DAY = 86_400
 
@@ -35,10 +34,6 @@ async def outcome(awaitable):
         return failed.reason
     except AnswerFailed as failed:
         return str(failed)
-
-
-def revoke(app, user):
-    Operator(app.tasks.store).revoke(user)
 
 
 def refusals(app, task_id):
@@ -388,7 +383,7 @@ class TestEndings:
             handle = book.options(user="ann", may=may, expires=50 if ending == "expired" else DAY).submit()
             await asyncio.sleep(10)
             if ending == "revoked":
-                revoke(app, "ann")
+                app.tasks.revoke_grants("ann")
             assert (await outcome(handle)).endswith(ending)
             await asyncio.sleep(60)
             assert refusals(app, handle.id) == ["reserve"]
@@ -404,7 +399,7 @@ class TestEndings:
             revoked = later.options(user="ann", delay=60).submit()
             expired = later.options(expires=datetime.fromtimestamp(time.time() + 30, UTC), delay=60).submit()
             await asyncio.sleep(1)
-            revoke(app, "ann")
+            app.tasks.revoke_grants("ann")
             await asyncio.sleep(1)
             assert await later.options(user="ann").submit() == "ran"
             assert "revoked" in await outcome(revoked)
@@ -427,7 +422,7 @@ class TestEndings:
                 (request,) = approvals.waiting()
                 asked.append(request.decision["params"])
                 if is_last:
-                    revoke(app, "ann")
+                    app.tasks.revoke_grants("ann")
                 approvals.approve(request.id, by="carol")
             too_much, paid, over_total, after_approval, after_revocation = await handle
         assert asked == [{"euros": 40}, {"euros": 10}]
@@ -479,7 +474,7 @@ class TestRecords:
         async with app:
             handles = [yearly.options(user=user, may=may).submit() for user in ("ann", "bob")]
             await asyncio.sleep(60)
-            revoke(app, "bob")
+            app.tasks.revoke_grants("bob")
         await asyncio.sleep(40 * DAY)
         async with app:
             assert self.sweep(app) == ["grant-refusals"] * 2 + ["grant-revoked"] + ["grant-total"] * 2

@@ -23,10 +23,12 @@ from converge.extensions.llm import (
     ChatMessage,
     DecisionRules,
     LLMAgent,
+    RecordingProvider,
     Reply,
     ScriptedProvider,
     ToolCall,
 )
+from converge.extensions.llm._agent.decisions import DECISIONS
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.transport.local import LocalTransport
@@ -489,3 +491,34 @@ def test_a_model_is_told_that_its_specialist_is_not_running(way):
     lead = app.add("lead", LLMAgent, model, **{way: [gone]})
     assert "gone was not asked, because it is not running" in run(app, lambda: lead.ask("Help."))
     assert len(app.tasks.list_tasks()) == 1
+
+
+def test_a_recording_in_which_a_model_was_told_of_authority_still_replays(tmp_path):
+    path, other = tmp_path / "talk.jsonl", Identity.generate()
+
+    async def delegate(model):
+        tasks, worker = TaskManager(store := MemoryStore()), Worker(other)
+        lead = LLMAgent(Identity.generate(), model, rules=DecisionRules(["Delegate"]))
+        shared = {"discovery_service": DiscoveryService(store), "store": store}
+        protocols = {"delegation_protocol": DelegationProtocol()}
+        async with (
+            AgentRuntime(worker, LocalTransport(worker.id), **shared),
+            AgentRuntime(lead, LocalTransport(lead.id), task_manager=tasks, executor_kwargs=protocols, **shared),
+        ):
+            task = Task(objective="Help.", required_capabilities=["lead"])
+            lead.capabilities.add("lead")
+            (done,) = await lead.context.wait_for_tasks([tasks.submit(task)])
+        return done.result
+
+    script = [calls("Delegate", delegatee_id=Worker(other).id, scope=["refunds"]), "done"]
+    assert run_in_virtual_time(delegate(RecordingProvider(ScriptedProvider(script), path))) == "done"
+    recorded = path.read_text()
+    assert "authority" not in recorded
+    for present, earlier in {
+        DECISIONS["Delegate"].description: "Hand a part of your authority to an agent you know.",
+        "this is only recorded: it gives the agent no rights, and": "the agent has that authority now, but",
+    }.items():
+        assert present in recorded
+        recorded = recorded.replace(present, earlier)
+    path.write_text(recorded)
+    assert run_in_virtual_time(delegate(RecordingProvider(None, path))) == "done"

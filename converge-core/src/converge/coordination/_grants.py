@@ -203,7 +203,9 @@ def _sum(amounts: Iterable[Decimal]) -> Decimal:
 
 def refusals_in(stored: Plain) -> list[Refusal]:
     """Read a record under `grant-refusals:`, or None."""
-    return [] if stored is None else [Refusal(*entry) for entry in cast("Refusals", stored)["refusals"]]
+    if stored is None:
+        return []
+    return [Refusal(*entry) for entry in cast("Refusals", stored)["refusals"]]
 
 
 def _with_refusal(task_id: str, new: Refusal, stored: Plain) -> Plain:
