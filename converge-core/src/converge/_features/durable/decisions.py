@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from converge._features.durable.replay import Replay
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
+    from converge.runtime._agent.grants import ForeignCall
 
 _STORE_PAUSE_SEC = 1.0
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")
@@ -39,8 +40,9 @@ class _StandIn:
 
     _is_stand_in = True
 
-    def __init__(self, decision: InvokeTool, body: Callable[[], Awaitable[Plain]]) -> None:
+    def __init__(self, decision: InvokeTool, body: Callable[[], Awaitable[Plain]], foreign: ForeignCall | None) -> None:
         self.name, self._params, self._body = decision.tool_name, decision.params, body
+        self._foreign_call = foreign  # what grants check; without it, they check the parameters of the decision
         self.error: Exception | None = None
 
     async def run(self, params: dict[str, Any]) -> Plain:
@@ -53,7 +55,13 @@ class _StandIn:
             raise
 
 
-async def execute(replay: Replay, call: Call, decision: Decision, body: Callable[[], Awaitable[Plain]] | None) -> Plain:
+async def execute(
+    replay: Replay,
+    call: Call,
+    decision: Decision,
+    body: Callable[[], Awaitable[Plain]] | None,
+    foreign: ForeignCall | None,
+) -> Plain:
     """Execute `decision`, which needs no further approval, and return its outcome as plain data.
 
     If `body` stands in for its tool, a failure is raised instead.
@@ -63,7 +71,7 @@ async def execute(replay: Replay, call: Call, decision: Decision, body: Callable
     if attempt.stream is not None:  # a tool writes to the stream too
         await attempt.stream.flush()
     decision = _bound(replay, call, decision)
-    tool = _StandIn(decision, body) if body is not None and isinstance(decision, InvokeTool) else None
+    tool = _StandIn(decision, body, foreign) if body is not None and isinstance(decision, InvokeTool) else None
     if current_call()._grants and not attempt.context._decisions.checks_grants(decision):
         try:
             with standing_in(tool):
@@ -90,10 +98,18 @@ async def execute(replay: Replay, call: Call, decision: Decision, body: Callable
     return {"status": outcome.status, "value": value, "error": text}
 
 
-async def screen_decision(replay: Replay, decision: Decision, call: ToolCall) -> Callable[[], Awaitable[Plain]] | None:
+async def screen_decision(
+    replay: Replay,
+    decision: Decision,
+    body: Callable[[], Awaitable[Plain]] | None,
+    foreign: ForeignCall | None,
+    call: ToolCall,
+) -> Callable[[], Awaitable[Plain]] | None:
     """Return a body that refuses `decision` if the grants of `call` do, and else None."""
+    tool = _StandIn(decision, body, foreign) if body is not None and isinstance(decision, InvokeTool) else None
     try:
-        reason = await _refusal(replay, decision, call, counts=False)
+        with standing_in(tool):
+            reason = await _refusal(replay, decision, call, counts=False)
     except ToolParameterError as error:  # its limits cannot be checked, and it would never run
         reason = str(error)
     return None if reason is None else partial(_refused, reason)

@@ -19,6 +19,9 @@ from converge.app._handle import StepFailed
 from converge.app._limits import defaults_of
 from converge.app._options import seconds_of
 from converge.app._replaying import called_directly, current_replay
+from converge.app._writes import outlast_outage
+from converge.coordination._grants import Asker
+from converge.core._grants.chain import GRANTS
 from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
@@ -26,10 +29,11 @@ from converge.core.plain import Plain, check, check_text, pack, unpack_own
 from converge.core.task import Task, TaskState
 from converge.core.tools import calling, current_call
 from converge.observability.logging import log_with_details
+from converge.runtime._agent.grants import ForeignCall
 from converge.runtime._work.origins import Origin, origin_of, with_origin
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping
     from datetime import timedelta
 
     from converge._features.durable.identity import Call
@@ -128,6 +132,57 @@ class Journal:
         call = self._replay.identify(Request("step", _name_of(decision), None, key))
         return self._execute(call, decision, body, approval)
 
+    def _execute_foreign(
+        self,
+        decision: InvokeTool,
+        *,
+        key: str,
+        body: Callable[[bool], Awaitable[Plain]],
+        approval: bool,
+        arguments: Callable[[], Mapping[str, object] | None],
+        is_chosen: bool = True,
+        continues: str | None = None,
+    ) -> Coroutine[Any, Any, Outcome]:
+        """Like `execute`, for Converge's adapters, which tell grants more about the call; see `ForeignCall`.
+
+        `continues` is the key of an earlier step of the same call, such as one that has asked for approval.
+        """
+        check_text(key, "the key of a decision")
+        call = self._replay.identify(Request("step", decision.tool_name, None, key))
+        foreign = None
+        if GRANTS in self._replay.attempt.task.constraints:
+            self._once_keys[key] = self._replay.once_key(call)
+            foreign = ForeignCall(decision.tool_name, arguments, is_chosen, self._once_keys.get(continues or ""))
+        return self._execute(call, decision, body, approval, foreign)
+
+    @cached_property
+    def _once_keys(self) -> dict[str, str]:
+        """Those of the calls of `_execute_foreign` under a grant, by key."""
+        return {}
+
+    async def _refusal(
+        self, call: ToolCall, name: str, arguments: Callable[[], Mapping[str, object] | None], *, counts: bool = True
+    ) -> str | None:
+        """Return why the grants of `call` refuse the tool `name`, which a model has chosen; or None.
+
+        For adapters whose framework runs the tool itself. This is no step, so call it inside one, on any event loop.
+        """
+        context = self._replay.attempt.context
+        check = partial(self._refusal_blocking, call, name, arguments, counts=counts)
+        if asyncio.get_running_loop() is not context.node.loop:  # a tool's thread has its own loop, which may block
+            return check()
+        on_store = partial(context.node.caller(self._replay.writer.tasks), check)
+        reason: str | None = await outlast_outage(self._replay.attempt.task.id, on_store)
+        return reason
+
+    def _refusal_blocking(
+        self, call: ToolCall, name: str, arguments: Callable[[], Mapping[str, object] | None], *, counts: bool = True
+    ) -> str | None:
+        """Like `_refusal`, for any thread. Errors of the store propagate."""
+        ledger = self._replay.writer.tasks._grants
+        asker = Asker(call.task_id, call.once_key)
+        return ForeignCall(name, arguments).refusal(ledger, call._chain, asker, counts=counts)
+
     async def load_session(self) -> Plain:
         """Return what the earlier tasks of this task's session have saved; None for the first, or without a session."""
         from converge.coordination._sessions import load_state  # as above
@@ -151,15 +206,21 @@ class Journal:
             await writer.on_store(save_state, writer.tasks, task, _storable(state, "the state of its session"))
 
     async def _execute(
-        self, call: Call, decision: Decision, tool: Callable[[bool], Awaitable[Plain]] | None, approval: bool
+        self,
+        call: Call,
+        decision: Decision,
+        tool: Callable[[bool], Awaitable[Plain]] | None,
+        approval: bool,
+        foreign: ForeignCall | None = None,
     ) -> Outcome:
         context = self._replay.attempt.context
         if tool is not None and self._replay.entries.get(call.slot, {}).get("asks"):
             approval = True  # a denial outlasts the rule that asked
         asks = approval or (context._gate is not None and context._gate.needs(type(decision).__name__, decision))
         asks = asks and not (context._decisions is not None and context._decisions.is_forbidden(decision))
-        body = partial(execute, self._replay, call, decision, tool and partial(tool, asks))
-        screen = partial(screen_decision, self._replay, decision) if asks else None
+        stand_in = None if tool is None else partial(tool, asks)
+        body = partial(execute, self._replay, call, decision, stand_in, foreign)
+        screen = partial(screen_decision, self._replay, decision, stand_in, foreign) if asks else None
         try:
             outcome: Any = await self._step(call, body, decision if asks else None, self._error_of, screen=screen)
         except StepFailed as failed:

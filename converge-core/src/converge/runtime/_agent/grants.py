@@ -5,7 +5,7 @@ An executor cannot tell a model's decision from one of the agent's code, so each
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from converge.core._exact_form import plain_inputs
 from converge.core._grants.chain import Grants, Use
@@ -13,7 +13,7 @@ from converge.core.decisions import FailTask, InvokeTool, ReleaseTask, ReportTas
 from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection, Mapping
 
     from converge.coordination._grants import Asker, GrantLedger
     from converge.coordination.task_manager import Claim
@@ -22,10 +22,38 @@ if TYPE_CHECKING:
 
 _ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
 _NEEDS_TASK: Final = "this agent holds a task with a grant, so {what} must name the task that it is for: {how}"
+_UNKNOWN_ARGUMENTS: Final = (
+    "the grant of this task has limits on {name}, which cannot be checked: the arguments are invalid, "
+    "or only the tool knows how it reads them"
+)
 
 
 class NotChecked(StoreError):
     """The store has failed while a grant was checked. Nothing has run, so the decision can be executed again."""
+
+
+class ForeignCall(NamedTuple):
+    """A call of a tool that another framework validates and runs."""
+
+    name: str
+    arguments: Callable[[], Mapping[str, object] | None]
+    """Returns them as the tool will get them, or None if that is not known. Only called if the tool has limits."""
+    is_chosen: bool = True
+    """False for the framework's own machinery, which no grant has to list."""
+    counted_as: str | None = None
+    """The `once_key` of an earlier step of the same call, if that has added it to the totals."""
+
+    def refusal(self, ledger: GrantLedger, grants: Grants, asker: Asker, *, counts: bool) -> str | None:
+        """See `GrantLedger.admit`."""
+        arguments = None
+        if grants.lists(self.name) and grants.limits(self.name):
+            arguments = self.arguments()
+            if arguments is None:
+                reason = _UNKNOWN_ARGUMENTS.format(name=self.name)
+                ledger.record_refusal(self.name, reason, asker)
+                return reason
+        asker = asker._replace(once_key=self.counted_as or asker.once_key)
+        return ledger.admit(grants, Use(self.name, arguments, self.is_chosen), asker, counts=counts)
 
 
 class DecisionCheck:
@@ -40,8 +68,12 @@ class DecisionCheck:
         self._asker = asker
         self._uses: list[Use] = []
         self._is_final = False  # whether no task or agent behind the decision checks the call again, and counts it
-        if isinstance(decision, InvokeTool):
-            tool = None if tools is None else tools.get(decision.tool_name)
+        self._foreign: ForeignCall | None = None
+        tool = tools.get(decision.tool_name) if tools is not None and isinstance(decision, InvokeTool) else None
+        if (foreign := getattr(tool, "_foreign_call", None)) is not None:
+            self._foreign = foreign
+            self._is_final = True
+        elif isinstance(decision, InvokeTool):
             name = granted_name(tool) or decision.tool_name
             arguments = _validated(tool, decision.params) if grants.limits(name) else None
             self._uses = [Use(name, arguments, is_chosen=True)]
@@ -61,6 +93,8 @@ class DecisionCheck:
             raise NotChecked(f"the grant of this task cannot be checked: {error}") from error
 
     def _refusal(self, ledger: GrantLedger, *, counts: bool) -> str | None:
+        if self._foreign is not None:
+            return self._foreign.refusal(ledger, self._grants, self._asker, counts=counts)
         for use in self._uses:
             if (reason := ledger.admit(self._grants, use, self._asker, counts=counts)) is not None:
                 return reason
