@@ -1,4 +1,4 @@
-"""Meters charge to a task's budget what it spends through other libraries. `converge-llm` registers one."""
+"""Meters hold what a task does through other libraries to its budget and its grants. `converge-llm` registers one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -7,7 +7,7 @@ from functools import cache
 
 @contextmanager
 def metered() -> Iterator[None]:
-    """Enclose work that has a budget."""
+    """Enclose work that has a budget or a grant."""
     with ExitStack() as stack:
         for meter in _meters():
             stack.enter_context(meter())
@@ -16,6 +16,6 @@ def metered() -> Iterator[None]:
 
 @cache
 def _meters() -> list[Callable[[], AbstractContextManager[None]]]:
-    from importlib_metadata import entry_points  # slow, and most tasks have no budget
+    from importlib_metadata import entry_points  # slow, and most tasks have neither
 
     return [point.load() for point in entry_points(group="converge.meters")]

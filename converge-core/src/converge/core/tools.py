@@ -431,7 +431,7 @@ def calling(call: ToolCall, *, innermost: Callable[[], ToolCall] | None = None) 
         object.__setattr__(call := evolve(call), "_innermost", innermost)
     token = _current.set(call)
     try:
-        with metered() if call.budgets else nullcontext():
+        with metered() if call.budgets or call._grants else nullcontext():
             yield
     finally:
         _current.reset(token)

@@ -134,7 +134,8 @@ class _Server:
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
             job, token = ChannelJob(self._channel, self._flags, self._pid), _current.set(call)
             try:
-                with _metered_span_of(call) if call.budgets and not is_import else _span_of(call):
+                is_metered = (call.budgets or call._grants) and not is_import
+                with _metered_span_of(call) if is_metered else _span_of(call):
                     # The context variables that an import sets stay, and those of a call do not.
                     value = tool.run(params) if is_import else copy_context().run(tool.run, params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test

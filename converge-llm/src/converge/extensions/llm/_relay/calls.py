@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Final, TypedDict
 import httpx2
 
 from converge.app import GiveUp, Memo, Retry, attempt_state, current_call
-from converge.extensions.llm._guard.http import Exchange, model_call_in, send_guarded
+from converge.extensions.llm._guard.http import Exchange, error_response, model_call_in, refuse_tools_in, send_guarded
 from converge.extensions.llm._providers.base import check_attempt
 from converge.extensions.llm._providers.connections import http_options
+from converge.extensions.llm._providers.unchecked import is_under_may
 from converge.extensions.llm._providers.vendor_errors import provider_error
 from converge.extensions.llm._relay.tool_call import keep
 from converge.extensions.llm._relay.tools import called_tools
@@ -59,6 +60,13 @@ class RelayedCalls:
         """Answer one request."""
         url = self._base_url + caller.target
         request = self.client.build_request(caller.method, url, headers=caller.headers, content=caller.body)
+        try:
+            if is_under_may():  # before a stored reply too, and whichever API this is
+                refuse_tools_in(request)
+        except GiveUp as refusal:
+            self._refusal = refusal
+            await _respond(caller, error_response(httpx2, request, refusal))
+            return
         if caller.method == "POST" and (wire := model_call_in(request)) is not None:
             await self._answer_model_call(caller, request, wire)
             return

@@ -14,6 +14,7 @@ from attrs import evolve
 from converge.app import GiveUp, attempt_state
 from converge.core.tools import calling, current_call
 from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
+from converge.extensions.llm._providers.unchecked import is_under_may
 from converge.extensions.llm._relay.tool_call import MarkedCall
 
 if TYPE_CHECKING:
@@ -80,6 +81,8 @@ def _task_context(tool: Callable[..., object], block: Context | None) -> Context
 def _running(call: MarkedCall) -> Iterator[MarkedCall]:
     if attempt_state() in ("ended", "lost"):
         raise GiveUp(f"{call.name} is not called, because its task has ended or was cancelled")
+    if called_tools.get(None) is not None and is_under_may():
+        _require_listed(call.name)
     called_tools.get(set()).add(call.name)
     try:
         with calling(evolve(current_call(), tool=call.name, once_key=call.memo.key)):
@@ -87,3 +90,12 @@ def _running(call: MarkedCall) -> Iterator[MarkedCall]:
     except BaseException:
         call.memo.release()  # if the model tries again, the next attempt finds that result at its first try
         raise
+
+
+def _require_listed(name: str) -> None:
+    """Raise `GiveUp` unless `may` allows each call of a tool. The relay misses tools that only a prompt describes."""
+    grants = current_call()._chain
+    if not grants.lists(name):
+        raise GiveUp(f"the grant of this task does not allow {name}")
+    if grants.limits(name):
+        raise GiveUp(f"the grant of this task has limits on {name}, which cannot be checked behind a relay")

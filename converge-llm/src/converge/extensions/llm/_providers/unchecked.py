@@ -1,0 +1,101 @@
+"""The tools that a request offers to a model, and the refusal of those that no grant can check."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from converge.app import GiveUp
+from converge.core.tools import current_call
+from converge.extensions.llm.errors import Rejected
+
+ADD_THE_AGENT: Final = "add its agent to the app with app.add, and ask that agent; or leave out `may`"
+USE_OWN_TOOLS: Final = "give the tool to the agent itself, or leave out `may`"
+_SEARCH_OPTIONS: Final = ("web_search_options", "search_parameters", "enable_search")  # OpenAI, xAI, Alibaba
+_HOSTED_LISTS: Final = ("mcp_servers", "plugins", "data_sources")  # Anthropic, OpenRouter, Azure
+_DECLARATIONS: Final = ("functionDeclarations", "function_declarations")  # Gemini
+_FUNCTION_TYPES: Final = (None, "function", "custom", "namespace")
+
+
+class UncheckedTool(GiveUp, Rejected):
+    """A request is not sent. As a `Rejected`, it tells an `LLMAgent` that it cost nothing, and that no repeat helps."""
+
+
+class OfferedTool(NamedTuple):
+    """A tool in a request. One that `is_hosted` is defined by the vendor, who usually runs it too."""
+
+    name: str
+    is_hosted: bool
+
+
+def is_under_may() -> bool:
+    """Return whether the calling code belongs to a task whose models may use only what is listed."""
+    try:
+        call = current_call()
+    except RuntimeError:  # no task runs
+        return False
+    return bool(call._grants) and call._chain.has_may
+
+
+def refuse_unchecked(tools: Iterable[OfferedTool], remedy: str) -> None:
+    """Under `may`, raise `GiveUp` for the first of `tools`, whose calls nothing would check.
+
+    A hosted tool passes if it is listed without limits. `remedy` says what to do about any other tool.
+    """
+    if not is_under_may():
+        return
+    grants = current_call()._chain
+    for name, is_hosted in tools:
+        if is_hosted and grants.lists(name) and not grants.limits(name):
+            continue
+        advice = f"its vendor runs it, so list {name!r} in `may` without limits, or remove it" if is_hosted else remedy
+        raise UncheckedTool(
+            f"the model is not called, because the grant of this task cannot check calls of the tool {name}; {advice}"
+        )
+
+
+def tools_in(body: object) -> Iterator[OfferedTool]:
+    """Yield the tools in the JSON body of a request, or in a part of one, whichever vendor's API it follows."""
+    if not isinstance(body, Mapping):
+        return
+    for field, value in body.items():
+        if field in ("tools", "functions") or str(field).endswith("_native_tools"):  # the last are Pydantic AI's
+            for entry in _items(value):
+                yield from _tools_of(entry)
+        elif field in ("toolConfig", "extra_body"):  # Bedrock's tools, and what a vendor's library merges in
+            yield from tools_in(value)
+        elif field in _SEARCH_OPTIONS and value not in (None, False):
+            yield OfferedTool("web_search", is_hosted=True)
+        elif field in _HOSTED_LISTS:
+            yield from (OfferedTool(_name_of(entry, field), is_hosted=True) for entry in _items(value))
+
+
+def _tools_of(entry: object) -> Iterator[OfferedTool]:
+    if not isinstance(entry, Mapping):  # an object that a framework has yet to convert
+        yield OfferedTool(_name_of(entry, type(entry).__name__), is_hosted=False)
+    elif "type" in entry or "name" in entry:
+        kind = entry.get("type")
+        name = _name_of(entry.get(str(kind)) or entry, str(kind))  # Chat Completions nests it under its type
+        yield OfferedTool(name, is_hosted=kind not in _FUNCTION_TYPES)
+    else:
+        yield from _tools_by_key(entry)
+
+
+def _tools_by_key(entry: Mapping[str, object]) -> Iterator[OfferedTool]:
+    """Yield the tools in an entry of Gemini or Bedrock, whose keys say what kind each is."""
+    for kind, value in entry.items():
+        if kind in _DECLARATIONS:
+            yield from (OfferedTool(_name_of(function, kind), is_hosted=False) for function in _items(value))
+        elif kind != "cachePoint" and value is not None:
+            yield OfferedTool(_name_of(value, kind), is_hosted=kind not in ("toolSpec", "function"))
+
+
+def _name_of(entry: object, default: str) -> str:
+    name = entry.get("name") if isinstance(entry, Mapping) else getattr(entry, "name", None)
+    return name if isinstance(name, str) else default
+
+
+def _items(value: object) -> list[object]:
+    if isinstance(value, list | tuple):
+        return [*value]
+    return [value] if isinstance(value, Mapping) else []
