@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import agents
 
 from converge.extensions.llm import Guard
+from converge.openai_agents._grants import refuse_tools
 from converge.openai_agents._model import call_of, reply_of, request_of, response_in
 
 if TYPE_CHECKING:
@@ -76,4 +77,8 @@ def _charging_stream(original: Callable[..., AsyncGenerator[Any, None]]) -> Call
 
 def _call_to_charge(model: agents.Model, args: tuple[object, ...], kwargs: dict[str, object]) -> ModelCall | None:
     guard = Guard.current()
-    return call_of(guard, model, request_of(args, kwargs)) if guard is not None and guard.only_charges else None
+    if guard is None or not guard.only_charges:
+        return None
+    request = request_of(args, kwargs)
+    refuse_tools(guard, request)
+    return call_of(guard, model, request)

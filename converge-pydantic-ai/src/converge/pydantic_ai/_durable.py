@@ -19,11 +19,12 @@ from converge.app import GiveUp, current_journal, emit, receive
 from converge.core.plain import check_text
 from converge.core.tools import current_call
 from converge.extensions.llm import Guard
+from converge.pydantic_ai._grants import is_machinery
 from converge.pydantic_ai._inner import guard_all_runs
 from converge.pydantic_ai._mcp import connected
 from converge.pydantic_ai._reading import outputs, result_type, tools_of
 from converge.pydantic_ai._steps import Steps, StreamingModel
-from converge.pydantic_ai._tools import PendingCall, sent_arguments
+from converge.pydantic_ai._tools import PendingCall, is_chosen, sent_arguments
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -153,12 +154,13 @@ class Durability(BaseDurabilityCapability[Any]):
         """
         ids = [call.tool_call_id for call in requests.approvals]
         self._steps.tools.to_approve.update((ctx.run_step, each) for each in ids)
-        calls = [] if self._steps.run_id else requests.calls
+        refusals = await self._steps.tools.refusals(ctx, requests.calls)
+        calls = [] if self._steps.run_id else [call for call in requests.calls if call.tool_call_id not in refusals]
         for call in calls:
             about = {"arguments": call.args_as_dict(), "metadata": requests.metadata.get(call.tool_call_id)}
             item = {"type": "deferred", "name": call.tool_name, "event": call.tool_call_id}
             await emit(item | to_jsonable_python(about))
-        results = {call.tool_call_id: await receive(call.tool_call_id) for call in calls}
+        results = refusals | {call.tool_call_id: await receive(call.tool_call_id) for call in calls}
         return DeferredToolResults(approvals=dict.fromkeys(ids, True), calls=results) if ids or results else None
 
     async def wrap_output_process(
@@ -184,8 +186,9 @@ class Durability(BaseDurabilityCapability[Any]):
     ) -> Any:  # noqa: ANN401  # the tool's result
         """Apply the rules to the tools that must run in each replay, such as those that load a capability."""
         sent_arguments.set(call.args_as_dict())
+        is_chosen.set(not is_machinery(tool_def))
         if tool_def.durable is False or call.tool_name not in self._steps.tools.recorded:
-            await self._steps.tools.permit(ctx, call.tool_name)
+            await self._steps.tools.permit(ctx, call.tool_name, args)
         return await super().wrap_tool_execute(ctx, call=call, tool_def=tool_def, args=args, handler=handler)
 
 

@@ -1,4 +1,4 @@
-"""Guards the agents that a task with a budget runs, or a run in its tools, output functions and capabilities.
+"""Guards the agents that a task with a budget or `may` runs, or a run in its tools, output functions and capabilities.
 
 Pydantic AI has no hook for the runs of all agents, so this module wraps `Agent.iter`, which each of them goes through.
 """
@@ -17,6 +17,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from converge.core.tools import current_call
 from converge.extensions.llm import Guard
+from converge.pydantic_ai._grants import refuse_tools
 from converge.pydantic_ai._model import call_in_run, checked, limited, reply_of
 
 if TYPE_CHECKING:
@@ -103,6 +104,7 @@ class _GuardedModel(WrapperModel):
     def _call(
         self, messages: list[ModelMessage], settings: ModelSettings | None, parameters: ModelRequestParameters
     ) -> ModelCall:
+        refuse_tools(self._guard, self.wrapped, settings, parameters)
         request = ModelRequestContext(
             model=self.wrapped, messages=messages, model_settings=settings, model_request_parameters=parameters
         )

@@ -125,9 +125,12 @@ class PydanticAIProvider(BlockingChat):
         return self._models[loop]
 
     async def _call(self, request: Request, on_text: Callable[[str], None] | None = None) -> Reply:
+        from converge.pydantic_ai._grants import settings_of
         from converge.pydantic_ai._model import call_of
 
-        call = call_of(Guard(), request.model, request.messages, request.max_output_tokens, tools=request.tools)
+        guard = Guard()
+        guard._refuse_unchecked(settings=settings_of(request.model))
+        call = call_of(guard, request.model, request.messages, request.max_output_tokens, tools=request.tools)
 
         def pass_on(text: str) -> None:
             call.add_text(text)

@@ -28,6 +28,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from converge.app import GiveUp, TaskFailed, current_journal
 from converge.core.tools import as_plain
 from converge.extensions.llm import StateChanges
+from converge.pydantic_ai._grants import within_grants
 from converge.pydantic_ai._model import call_in_run, checked, layers, limited, read, reply_of
 from converge.pydantic_ai._session import shorten
 from converge.pydantic_ai._tools import ToolSteps
@@ -121,20 +122,21 @@ class Steps(DurableOperationBackend[None]):
     async def _model(self, operation: _Operation, kind: ModelRequestId, params: ModelRequestParams) -> Plain:
         ctx, messages, raised = params.run_context, [*params.messages], list[Exception]()
 
-        async def send(call: ModelCall) -> dict[str, Any]:
+        async def send(call: ModelCall, request: ModelRequestParams) -> dict[str, Any]:
             self.call = call
-            settings = limited(params.model_settings, call)
+            settings = limited(request.model_settings, call)
             with durable_unit_scope():
-                result = await operation.handler(replace(params, messages=messages, model_settings=settings))
+                result = await operation.handler(replace(request, messages=messages, model_settings=settings))
             response: Any = getattr(result, "response", result)  # that of a streamed operation may be enclosed
             call.finish(reply_of(checked(response) if kind.streaming else response))
             return {"response": operation.result_codec.dump(result), "tools": self.tools.schemas(response)}
 
         async def ask() -> dict[str, Any]:
-            call = call_in_run(self._guard, ctx, self.model, params, emits=True)
+            request = within_grants(self._guard, self.model, params) if self.tools.has_grants else params
+            call = call_in_run(self._guard, ctx, self.model, request, emits=True)
             drop_turns = None if self.run_id else partial(shorten, messages, ctx.run_id)
             try:
-                return await call.run(partial(send, call), shorten=drop_turns) | call.described()
+                return await call.run(partial(send, call, request), shorten=drop_turns) | call.described()
             except Exception as error:
                 raised.append(error)
                 raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Self
 
@@ -15,12 +16,13 @@ from pydantic_core import SchemaValidator, core_schema, to_json, to_jsonable_pyt
 
 from converge.app import TaskFailed
 from converge.core.decisions import InvokeTool
+from converge.core.tools import current_call
 from converge.extensions.llm import StateChanges
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from pydantic_ai import ModelResponse
+    from pydantic_ai import ModelResponse, ToolCallPart
     from pydantic_ai.durable_exec import ToolsetCallToolParams
 
     from converge.app import Journal
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 sent_arguments: ContextVar[dict[str, Any]] = ContextVar("converge_sent_arguments")
 """As the model wrote them. An approval covers these, because validation may add defaults that vary."""
+is_chosen: ContextVar[bool] = ContextVar("converge_is_chosen", default=True)
+"""Whether a grant has to list the tool of the present call."""
 
 _ANY_ARGUMENTS = SchemaValidator(core_schema.any_schema())
 
@@ -60,6 +64,9 @@ class ToolSteps:
         """The turns and ids of the calls for which the agent itself wants approval."""
         self.recorded: dict[str, ToolsetTool[Any]] = {}
         """The tools of this turn whose results are recorded."""
+        self.has_grants = bool(current_call()._grants)
+        # The calls that have had a step, by turn, id and name. The value is its key, if no approval came before it.
+        self._keys: dict[tuple[int, str | None, str], str | None] = {}
         self._changed: set[tuple[int, str]] = set()  # by turn and name
         self._running: set[asyncio.Future[None]] = set()
         self._deps_owner = deps_owner
@@ -75,7 +82,7 @@ class ToolSteps:
             return perform(replace(params, ctx=replace(ctx, tool_call_approved=is_approved or ctx.tool_call_approved)))
 
         changes = self.changes(ctx)
-        stored: Any = await self._execute(ctx, params.name, changes.recording(body))
+        stored: Any = await self._execute(ctx, params.name, params.tool_args, changes.recording(body))
         return changes.restore(stored)
 
     def changes(self, ctx: RunContext[Any]) -> StateChanges:
@@ -85,11 +92,29 @@ class ToolSteps:
             self._changes = StateChanges(ctx.deps, kind, "deps", owner=self._deps_owner)
         return self._changes
 
-    async def permit(self, ctx: RunContext[Any], name: str) -> None:
+    async def permit(self, ctx: RunContext[Any], name: str, arguments: dict[str, Any]) -> None:
         """Like `call`, for a tool that runs afterwards, outside of its step."""
-        await self._execute(ctx, name, lambda _: asyncio.sleep(0))
+        await self._execute(ctx, name, arguments, lambda _: asyncio.sleep(0))
 
-    async def _execute(self, ctx: RunContext[Any], name: str, body: Callable[[bool], Awaitable[Plain]]) -> Plain:
+    async def refusals(self, ctx: RunContext[Any], calls: list[ToolCallPart]) -> dict[str, str]:
+        """Return what the model is told of each deferred call that the grants refuse, by its id."""
+        refusals: dict[str, str] = {}
+        for call in calls if self.has_grants else ():
+            if (ctx.run_step, call.tool_call_id, call.tool_name) in self._keys:
+                continue  # its tool has deferred it, so its step has checked it
+            key = self._key("grant", ctx.run_step, call.tool_call_id)
+            reason = await self._journal.step("grant", {}, partial(self._refusal_of_external, call), key=key)
+            if reason is not None:
+                refusals[call.tool_call_id] = f"The call was refused: {reason!s}"
+        return refusals
+
+    async def _refusal_of_external(self, call: ToolCallPart) -> str | None:
+        # Whoever runs an external tool gets the arguments as the model wrote them.
+        return await self._journal._refusal(current_call(), call.tool_name, call.args_as_dict)
+
+    async def _execute(
+        self, ctx: RunContext[Any], name: str, validated: dict[str, Any], body: Callable[[bool], Awaitable[Plain]]
+    ) -> Plain:
         call, ended = (ctx.run_step, ctx.tool_call_id), asyncio.get_running_loop().create_future()
         decision = InvokeTool(name, to_jsonable_python(sent_arguments.get()))
 
@@ -101,7 +126,19 @@ class ToolSteps:
         try:
             try:
                 key = self._key(*call)
-                outcome = await self._journal.execute(decision, key=key, body=begin, approval=call in self.to_approve)
+                # A tool that has raised `ApprovalRequired` gets a second step, which must not count again.
+                asks = call in self.to_approve
+                earlier_key = self._keys.get((*call, name)) if asks else None
+                self._keys[*call, name] = None if asks else key
+                outcome = await self._journal._execute_foreign(
+                    decision,
+                    key=key,
+                    body=begin,
+                    approval=asks,
+                    arguments=lambda: validated,
+                    is_chosen=is_chosen.get(),
+                    continues=earlier_key,
+                )
             finally:
                 self._running.discard(ended)
                 ended.set_result(None)
@@ -137,6 +174,11 @@ class ToolSteps:
         self, ctx: RunContext[Any], tools: dict[str, ToolsetTool[Any]], toolset: AbstractToolset[Any]
     ) -> dict[str, ToolsetTool[Any]]:
         """Take note of the `tools` of a turn, and return them with its stand-ins."""
+        if self.has_grants:  # a search for tools would tell the model of those that are not listed
+            grants = current_call()._chain
+            tools = {
+                name: tool for name, tool in tools.items() if grants.lists(name) or not tool.tool_def.defer_loading
+            }
         names = [name for turn, name in self._changed if turn == ctx.run_step]
         self.recorded = tools | {name: PendingCall.of(toolset, ToolDefinition(name=name), _gone) for name in names}
         return {**self.recorded}

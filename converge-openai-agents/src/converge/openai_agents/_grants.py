@@ -1,0 +1,127 @@
+"""What grants need to know of the SDK's tools and handoffs, and what `may` leaves of a request."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import agents
+
+from converge.core.tools import current_call
+from converge.openai_agents._model import parse_arguments
+from converge.openai_agents._reading import inner_agent, target_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from converge.extensions.llm import Guard
+
+
+def granted_name(tool: agents.Tool) -> str:
+    """Return the name by which a grant lists `tool`."""
+    name: str = getattr(tool, "_handoff_target", tool.name)
+    return name
+
+
+def may_hand_over(target: agents.Agent[Any]) -> bool:
+    """Return whether `may` allows handoffs to `target`. Their input cannot be checked, so it must have no limits."""
+    grants = current_call()._chain
+    return grants.lists(target.name) and not grants.limits(target.name)
+
+
+def as_handoffs(agent: agents.Agent[Any]) -> list[agents.Handoff[Any, Any]]:
+    """Return the handoffs of `agent`, as the SDK makes them of those that are just an agent."""
+    return [agents.handoff(entry) if isinstance(entry, agents.Agent) else entry for entry in agent.handoffs]
+
+
+def refused_handoffs(agent: agents.Agent[Any]) -> Iterator[agents.FunctionTool]:
+    """Yield a tool in place of each handoff that `may` refuses. A tool can tell its model why, and a handoff cannot."""
+    for handoff in as_handoffs(agent):
+        if not may_hand_over(target := target_of(handoff)):
+            schema = handoff.input_json_schema
+            tool = agents.FunctionTool(
+                handoff.tool_name, handoff.tool_description, schema, _never_run, strict_json_schema=False
+            )
+            vars(tool)["_handoff_target"] = target.name
+            yield tool
+
+
+async def _never_run(_ctx: object, _arguments: str) -> None:
+    raise AssertionError("the grants refuse each call of this tool")
+
+
+def validated_arguments(tool: agents.FunctionTool, text: str) -> Mapping[str, object] | None:
+    """Return the arguments that `tool` will get for `text`; None if they are invalid, or the tool parses them itself.
+
+    The SDK has no public way. Where a release changes what this reads, limits refuse the call.
+    """
+    if getattr(tool, "_mcp_tool_binding", None) is not None:  # its server gets them as they are
+        return parse_arguments(text)
+    try:
+        return _of_function(tool, text) if inner_agent(tool) is None else _of_agent(tool, text)
+    except Exception:  # noqa: BLE001  # a validator may raise anything
+        return None
+
+
+def _of_function(tool: Any, text: str) -> Mapping[str, object]:  # noqa: ANN401  # a FunctionTool, with its insides
+    # `prepare_arguments` skips a schema that has validators. The `owner` of its result is what the tool itself calls.
+    prepare = tool.on_invoke_tool.prepare_arguments(text, tool.name).owner
+    schema = inspect.getclosurevars(prepare).nonlocals["schema"]
+    prepared = prepare(text, tool.name)
+    context = [None] if schema.takes_context else []
+    named: dict[str, object] = schema.signature.bind(*context, *prepared.args, **prepared.kwargs).arguments
+    return {**named, **prepared.kwargs}
+
+
+def _of_agent(tool: Any, text: str) -> Mapping[str, object]:  # noqa: ANN401  # as above
+    run_agent = inspect.unwrap(tool.on_invoke_tool._invoke_tool_impl)
+    adapter = inspect.getclosurevars(run_agent).nonlocals["params_adapter"]
+    fields: dict[str, object] = adapter.dump_python(adapter.validate_python(parse_arguments(text)), by_alias=False)
+    return fields
+
+
+def within_grants(guard: Guard, request: dict[str, Any]) -> dict[str, Any]:
+    """Return the request of a recorded run without the tools that are not listed. Raises `GiveUp` for unchecked ones.
+
+    The run keeps those tools, so that a model that calls one all the same is told why it is refused.
+    """
+    grants = current_call()._chain
+    if not grants.has_may:
+        return request
+    listed = [tool for tool in request["tools"] if grants.lists(granted_name(tool))]
+    tools = [tool for tool in listed if not _is_search(tool)]
+    settings: agents.ModelSettings = request["model_settings"]
+    guard._refuse_unchecked(hosted=_hosted_in(tools), settings=[settings.extra_body, settings.extra_args])
+    if any(map(_is_deferred, tools)):  # the search for tools needs no listing, but it needs something to find
+        tools += filter(_is_search, request["tools"])
+    names = {tool.name for tool in tools}
+    names.update(handoff.tool_name for handoff in request["handoffs"])
+    left_out = {tool.name for tool in request["tools"]} - names
+    is_choice_gone = isinstance(settings.tool_choice, str) and settings.tool_choice in left_out
+    if is_choice_gone or not names:
+        settings = replace(settings, tool_choice=None)
+    return request | {"tools": tools, "model_settings": settings}
+
+
+def refuse_tools(guard: Guard, request: dict[str, Any]) -> None:
+    """Under `may`, raise `GiveUp` if a run without steps offers tools or handoffs, since nothing checks their calls."""
+    functions = [tool.name for tool in request["tools"] if isinstance(tool, agents.FunctionTool)]
+    functions += [handoff.tool_name for handoff in request.get("handoffs") or ()]
+    settings: agents.ModelSettings = request["model_settings"]
+    hosted = _hosted_in(request["tools"])
+    guard._refuse_unchecked(functions=functions, hosted=hosted, settings=[settings.extra_body, settings.extra_args])
+
+
+def _hosted_in(tools: list[agents.Tool]) -> list[str]:
+    return [tool.name for tool in tools if not isinstance(tool, agents.FunctionTool)]
+
+
+def _is_search(tool: agents.Tool) -> bool:
+    return isinstance(tool, agents.ToolSearchTool)
+
+
+def _is_deferred(tool: agents.Tool) -> bool:
+    if isinstance(tool, agents.HostedMCPTool):
+        return bool(tool.tool_config.get("defer_loading"))
+    return isinstance(tool, agents.FunctionTool) and tool.defer_loading
