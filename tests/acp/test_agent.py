@@ -231,3 +231,12 @@ async def test_nothing_survives_a_run_that_is_killed(team: Team) -> None:
         run.kill()
         await run.wait()
     await eventually(lambda: not any(map(is_alive, team.pids())))
+
+
+@pytest.mark.parametrize(("grant", "reason"), [({"may": {}}, "cannot check"), ({"until": 1}, "has expired")])
+async def test_a_task_with_may_or_an_ended_grant_does_not_begin(team: Team, grant: dict[str, Any], reason: str) -> None:
+    await team.add()
+    task = await team.ended(team.submit("note 1", grants=[{"to": "coder", "at": 0, "user": "ann"} | grant]))
+    assert task.state is TaskState.FAILED
+    assert reason in str(task.error)
+    assert not (team.folder / "pids").exists()

@@ -447,3 +447,13 @@ async def test_a_name_and_its_tasks_never_pass_to_another_token(url: str, team: 
     await visit("a", "next_task")
     assert "another agent holds it" in str(await visit("b", "report", claim="t#1", result="forged"))
     assert "stored" in await visit("a", "report", claim="t#1", result="ok")
+
+
+async def test_a_task_with_may_or_an_ended_grant_is_failed_and_not_given(join: Join, tasks: TaskManager) -> None:
+    grants = {"a": {"may": {}}, "b": {"until": 1}, "c": {"user": "bob"}, "d": {"user": "ann"}}
+    for task_id, grant in grants.items():
+        tasks.submit(Task(task_id, constraints={"grants": [{"to": "coder", "at": 0} | grant]}))
+    tasks.revoke_grants("bob")
+    assert (await (await join())("next_task"))["claim"] == "d#1"
+    for task_id, reason in {"a": "cannot check", "b": "has expired", "c": "has been revoked"}.items():
+        assert reason in str(tasks.wait(task_id, 0).error)

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, get_args
 
 from attrs import Factory, asdict, field, frozen, validators
 
-from converge.app import Worker
+from converge.app import GiveUp, Worker
 from converge.core.decisions import InvokeTool
 from converge.core.plain import to_json
-from converge.core.tools import tool
+from converge.core.tools import current_call, tool
 from converge.plugins import Secret
 from converge.plugins.processes import reveal_secrets
 from converge.runtime.errors import ConfigError
@@ -120,6 +120,11 @@ class ACPAgent(Worker):
         """Run the coding agent on `task`. Override it to prepare the folder, or to check the work."""
         from converge.acp._session import Session
 
+        if current_call()._chain.has_may:
+            raise GiveUp(
+                f"{self.name} runs a coding agent, whose tools the grant of this task cannot check; "
+                "leave out `may`, or give the task to another agent"
+            )
         parts = (self.options.instructions, task.objective, task.inputs)
         prompt = "\n\n".join(_as_text(part) for part in parts if part)
         async with self._running:

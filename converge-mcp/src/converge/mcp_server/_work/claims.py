@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from converge.coordination.errors import ClaimLost
 from converge.coordination.paths import find_overlap, paths_of
 from converge.core.store import as_of_now
 from converge.core.task import Task, TaskState
+from converge.core.tools import ToolCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -66,8 +67,14 @@ def first_free(
 
 
 def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
-    """Return whether a claimed task may start. One that overlaps is released, and one with invalid paths is failed."""
+    """Return whether a claimed task may start.
+
+    One that overlaps is released. One that has invalid paths, or that its grants refuse, is failed.
+    """
     with suppress(ClaimLost):
+        if (reason := _refusal(tasks, task)) is not None:
+            tasks.fail_task(task.id, reason, agent_id=claim.agent_id, claim=claim, retry=False)
+            return False
         try:
             paths = paths_of(task)
         except ValueError as error:
@@ -78,6 +85,20 @@ def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
         pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off; avoid a second collision
         tasks.release_task(claim.agent_id, task.id, after_sec=pause, claim=claim)
     return False
+
+
+def _refusal(tasks: TaskManager, task: Task) -> str | None:
+    """Return why the grants of `task` do not let a coding agent begin it, or None."""
+    stored: Any = task.constraints.get("grants")
+    if stored is None:
+        return None
+    grants = ToolCall("", "", task.id, grants=stored)._chain  # only a call can read them outside of core
+    if grants.has_may:
+        return (
+            "a coding agent has taken this task, and its grant cannot check the tools of that agent; "
+            "leave out `may`, or give the task to another agent"
+        )
+    return tasks._grants.ending(grants)
 
 
 def _held(tasks: TaskManager) -> list[Task]:
