@@ -53,6 +53,19 @@ async def test_the_records_of_a_guest_keep_the_fields_of_a_later_release(host):
     assert {host.store.get(key).get("later") for key in [*keys_of_lab(), receipt_key]} == {1}
 
 
+async def test_a_guest_is_told_neither_the_user_nor_the_grant(host):
+    async with lab_at(host) as (app, lab):
+        handle = guest("lab", app).options(user="ann@example.org", may=["secret_tool"]).submit("slow", number=1)
+        await until(lambda: lab.begun)
+        (ask_key,) = host.store.list("guests.ask:lab")
+        sent = repr(host.store.get(host.store.get(ask_key)["receipt"]))
+        lab.may_end.set()
+        assert await handle == 1
+    assert "number" in sent
+    assert "ann@example.org" not in sent
+    assert "secret_tool" not in sent
+
+
 # -- the host's rules
 
 
