@@ -51,7 +51,7 @@ def _checked_user(user: str) -> str:
 
 
 def _checked_seconds(expires: float) -> float:
-    is_number = isinstance(expires, int | float) and not isinstance(expires, bool)
+    is_number = type(expires) in (int, float)
     if not (is_number and expires > 0):  # so that nan is refused too
         raise ValueError(f"expires must be a number of seconds above 0, such as 3600, not {expires!r:.80}")
     if expires >= _LONGEST_SEC:

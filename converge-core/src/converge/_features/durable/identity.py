@@ -85,7 +85,7 @@ class Calls:
     def identify(self, request: Request, branch: Branch, site: Site | None) -> Call:
         """Return the call that `branch` makes now. Raises `GiveUp` if a replay could mistake it for another."""
         kind, name, key = request.kind, request.name, request.key
-        what = digest(kind, name, key, request.arguments if key is None else None)
+        what = _digest_of(request)
         is_one_task = kind == "task" and key is not None
         if self._branches.setdefault(what, branch) is not branch and not is_one_task:
             how = _HOW_TO_TELL_APART.get(kind, "give each a name of its own").format(name=name)
@@ -125,6 +125,15 @@ class Calls:
                 if (earlier := digest(request.kind, request.name, None, arguments)) in expected:
                     return self.next_slot(earlier), arguments
         return self.next_slot(what), None
+
+
+def _digest_of(request: Request) -> str:
+    return digest(request.kind, request.name, request.key, request.arguments if request.key is None else None)
+
+
+def first_slot(request: Request) -> str:
+    """Return the slot of the first such call."""
+    return f"{_digest_of(request)}:1"
 
 
 def digest_in(slot: str) -> str:

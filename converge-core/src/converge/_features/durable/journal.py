@@ -12,7 +12,7 @@ from attrs import evolve
 
 from converge._features.durable.body import Wait
 from converge._features.durable.decisions import execute, screen_decision
-from converge._features.durable.identity import Request
+from converge._features.durable.identity import Request, first_slot
 from converge._features.durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
 from converge.app._handle import StepFailed
@@ -131,6 +131,11 @@ class Journal:
             raise TypeError(f"a body stands in for a tool, so it needs an InvokeTool, not {type(decision).__name__}")
         call = self._replay.identify(Request("step", _name_of(decision), None, key))
         return self._execute(call, decision, body, approval)
+
+    def _has_begun(self, name: str, key: str) -> bool:
+        """Return whether an earlier attempt has begun to `execute` a decision of the class `name` as the step `key`."""
+        entry = self._replay.entries.get(first_slot(Request("step", name, None, key)))
+        return entry is not None and not entry.get("undone")
 
     def _execute_foreign(
         self,

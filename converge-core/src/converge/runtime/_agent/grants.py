@@ -131,7 +131,8 @@ def lacks_task(decision: Decision, held: Collection[Claim]) -> str | None:
 
     To guess would let a stranger's message run as the user of that task, or that task run without its limits.
     """
-    if not isinstance(decision, InvokeTool | SubmitTask) or not any(claim._grants for claim in held):
+    holds_grant = any(claim._grants for claim in held)
+    if not holds_grant or not isinstance(decision, InvokeTool | SubmitTask):
         return None
     task_id = _task_named_by(decision)
     if isinstance(decision, InvokeTool):

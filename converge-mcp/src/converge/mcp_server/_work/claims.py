@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from converge.coordination.errors import ClaimLost
 from converge.coordination.paths import find_overlap, paths_of
 from converge.core.store import as_of_now
 from converge.core.task import Task, TaskState
-from converge.core.tools import ToolCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -89,10 +88,7 @@ def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
 
 def _refusal(tasks: TaskManager, task: Task) -> str | None:
     """Return why the grants of `task` do not let a coding agent begin it, or None."""
-    stored: Any = task.constraints.get("grants")
-    if stored is None:
-        return None
-    grants = ToolCall("", "", task.id, grants=stored)._chain  # only a call can read them outside of core
+    grants = task._chain
     if grants.has_may:
         return (
             "a coding agent has taken this task, and its grant cannot check the tools of that agent; "
