@@ -357,12 +357,22 @@ def test_an_open_task_keeps_its_subtasks_its_history_its_vote_and_the_totals(con
 
 def test_the_tasks_of_others_stay_and_a_caller_without_a_user_is_reported(tasks):
     finish(tasks, submit(tasks, ANN, "of ann", session="room"), state="Mulberry")
-    finish(tasks, submit(tasks, "bob", "of bob", session="room"), state="Mulberry and Quince")
+    of_bob = {"session": "room", "grants": [{"to": "other", "at": time.time(), "user": "bob"}]}
+    finish(tasks, tasks.submit(Task("of bob", required_capabilities=["other"], constraints=of_bob)), state="Quince")
     submit(tasks, None, "nightly")
     finish(tasks, submit(tasks, ANN, "statement", parent=["nightly", None]), "nightly")
     report = Operator(tasks.store).forget(OF_ANN)
     assert (report.count, report.histories, [*report.left]) == (2, 1, ["nightly"])
     assert stored_ids(tasks.store) == {"of bob", "nightly"}
+    assert not holding(tasks.store, "Mulberry")
+    assert Operator(tasks.store).forget(Selector(user="bob")).histories == 1
+
+
+def test_task_says_when_a_grant_has_been_revoked(tasks, converge):
+    task_id = submit(tasks, ANN)
+    assert "ended:" not in converge("task", task_id).out
+    converge("revoke", ANN)
+    assert "ended: the grant of this task has been revoked" in converge("task", task_id).out
 
 
 def test_a_narrower_selector_leaves_the_histories_and_the_totals(tasks):
@@ -383,7 +393,7 @@ def test_retention_keeps_the_way_to_a_history_as_long_as_that_history(tasks):
 
     finish(tasks, submit(tasks, ANN, session="room"), state="Mulberry")
     [history] = tasks.store.list("agent-session:")
-    tasks.store.put(history, tasks.store.get(history) | {"used_at": time.time() + 20 * DAY})  # by another user
+    tasks.store.put(history, tasks.store.get(history) | {"used_at": time.time() + 20 * DAY})
     sweep(days=31)
     assert tasks.store.list("grant-session:")
     sweep(days=51)

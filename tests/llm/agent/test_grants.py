@@ -6,7 +6,7 @@ from typing import Annotated
 import pytest
 from pydantic import AfterValidator, BaseModel, Field
 
-from converge.app import App, current_call, tool
+from converge.app import App, TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import InvokeTool
@@ -225,3 +225,15 @@ async def test_a_handler_that_knows_no_grants_gets_no_call_beyond_one(converge_s
         await desk.context.wait_for_tasks([tasks.submit(Task(objective="Go.", constraints={"grants": [grant]}))])
     assert len(model.offered) == 3
     assert handled == expected
+
+
+async def test_a_session_s_history_belongs_to_its_first_user(app):
+    model = ScriptedProvider(lambda said: " ".join(message.content for message in said if message.role == "user"))
+    chat = app.add("desk", LLMAgent, model).options(session="shared")
+    async with app:
+        await chat.ask("before")
+        assert await chat.options(user="ann").ask("secret") == "before secret"
+        for other in (chat.options(user="bob"), chat):
+            with pytest.raises(TaskFailed, match="history of another user"):
+                await other.ask("what was said?")
+        assert await chat.options(user="ann").ask("more") == "before secret more"

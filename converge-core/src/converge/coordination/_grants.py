@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.store import TaskStore
     from converge.core._grants.chain import Charge, Grants, Use
     from converge.core.plain import Plain
+    from converge.core.store import Store
 
 REVOKED: Final = "grant-revoked:"
 TOTAL: Final = "grant-total:"
@@ -105,13 +106,7 @@ class GrantLedger:
 
     def ending(self, grants: Grants) -> str | None:
         """Return why the grants are no longer valid, or None."""
-        if grants.has_expired(time.time()):
-            return "the grant of this task has expired"
-        if (given_at := grants.given_at) is not None:
-            revocation = cast("Revocation | None", self._store.get(REVOKED + digest(grants.user)))
-            if revocation is not None and given_at <= revocation["at"]:
-                return "the grant of this task has been revoked"
-        return None
+        return ending_of(grants, self._store)
 
     def _charge(self, grants: Grants, use: Use, asker: Asker, *, counts: bool) -> str | None:
         """Add a call to all of its totals. If one would be exceeded, add it to none, and return why."""
@@ -166,10 +161,21 @@ class GrantLedger:
         """
         if isinstance(lane := record.get("tasks_in"), str):
             return bool(self._store.lanes(FIND).read([lane], 1))
-        if isinstance(session := record.get("session"), str):  # other users may keep its history alive
+        if isinstance(session := record.get("session"), str):  # `forget_user` finds the history by this record
             return bool(self._store.lanes(SESSION).read([history_lane(session)], 1))
         holder = record.get("holder")
         return isinstance(holder, str) and bool(self._store.versions_of([holder]))
+
+
+def ending_of(grants: Grants, store: Store) -> str | None:
+    """Return why the grants are no longer valid, or None. It only reads `store`."""
+    if grants.has_expired(time.time()):
+        return "the grant of this task has expired"
+    if (given_at := grants.given_at) is not None:
+        revocation = cast("Revocation | None", store.get(REVOKED + digest(grants.user)))
+        if revocation is not None and given_at <= revocation["at"]:
+            return "the grant of this task has been revoked"
+    return None
 
 
 def _revoked_at(now: float, lane: str, stored: Plain) -> Plain:

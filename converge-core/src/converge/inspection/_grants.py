@@ -6,7 +6,7 @@ import logging
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.coordination._grants import refusals_in
+from converge.coordination._grants import ending_of, refusals_in
 from converge.core._grants.chain import GRANTS, Grants, check_grants
 from converge.core._store.task_layout import refusals_key
 from converge.core._store.updates import UNREADABLE, read_some
@@ -30,7 +30,20 @@ def describe_grants(store: VersionedStore, tree: Sequence[TaskRecord], limit: in
         return {}
     refusals = sorted(_refusals(store, granted), key=itemgetter("at"))
     latest = refusals[-max(limit, _LEAST_LIMIT) :]
-    return {"grants": _chain(tree[0]), "refusals": {"items": latest, "omitted": len(refusals) - len(latest)}}
+    chain = _chain(tree[0])
+    return {
+        "grants": chain,
+        "grants_ended": _ending(store, tree[0]) if chain else None,
+        "refusals": {"items": latest, "omitted": len(refusals) - len(latest)},
+    }
+
+
+def _ending(store: VersionedStore, task: TaskRecord) -> str | None:
+    try:
+        return ending_of(Grants.of(task.constraints[GRANTS]), store)
+    except UNREADABLE as error:  # `store check` reports it
+        _log.warning("ignoring the revocation for task %s: %s", task.id, error)
+        return None
 
 
 def _chain(task: TaskRecord) -> list[dict[str, Any]]:

@@ -21,7 +21,8 @@ from converge.app._options import seconds_of
 from converge.app._replaying import called_directly, current_replay
 from converge.app._writes import outlast_outage
 from converge.coordination._grants import Asker
-from converge.core._grants.chain import GRANTS
+from converge.coordination.errors import TaskConflict
+from converge.core._grants.chain import GRANTS, inherit_grants
 from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
@@ -189,17 +190,24 @@ class Journal:
         return ForeignCall(name, arguments).refusal(ledger, call._chain, asker, counts=counts)
 
     async def load_session(self) -> Plain:
-        """Return what the earlier tasks of this task's session have saved; None for the first, or without a session."""
+        """Return what the earlier tasks of this task's session have saved; None for the first, or without a session.
+
+        Raises `GiveUp` if they have worked for another user.
+        """
         from converge.coordination._sessions import load_state  # as above
 
         writer, task = self._replay.writer, self._replay.attempt.task
-        return await writer.on_store(load_state, writer.tasks, task) if "session" in task.constraints else None
+        try:
+            return await writer.on_store(load_state, writer.tasks, task) if "session" in task.constraints else None
+        except TaskConflict as conflict:
+            raise GiveUp(str(conflict)) from None
 
     async def _load_session_of(self, capability: str, session: str) -> Plain:
         """Like `load_session`, for a session in which this task has asked another agent."""
         from converge.coordination._sessions import load_state  # as above
 
         writer, task = self._replay.writer, Task(required_capabilities=[capability], constraints={"session": session})
+        inherit_grants(task, current_call()._grants)
         return await writer.on_store(load_state, writer.tasks, task)
 
     async def save_session(self, state: Plain) -> None:

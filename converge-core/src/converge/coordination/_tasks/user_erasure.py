@@ -91,7 +91,7 @@ class UserErasure:
         return holders
 
     def _erase_histories(self) -> int:
-        """Erase the histories that have turns of the user, and return their number. Other users' tasks stay."""
+        """Erase the histories that have turns of the user, and return their number."""
         count = 0
         for key, record in self._forgetting.values(self._tasks.store.list(sessions_prefix(self._user))):
             session = record.get("session")
@@ -101,7 +101,7 @@ class UserErasure:
                 # Its agent would save the history again.
                 self._left |= dict.fromkeys(still_open, _TURN_IS_OPEN.format(session))
             else:
-                count += self._forgetting.forget_histories(session, record.get("turns", []))
+                count += self._forgetting.forget_histories(self._user, session, record.get("turns", []))
         return count
 
     def _erase_pool_calls(self, ended: Collection[str], holders: Mapping[str, str], now: float) -> None:
