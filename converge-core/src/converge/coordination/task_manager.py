@@ -973,6 +973,10 @@ class TaskManager:
         """Update the submitted Task objects without following the store. Return whether any were open."""
         return self._cache.refresh_submitted()
 
+    def _own_claim(self, agent_id: str, task_id: str) -> Claim | None:
+        """Return the claim on one task among `claims_of`, if any. Never blocks."""
+        return self._cache.claims.held(agent_id, task_id)
+
     def _own_records(self, agent_id: str) -> list[TaskRecord]:
         """Return the records of `claims_of`, without their large inputs. Never blocks."""
         return self._cache.claims.records_of(agent_id)

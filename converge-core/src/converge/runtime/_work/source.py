@@ -260,7 +260,8 @@ class TaskSource:
 
     def claims_among(self, tasks: Iterable[Held]) -> set[tuple[str, int]]:
         """Return the id and attempt of each of `tasks` that the agent still holds."""
-        claims = {(task.id, task.attempt) for task in tasks if task.assigned_to == self._agent.id}
+        agent_id = self._agent.id  # a property, which would be called for each open chat (benchmarks/agents.py)
+        claims = {(task.id, task.attempt) for task in tasks if task.assigned_to == agent_id}
         return claims & self._claims() if claims else claims
 
     async def work_on(self, answer: Awaitable[object], claims: set[tuple[str, int]]) -> object:

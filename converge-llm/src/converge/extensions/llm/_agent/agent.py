@@ -335,7 +335,8 @@ class LLMAgent(Host):
 
     async def _decide(self, messages: Sequence[Message], tasks: Sequence[Task]) -> list[Decision]:
         pending = [task for task in tasks if task.assigned_to is None]
-        held = [task for task in tasks if task.assigned_to == self.id]
+        own_id = self.id  # a property, which would be called for each open chat (benchmarks/agents.py)
+        held = [task for task in tasks if task.assigned_to == own_id]
         self._held_ids = [task.id for task in held]
         has_jobs = self._context is not None and not self._overrides_decide
         self._take_news(messages, pending)
@@ -372,7 +373,9 @@ class LLMAgent(Host):
                 self._work[key] = before.get(key) or self._begin(task)
             except ValueError as error:
                 self._decisions.append(FailTask(task.id, str(error), retry=False))
-        groups: list[list[Talk]] = [[*self._work.values()], *([] for _ in range(self.concurrency - 1))]
+        # Only messages fill the other groups, and `concurrency` may be in the thousands (benchmarks/agents.py).
+        other_groups = min(self.concurrency - 1, len(self._mail))
+        groups: list[list[Talk]] = [[*self._work.values()], *([] for _ in range(other_groups))]
         places: dict[object, int] = {}  # the messages of one history stay in order
         for talk in self._mail:
             sender = None if talk.message is None or self._records.window.shared else talk.message.sender
