@@ -51,14 +51,26 @@ def tls_context() -> ssl.SSLContext:
     return context
 
 
-def http_options(base_url: str | None, max_bytes: int) -> dict[str, Any]:
-    """Arguments for an `httpx2.AsyncClient`. Compression is off: a few bytes could expand to gigabytes."""
-    options: dict[str, Any] = {}
+def has_default_http_client(client: object) -> bool:
+    """Return whether a client of OpenAI's or Anthropic's library was made without `http_client`.
+
+    The libraries have no public way to tell. If they rename these private names, each call connects again.
+    """
+    return type(getattr(client, "_client", None)).__name__ == "AsyncHttpxClientWrapper"
+
+
+def pool_options(base_url: str | None) -> dict[str, Any]:
+    """Return the arguments for an `httpx2.AsyncClient` that concern only its pool of connections."""
+    options: dict[str, Any] = {"verify": tls_context()}
     if base_url is not None and base_url.startswith("http://"):  # llama.cpp closes a connection after a stream
         options["limits"] = importlib.import_module("httpx2").Limits(max_keepalive_connections=0)
-    return options | {
+    return options
+
+
+def http_options(base_url: str | None, max_bytes: int) -> dict[str, Any]:
+    """Arguments for an `httpx2.AsyncClient`. Compression is off: a few bytes could expand to gigabytes."""
+    return pool_options(base_url) | {
         "trust_env": not is_on_loopback(base_url),  # a proxy cannot reach this machine by that name
-        "verify": tls_context(),
         "headers": {"Accept-Encoding": "identity"},
         "event_hooks": {"response": [partial(_limit_response, max_bytes)]},
     }

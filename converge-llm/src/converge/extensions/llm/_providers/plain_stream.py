@@ -1,0 +1,60 @@
+"""Streams a reply through `client.post` of OpenAI's or Anthropic's library, with plain dicts in both directions.
+
+The libraries' `create` inspects the type of every message of the history, and builds a model for every token. Without
+that, a message costs 8 Python calls instead of 129. The large turn of `benchmarks/agents.py` shows the gain.
+"""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import suppress
+from types import FunctionType
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Mapping
+    from types import ModuleType
+
+
+def is_instrumented(library: ModuleType, client: object, resource: object) -> bool:
+    """Return whether a tracer or a mock has replaced a method that `resource.create` goes through.
+
+    Such a wrapper has to see each call, and expects the library's own arguments and models.
+    """
+    folder = library.__path__[0]
+    for owner, name in ((resource, "create"), (client, "post"), (client, "request")):
+        method = inspect.getattr_static(owner, name, None)
+        # A proxy of wrapt passes `isinstance`, and `functools.wraps` copies all but the code.
+        if type(method) is not FunctionType or not method.__code__.co_filename.startswith(folder):
+            return True
+    return False
+
+
+def open_plain_stream(
+    library: ModuleType,
+    client: Any,  # noqa: ANN401  # a client of `library`
+    path: str,
+    arguments: Mapping[str, Any],
+    *,
+    encodes: bool,
+    **options: object,
+) -> Awaitable[Any]:
+    """Send what `create(**arguments, stream=True)` would, with the library's request `options`.
+
+    If it `encodes`, the client gets the body as bytes. The client of a cloud needs a dict, to find the model in it.
+    """
+    body = {**arguments, "stream": True}
+    options["headers"] = body.pop("extra_headers")
+    if "timeout" in body:
+        options["timeout"] = body.pop("timeout")
+    extra_body = body.pop("extra_body")
+    request: dict[str, object] = {"body": body, "options": options | {"extra_json": extra_body}}
+    if encodes:
+        with suppress(TypeError, UnicodeError):  # left to the library, which also knows a subclass of float or `omit`
+            request = {"content": msgspec.json.encode(body | extra_body), "options": options}
+    call: Awaitable[Any] = client.post(
+        path, **request, cast_to=object, stream=True, stream_cls=library.AsyncStream[object]
+    )
+    return call
