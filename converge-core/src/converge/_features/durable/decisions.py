@@ -68,7 +68,7 @@ async def execute(
     """
     attempt = replay.attempt
     assert attempt.context._decisions is not None  # a runtime has started this job
-    if attempt.stream is not None:  # a tool writes to the stream too
+    if attempt.stream is not None and not attempt.shares_stream:  # a tool appends with a writer of its own
         await attempt.stream.flush()
     decision = _bound(replay, call, decision)
     tool = _StandIn(decision, body, foreign) if body is not None and isinstance(decision, InvokeTool) else None

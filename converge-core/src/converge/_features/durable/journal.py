@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import asynccontextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overload
 
@@ -34,7 +35,7 @@ from converge.runtime._agent.grants import ForeignCall
 from converge.runtime._work.origins import Origin, origin_of, with_origin
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
     from datetime import timedelta
 
     from converge._features.durable.identity import Call
@@ -132,6 +133,33 @@ class Journal:
             raise TypeError(f"a body stands in for a tool, so it needs an InvokeTool, not {type(decision).__name__}")
         call = self._replay.identify(Request("step", _name_of(decision), None, key))
         return self._execute(call, decision, body, approval)
+
+    @asynccontextmanager
+    async def _sharing_commits(self) -> AsyncIterator[None]:
+        """Store the result of each step of the block in one commit with the beginning of the next call.
+
+        That halves the journal's commits in an agent's turn (benchmarks/agents.py). A result is stored before the next
+        call takes effect and before the block ends, but the block sees it earlier. So this is only for code that has
+        no effects between its calls, and never for the body of a user's workflow.
+        """
+        replay = self._replay
+        replay.shares_commits = True
+        try:
+            yield
+        except Exception:
+            await replay.writer.flush()
+            raise
+        finally:
+            replay.shares_commits = False
+            replay.attempt.shares_stream = False
+        await replay.writer.flush()
+
+    def _share_stream(self, *, is_shared: bool) -> None:
+        """Within `_sharing_commits`, set whether decisions may run before the emitted items are stored.
+
+        That saves a commit for each tool call (benchmarks/agents.py). A crash may lose what a step has just emitted.
+        """
+        self._replay.attempt.shares_stream = is_shared
 
     def _has_begun(self, name: str, key: str) -> bool:
         """Return whether an earlier attempt has begun to `execute` a decision of the class `name` as the step `key`."""
@@ -446,6 +474,8 @@ def _may_overlap(replay: Replay, call: Call) -> bool:
     Not after a race or a condition: if the record were lost, the replay could take the other path as well. Nor if the
     step may have to be taken back.
     """
+    if replay.shares_commits:  # the result of the step before is in the same commit
+        return False
     if replay.may_race or not replay.writer.has_just_written or call.compensation or call.undos:
         return False
     site = call.site

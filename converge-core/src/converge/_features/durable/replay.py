@@ -80,6 +80,8 @@ class Replay:
         self.last_site: Site | None = None
         """That of the latest step to begin."""
         self.is_closing = False
+        self.shares_commits = False
+        """Whether the body is within `Journal._sharing_commits`."""
 
     def _recorded_facts(self) -> Facts:
         facts = Facts({**self.entries, **self.marks})
@@ -370,12 +372,19 @@ class Replay:
                 entry = {**self.entries[call.slot]}
                 if task in body.looking:
                     body.looking[task] = entry.get("due", 0.0)
-                await self.writer.flush()
+                if not (self.shares_commits and self._may_return_early(call)):
+                    await self.writer.flush()
                 if fetch is not None:
                     await fetch(entry)
                 return entry
         finally:
             del body.awaiting[task]
+
+    def _may_return_early(self, call: Call) -> bool:
+        """Return whether a body that `shares_commits` may see the outcome of `call` while that is being stored."""
+        if self.may_race:  # another branch may have effects between its calls
+            return False
+        return call.kind == "step" and not self.has_failed(call.slot)
 
     async def _stop_if_lost(self) -> None:
         """A cancel or a release ends what the attempt waits for. The next one must not replay that as an outcome."""

@@ -12,6 +12,7 @@ from converge.app._background import has_green_threads, running_loop
 from converge.app._replaying import is_dry_run, replay_id
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
+from converge.core.plain import pack, unpack_own
 from converge.core.task import Task, TaskState
 from converge.runtime._work.job import NO_TASK, Attempt, RemoteJob, current_job
 
@@ -50,7 +51,10 @@ def emit(item: object) -> Awaitable[None]:
     Raises `RuntimeError` outside a task, `TypeError` for an item that cannot be stored, and `ValueError` for one over
     256 KiB. Beyond 1,000,000 items or 64 MiB, later calls raise `ValueError` and the attempt fails.
     """
-    value = as_plain(item, "the item")
+    try:  # the packer checks and copies a token without a walk in Python (benchmarks/agents.py)
+        value = unpack_own(pack(item))
+    except TypeError:
+        value = as_plain(item, "the item")
     if is_dry_run():
         return _Done()
     job = current_job.get()
