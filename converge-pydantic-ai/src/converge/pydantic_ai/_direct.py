@@ -251,10 +251,11 @@ def _translated(error: Exception, model: Model) -> ProviderError:
         problem = provider_error(error.__cause__, asked=model.model_id, key=_key(model))
     if type(problem) is ProviderError and isinstance(error, errors.ModelConnectionError):
         kind = ProviderTimeout if isinstance(error, errors.ModelTimeoutError) else Overloaded
-    if not isinstance(problem, kind | RateLimited):  # some vendors report used-up credit as a bad request
+    # The vendor's words go before its status: some report used-up credit, or a wrong key, as a bad request.
+    if problem._fault is None and not isinstance(problem, kind | RateLimited):
         problem = kind(str(problem), status=problem.status)
     if isinstance(problem, RateLimited | Overloaded) and isinstance(error, errors.ModelAPIError):
-        problem.retry_after = error.retry_after
+        problem.retry_after = problem.retry_after if error.retry_after is None else error.retry_after
     return problem
 
 

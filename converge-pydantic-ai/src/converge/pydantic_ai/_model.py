@@ -65,6 +65,8 @@ def reply_of(response: ModelResponse) -> Reply:
         cached_tokens=used.cache_read_tokens,
         cache_write_tokens=used.cache_write_tokens,
     )
+    # Pydantic AI names its counts as genai-prices does.
+    usage._attach_reported(used.cost, vars(used), response.provider_details or {})
     text = "".join(part.content for part in response.parts if isinstance(part, TextPart))
     finish = "tool_calls" if response.tool_calls else "stop"
     if response.state in ("incomplete", "interrupted"):

@@ -51,6 +51,7 @@ class PydanticAIProvider(BlockingChat):
         self.timeout_sec = timeout_sec
         self.max_output_tokens = None if isinstance(model, str) else (model.settings or {}).get("max_tokens")
         self._given = model
+        self._model_url: str | None = None  # selects the list prices
         self._models: WeakKeyDictionary[asyncio.AbstractEventLoop, Model] = WeakKeyDictionary()
         with suppress(KeyMissing):  # a fallback may stand in for this provider
             self.check_ready()
@@ -66,7 +67,7 @@ class PydanticAIProvider(BlockingChat):
         """Raise `KeyMissing` if the vendor's key is not set. The vendor is not asked whether it is valid."""
         from converge.pydantic_ai._direct import load_model
 
-        load_model(self._given)
+        self._model_url = load_model(self._given).base_url
 
     async def complete(
         self,

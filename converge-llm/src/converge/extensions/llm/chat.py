@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from attrs import field, frozen
 
+from converge.extensions.llm._budgets.bill import Billed
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
@@ -34,8 +36,11 @@ class ToolCall:
 
 
 @frozen
-class Usage:
-    """Token counts of a call as reported by the vendor, or 0 if unreported. Input includes cached tokens."""
+class Usage(Billed):
+    """Token counts of a call as reported by the vendor, or 0 if unreported.
+
+    Input includes cached tokens, and output includes the model's thinking.
+    """
 
     input_tokens: int = 0
     output_tokens: int = 0

@@ -18,6 +18,8 @@ ConvergeError
 
 from __future__ import annotations
 
+from typing import Literal, TypeAlias
+
 from converge.core.errors import ConvergeError
 
 __all__ = [
@@ -34,6 +36,9 @@ __all__ = [
     "ScriptExhausted",
 ]
 
+_Fault: TypeAlias = Literal["key", "model", "credit", "rate", "request", "reply"]
+"""What a vendor blames for an error. "model" is the model's name; "reply" is a slip in what the model has written."""
+
 
 class ProviderError(ConvergeError):
     """The base class. `status` is the HTTP status of the response, None if there was no response.
@@ -42,7 +47,7 @@ class ProviderError(ConvergeError):
     request.
     """
 
-    _is_about_credit = False  # as the body of the response says, whatever its message
+    _fault: _Fault | None = None  # as the body of the response says, whatever its status
 
     def __init__(self, text: str, *, status: int | None = None) -> None:
         super().__init__(text)

@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 def report_outage(failure: ProviderError | None, agent: Agent | None = None) -> None:
     """Report `failure`, unless other requests may well succeed."""
-    if failure is None:
+    if failure is None or failure._fault == "request":
         return
     status, is_temporary = f" (HTTP {failure.status})" if failure.status else "", False
-    if failure._is_about_credit or has_no_credit(failure):
+    if has_no_credit(failure):
         reason = f"its account with the model's vendor has no credit left{status}; add credit"
     elif isinstance(failure, KeyMissing):
         reason = "it has no API key for its model; set one, and restart the run"
-    elif failure.status in (401, 403):
+    elif failure._fault == "key" or failure.status in (401, 403):
         reason = f"the model's vendor refuses its API key{status}; check the key and its permissions"
-    elif failure.status == 404:
+    elif failure._fault == "model" or failure.status == 404:
         reason = f"the vendor does not know its model{status}; check the model's name and the base URL"
     elif isinstance(failure, RateLimited):
         reason, is_temporary = f"it has reached the rate limit of the model's vendor{status}", True
