@@ -1,20 +1,21 @@
-"""One call of a marked tool: what identifies it, and what the next attempt needs in its place."""
+"""One call of a marked tool: where its result is stored, and what the next attempt needs in its place.
+
+A result is stored in a slot, which is named by `key_text` and by how many calls with that text came before. Unequal
+calls can have the same text, and can come in another order next time. So before a call first runs, it claims its slot,
+and notes that slot under its exact identity. A call whose slot belongs to another one uses a spare key.
+"""
 
 from __future__ import annotations
 
 import inspect
-import json
 import logging
-import sys
-from dataclasses import is_dataclass
-from datetime import date, time, timedelta
-from enum import Enum
-from numbers import Number
-from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Final, TypedDict
-from uuid import UUID
+from copy import copy
+from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
 from converge.app import Memo, attempt_state
+from converge.extensions.llm._relay.call_identity import identify
+from converge.extensions.llm._relay.fingerprint import Fingerprint
+from converge.extensions.llm._relay.key_text import key_text, omits_data
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,21 +33,41 @@ class StoredCall(TypedDict):
 
 
 class MarkedCall:
-    """A call that has not begun. Create it in the context of its task. `store` and `memo.get` block."""
+    """A call that has not begun. Create it in the context of its task. `load` and `store` block."""
 
     def __init__(self, tool: Callable[..., object], key: str, args: tuple[object, ...], kwargs: dict[str, Any]) -> None:
-        arguments = inspect.signature(tool).bind(*args, **kwargs).arguments
-        arguments.pop("self", None)
+        call = inspect.signature(tool).bind(*args, **kwargs)
+        arguments = {name: value for name, value in call.arguments.items() if name != "self"}
+        identity, self._counted_arguments = identify(tool, key, call)
         self.name = tool.__name__
-        self.memo = Memo("once", [self.name, key, _as_text(arguments)])
+        self._slot = Memo("once", [self.name, key, key_text(arguments)])
+        self._claim = Memo("once-claim", self._slot.key)  # holds the key of the owner's `_location`
+        self._location = Memo("once-location", [self.name, key, identity])  # holds the key of the result
+        self._spare = Memo("once-spare", self._location.key)
+        self.memo = copy(self._slot)  # holds the result; `load` sets its key
         states = (getattr(argument, name, None) for argument in arguments.values() for name in _STATE_ATTRIBUTES)
         self._state: Any = next((state for state in states if hasattr(state, "__setitem__")), {})
-        self._before = {name: _as_text(value) for name, value in self._state_items().items()}
+        self._before = {name: Fingerprint(value).digest for name, value in self._state_items().items()}
+
+    def load(self) -> StoredCall | None:
+        """Give `memo` the key that this call has in all attempts, and return the outcome of an earlier one, if any."""
+        key = self._location.get()
+        if key is None:
+            key = self._claim_key()
+            keep(self._location, key)
+        self.memo.key = key
+        return cast("StoredCall | None", self.memo.get())
+
+    def release(self) -> None:
+        """Let the next equal call take the place of this one, which has failed."""
+        # The first two are named after the others, so they have to be free before another thread takes those.
+        for memo in (self._claim, self._spare, self._slot, self._location):
+            memo.release()
 
     def store(self, result: object) -> None:
         """Keep the outcome of the call, which has returned `result`."""
         after = self._state_items()
-        changed = {name: value for name, value in after.items() if _as_text(value) != self._before.get(name)}
+        changed = {name: value for name, value in after.items() if Fingerprint(value).digest != self._before.get(name)}
         stored = StoredCall(result=result, changed=changed, removed=[*self._before.keys() - after.keys()])
         try:
             keep(self.memo, stored)
@@ -62,6 +83,20 @@ class MarkedCall:
             del self._state[name]
         return stored["result"]
 
+    def _claim_key(self) -> str:
+        if (owner := self._claim.get()) is not None:
+            return self._slot.key if owner == self._location.key else self._spare.key
+        is_stored_by_0_4 = self._slot.get() is not None  # which makes no claims
+        if is_stored_by_0_4 and omits_data(self._counted_arguments):
+            _log.warning(
+                "%s runs again: Converge 0.4 ignored a part of its arguments, so the stored result may be that of "
+                "another call; check whether its effect has happened twice",
+                self.name,
+            )
+            return self._spare.key
+        keep(self._claim, self._location.key)
+        return self._slot.key
+
     def _state_items(self) -> dict[str, object]:
         state = self._state.to_dict() if hasattr(self._state, "to_dict") else self._state
         return {**state} if isinstance(state, dict) else {}
@@ -76,24 +111,3 @@ def keep(memo: Memo, value: object) -> None:
     except Exception:  # noqa: BLE001  # a store may raise anything
         if attempt_state() != "lost":  # the process of a cancelled task cannot reach the store
             _log.exception("a reply or a result could not be stored, so the next attempt repeats its call")
-
-
-def _as_text(value: object) -> str:
-    try:
-        return json.dumps(value, sort_keys=True, default=_described)
-    except (TypeError, ValueError):  # keys that JSON does not have, or a cycle
-        return ascii(value)
-
-
-def _described(argument: Any) -> object:  # noqa: ANN401  # what JSON does not have
-    """Return what the model has chosen. An object that a framework adds, such as its context, differs in each run."""
-    kind = type(argument)
-    if isinstance(argument, date | time | timedelta | Enum | Number | PurePath | UUID | bytes):
-        return str(argument)
-    if isinstance(argument, set | frozenset):
-        return sorted(map(str, argument))
-    is_of_library = "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
-    if hasattr(kind, "model_fields") or (is_dataclass(kind) and not is_of_library):
-        names = getattr(kind, "model_fields" if hasattr(kind, "model_fields") else "__dataclass_fields__")
-        return {name: getattr(argument, name) for name in names}
-    return kind.__name__

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -32,6 +32,9 @@ def once(tool: _Tool, *, key: str = "") -> _Tool:
     parallel runs a `key`, or they may swap the results of equal calls. A call that raises, or that a crash interrupts,
     runs again with the same `current_call().once_key`. What a call changes in the `state` or `session_state` of a
     context among its arguments is kept too. Outside a task, the tool just runs.
+
+    Every value that a task could take counts as an argument. A framework's context does not, and any other object is
+    ignored with one warning.
     """
     if not inspect.isroutine(tool) or inspect.isgeneratorfunction(tool) or inspect.isasyncgenfunction(tool):
         raise TypeError(
@@ -42,17 +45,19 @@ def once(tool: _Tool, *, key: str = "") -> _Tool:
 
     def run(*args: object, **kwargs: object) -> object:
         with _running(MarkedCall(tool, key, args, kwargs)) as call:
-            if (stored := call.memo.get()) is not None:
+            if (stored := call.load()) is not None:
                 return call.replay(stored)
-            result = tool(*args, **kwargs)
+            with _as_current(call):
+                result = tool(*args, **kwargs)
             call.store(result)
             return result
 
     async def run_async(*args: object, **kwargs: object) -> object:
         with _running(MarkedCall(tool, key, args, kwargs)) as call:
-            if (stored := await asyncio.to_thread(call.memo.get)) is not None:
+            if (stored := await asyncio.to_thread(call.load)) is not None:
                 return call.replay(stored)
-            result = await cast("Any", tool)(*args, **kwargs)
+            with _as_current(call):
+                result = await cast("Any", tool)(*args, **kwargs)
             await asyncio.to_thread(call.store, result)
             return result
 
@@ -85,11 +90,14 @@ def _running(call: MarkedCall) -> Iterator[MarkedCall]:
         _require_listed(call.name)
     called_tools.get(set()).add(call.name)
     try:
-        with calling(evolve(current_call(), tool=call.name, once_key=call.memo.key)):
-            yield call
+        yield call
     except BaseException:
-        call.memo.release()  # if the model tries again, the next attempt finds that result at its first try
+        call.release()  # if the model tries again, the next attempt finds that result at its first try
         raise
+
+
+def _as_current(call: MarkedCall) -> AbstractContextManager[object]:
+    return calling(evolve(current_call(), tool=call.name, once_key=call.memo.key))
 
 
 def _require_listed(name: str) -> None:
