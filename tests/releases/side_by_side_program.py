@@ -17,9 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from converge.app import App, Member, TaskFailed, receive
+from converge.app import App, Member, TaskFailed, receive, tool
 from converge.core.task import TaskState
-from converge.extensions.llm import LLMAgent, ScriptedProvider
+from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.inspection import StoreView
 
 SIDE = os.environ["SIDE"]  # "old" or "new"
@@ -320,6 +320,43 @@ class Chat(Scenario):
             "model reads north NORTH east",
             "model reads north NORTH east EAST south",
         )
+
+
+@tool
+async def book(name: str, leg: int) -> None:
+    if leg == 1:
+        await hang_until_the_handover(name)
+    do(name, f"book {leg}")
+
+
+async def booking_model(messages):
+    """Book two legs of the trip `<NAME>`, one after the other."""
+    request = next(message.content for message in messages if message.role == "user")
+    name = re.search(r"<(\S+)>", request)[1]
+    booked = sum(message.role == "tool" for message in messages)
+    do(name, f"model sees {booked}")
+    if booked == 2:
+        return "booked"
+    return Reply("", (ToolCall(f"call{booked}", "book", {"name": name, "leg": booked}),), finish="tool_calls")
+
+
+booker = app.add("booker", LLMAgent, ScriptedProvider(booking_model), tools=[book], concurrency=4)
+
+
+class TurnWithTools(Scenario):
+    """The handover interrupts the second tool call. The recorded replies and the first result are replayed."""
+
+    def begin(self):
+        handle = booker.submit(f"<{self.name}>")
+        self.wait_for_effect("hang")
+        return handle.id
+
+    def take_over(self, task_id):
+        self.wait_for_end(task_id)
+
+    def check(self, task_id):
+        expect(booker.handle(task_id).result(0), "booked")
+        self.expect_effects("model sees 0", "book 0", "model sees 1", "book 1", "model sees 2")
 
 
 # The client
