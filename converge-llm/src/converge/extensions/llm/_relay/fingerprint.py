@@ -33,7 +33,6 @@ _TEXT_CLASSES: Final = (date, timedelta, Number, PurePath, UUID, UserString, ran
 _TEXT_PACKAGES: Final = ("ipaddress", "pydantic", "pydantic_core")  # addresses and URLs
 _BOOKKEEPING: Final = ("_attrs_cached_hash", "__orig_class__")
 _PYDANTIC_STATE: Final = ("__pydantic_fields_set__", "__pydantic_private__")
-_SCRIPTS: Final = ("__main__", "__mp_main__")
 
 
 class Fingerprint:
@@ -53,7 +52,8 @@ class Fingerprint:
         if id(value) in self._ancestors:
             return ["cycle", self._ancestors.index(id(value))]
         self._ancestors.append(id(value))
-        description = [_class_name(type(value)), self._content(value)]
+        # Without the module: a deploy that moves a class must not repeat the calls that took it.
+        description = [type(value).__name__, self._content(value)]
         self._ancestors.pop()
         return description
 
@@ -149,13 +149,3 @@ def _scalar_text(value: Any) -> str | None:  # noqa: ANN401  # any value
     if isinstance(value, (_TEXT_CLASSES, numpy_scalar)) or packages.intersection(_TEXT_PACKAGES):
         return str(value)
     return None
-
-
-def _class_name(kind: type) -> str:
-    module = kind.__module__
-    if module in _SCRIPTS:  # another worker may import the same file by its name
-        script = sys.modules[module]
-        module = script.__spec__.name if script.__spec__ else PurePath(getattr(script, "__file__", "")).stem
-    if module.startswith("pathlib."):  # Python 3.13 has these classes in a private module
-        module = "pathlib"
-    return f"{module}.{kind.__qualname__}"
