@@ -79,6 +79,25 @@ def test_a_bad_line_is_named_but_not_shown(converge, tmp_path, line):
     assert "secret" not in done.out + done.err
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["check", "doctor"])
+def test_the_other_commands_that_import_the_program_read_the_file(converge, tmp_path, command):
+    converge("init")
+    converge("submit", "add")
+    (tmp_path / "jobs.py").write_text(PROGRAM)
+    (tmp_path / ".env").write_text("SHOP_REGION=north")
+
+    def printed(*options):
+        line = [sys.executable, "-m", "converge.cli", command, *options]
+        done = subprocess.run(line, cwd=tmp_path, text=True, capture_output=True, check=False)
+        return done.stdout + done.stderr
+
+    assert "SHOP_REGION" in printed()
+    with_file = printed("--env-file", ".env")
+    assert "SHOP_REGION" not in with_file
+    assert "--env-file" not in with_file
+
+
 def test_a_missing_file_is_an_error(converge):
     done = converge("run", "--env-file", ".env")
     assert done.code == 2

@@ -13,6 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from converge.app import check_workflows
 from converge.application import find_config
+from converge.cli._env_file import env_file_option
 from converge.cli._options import json_option, store_option
 from converge.cli._output import console, counted, print_json, printable
 from converge.core.text import shorten_ids
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 @click.option("--only", multiple=True, metavar="NAME", help="Check only this workflow; may be repeated.")
 @click.option("--processes", type=click.IntRange(1, 256), help="For thousands of tasks.  [default: the CPUs, up to 4]")
 @click.option("--progress/--no-progress", default=None, help="Show a progress bar.  [default: on a terminal]")
+@env_file_option
 @json_option
 @store_option
 def check(
