@@ -98,6 +98,13 @@ def is_built_in_feature(plugin: PluginInfo) -> bool:
     return plugin.kind == "feature" and _normalized(plugin.distribution) == "converge-core"
 
 
+def gives_way(plugin: PluginInfo) -> bool:
+    """Return whether another distribution's plugin of the same name replaces `plugin`, instead of clashing with it."""
+    # Programs have providers of their own under these names, which earlier releases of converge-llm left free.
+    is_shared_name = plugin.name in ("deepseek", "gemini", "groq", "ollama", "openrouter")
+    return is_shared_name and _normalized(plugin.distribution) == "converge-llm"
+
+
 # ---- Scanning sys.path
 
 _METADATA = (".dist-info", ".egg-info", ".egg")

@@ -8,8 +8,19 @@ from typing import TYPE_CHECKING, Self
 import attrs
 
 from converge.plugins._building import check_options, options_of, prepare, read_table
-from converge.plugins._errors import PluginAmbiguous, PluginError, PluginUnknown, join_place
-from converge.plugins._installed import KINDS, Disabled, Installed, Kind, PluginInfo, as_kind, check_api, load, loaded
+from converge.plugins._errors import PluginAmbiguous, PluginError, PluginOptionsError, PluginUnknown, join_place
+from converge.plugins._installed import (
+    KINDS,
+    Disabled,
+    Installed,
+    Kind,
+    PluginInfo,
+    as_kind,
+    check_api,
+    gives_way,
+    load,
+    loaded,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Mapping
@@ -92,6 +103,8 @@ class PluginManager:
     def build(self, kind: str, table: Mapping[str, object] | str, *, where: str = "", **context: object) -> object:
         """Build the object that `table` describes: `{"use": name, …options}`, or a name alone.
 
+        The name of an LLM provider may bring its option `model`, as in "openai:gpt-5.4-mini".
+
         The options are checked against the attrs class that the driver names as `converge_options`. `context` are
         arguments that the caller has at hand; a driver gets those that it accepts, and an option set in the table
         overrides them. `where` is the place of the table in a configuration, for the error texts.
@@ -105,7 +118,7 @@ class PluginManager:
             return self.build(nested_kind, nested_table, **context)  # type: ignore[arg-type]  # read_table refuses other types
 
         try:
-            name, options = read_table(kind, table)
+            name, options = self._read(kind, table)
             call = prepare(kind, name, self.find(kind, name), options, context, build_nested)
         except PluginError as error:
             error.where = join_place(where, error.where)
@@ -123,7 +136,7 @@ class PluginManager:
         """
         kind = as_kind(kind)
         try:
-            name, options = read_table(kind, table)
+            name, options = self._read(kind, table)
             driver = self.find(kind, name)
             check_options(kind, name, driver, options)
         except PluginError as error:
@@ -202,6 +215,20 @@ class PluginManager:
 
         return check_plugins(self.list(kind), timeout)
 
+    def _read(self, kind: Kind, table: object) -> tuple[str, dict[str, object]]:
+        """Return the name of the plugin that `table` describes, and its options."""
+        name, options = read_table(kind, table)
+        may_have_model = kind == "llm_provider" and ":" in name
+        if not may_have_model or self._hooks().find(kind, name) is not None:  # a plugin's own name may have a colon
+            return name, options
+        vendor, _, model = name.partition(":")  # so may a model's, as in "ollama:qwen3:8b"
+        if not model or model != model.strip():
+            problem = f"{name!r} needs the name of a model right after the colon, without spaces"
+            raise PluginOptionsError(kind, vendor, problems=[("", problem)])
+        if "model" in options:
+            raise PluginOptionsError(kind, vendor, problems=[("model", f"{name!r} names a model too; remove one")])
+        return vendor, options | {"model": model}
+
     def _hooks(self) -> Hooks:
         if self._hooks_made is None:
             from converge.plugins._hooks import Hooks
@@ -219,14 +246,21 @@ class PluginManager:
         return load(enabled[0]) if enabled else None
 
     def _enabled(self, kind: Kind, name: str) -> tuple[PluginInfo, ...]:
-        return tuple(plugin for plugin in self._installed.named(kind, name) if self._disabled.reason(plugin) is None)
+        return tuple(plugin for plugin in self._installed.named(kind, name) if self._why_disabled(plugin) is None)
+
+    def _why_disabled(self, plugin: PluginInfo) -> str | None:
+        if gives_way(plugin):
+            for other in self._installed.named(plugin.kind, plugin.name):
+                if other != plugin and self._disabled.reason(other) is None:
+                    return f"the plugin of the same name in {other.distribution}"
+        return self._disabled.reason(plugin)
 
     def _with_state(self, plugin: PluginInfo) -> PluginInfo:
-        return attrs.evolve(plugin, disabled=self._disabled.reason(plugin))
+        return attrs.evolve(plugin, disabled=self._why_disabled(plugin))
 
     def _unknown(self, kind: Kind, name: str) -> PluginError:
         for plugin in self._installed.named(kind, name):
-            reason = self._disabled.reason(plugin)
+            reason = self._why_disabled(plugin)
             if reason:
                 return PluginUnknown(kind, name, disabled=reason, distribution=plugin.distribution)
         return PluginUnknown(kind, name, installed=sorted(self._names(kind)))

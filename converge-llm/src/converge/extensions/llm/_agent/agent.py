@@ -40,8 +40,8 @@ from converge.extensions.llm._agent.records import Records
 from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
 from converge.extensions.llm._agent.result import ResultType
 from converge.extensions.llm._agent.specialists import Handoff, Handoffs, Specialist, as_tool, asked_agents, handoffs_of
-from converge.extensions.llm._agent.tables import from_table, provider_of
-from converge.extensions.llm._providers.base import as_chat_provider, check_ready
+from converge.extensions.llm._agent.tables import from_table
+from converge.extensions.llm._providers.base import as_chat_provider, check_ready, provider_of
 from converge.extensions.llm.chat import Attachment, ChatProvider, LLMProvider, Reply, Usage
 from converge.plugins import plugin_field
 
@@ -64,14 +64,27 @@ _MIN_PROMPT_BYTES: Final = 2 * 1024
 _MAX_WAITING: Final = 64  # messages
 _PENDING_BYTES: Final = 10 * 1024
 _DEFAULT_BUDGET: Final = Budget()
+_NO_MODEL: Final = 'name a model, as in model="openai:gpt-5.4-mini", or give a provider'
+_TWO_MODELS: Final = 'give either model or provider; model="openai:gpt-5.4-mini" names both'
 _log = logging.getLogger(__name__)
+
+
+def _require_one_model(options: LLMAgentOptions, option: object, provider: object) -> None:
+    if provider is None and options.model is None:
+        raise ValueError(f"is missing; {_NO_MODEL}", option)  # as attrs' validators do, so the error has its place
+
+
+def _refuse_two_models(options: LLMAgentOptions, _field: object, model: object) -> None:
+    if model is not None and options.provider not in (None, model):
+        raise ValueError(_TWO_MODELS)
 
 
 @frozen(kw_only=True)
 class LLMAgentOptions:
     """The options of `use = "llm"` in a configuration; see `LLMAgent`, `DecisionRules`, `Budget`, `MemoryWindow`."""
 
-    provider: object = plugin_field("llm_provider")
+    model: object = plugin_field("llm_provider", default=None, validator=_refuse_two_models)
+    provider: object = plugin_field("llm_provider", default=None, validator=_require_one_model)
     system_prompt: str | None = None
     result: dict[str, Any] | None = None
     decisions: list[str] | None = None
@@ -90,11 +103,23 @@ class LLMAgentOptions:
     hidden: list[str] = field(factory=list)
     handoffs: list[Any] | dict[Any, str] = field(factory=list)
 
+    def __attrs_post_init__(self) -> None:
+        if self.provider is None:  # the `from_options` of a subclass reads only `provider`
+            object.__setattr__(self, "provider", self.model)
+
     def arguments(self) -> dict[str, Any]:
         """Return the `LLMAgent` arguments except identity and provider. Raises `ValueError` for an unknown decision."""
-        of_rules = ("provider", "decisions", "broadcast", "topics")
+        of_rules = ("model", "provider", "decisions", "broadcast", "topics")
         given = {one.name: getattr(self, one.name) for one in fields(LLMAgentOptions) if one.name not in of_rules}
         return given | {"rules": DecisionRules(self.decisions, broadcast=self.broadcast, topics=self.topics)}
+
+
+def _given_provider(provider: object, model: object) -> object:
+    if provider is None and model is None:
+        raise TypeError(f"LLMAgent has no provider; {_NO_MODEL}")
+    if provider is not None and model is not None:
+        raise TypeError(_TWO_MODELS)
+    return provider_of(provider) if model is None else provider_of(model, "model")
 
 
 class LLMAgent(Host):
@@ -114,6 +139,9 @@ class LLMAgent(Host):
 
     Arguments may be written as in a config file: the provider and tools by plugin name or as `{"use": name, …}`,
     `budget` and `memory` as dicts, and `decisions`, `broadcast` and `topics` in place of `rules`.
+
+    `model` names the vendor and the model, as in "anthropic:claude-sonnet-5-5". It takes all that `provider` takes;
+    give one of the two.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
     `native_calls=False`, or `calls_functions = False` on the provider, turns function calling off. `timeout_sec` limits
@@ -141,9 +169,10 @@ class LLMAgent(Host):
     def __init__(
         self,
         identity: Identity,
-        provider: LLMProvider | ChatProvider | str | dict[str, Any],
+        provider: LLMProvider | ChatProvider | str | dict[str, Any] | None = None,
         system_prompt: str | None = None,
         *,
+        model: LLMProvider | ChatProvider | str | dict[str, Any] | None = None,
         tools: Sequence[Tool | Specialist | str | dict[str, Any]] = (),
         handoffs: Handoffs = (),
         hidden: Collection[str] = (),
@@ -178,7 +207,7 @@ class LLMAgent(Host):
         self.hidden = tuple(hidden)
         self.tools = (*map(as_tool, tools), *handoffs_of(handoffs))  # a run builds those that are plugins
         self.rules = DecisionRules(decisions, broadcast=broadcast, topics=topics) if rules is None else rules
-        provider = cast("ChatProvider", provider_of(provider))
+        provider = cast("ChatProvider", _given_provider(provider, model))
         if self.answers_by_task is LLMAgent.answers_by_task:
             # A model that is offered the decision gets the pool's message, and so does a subclass's `decide`.
             kinds = () if self._overrides_decide else self.answers_by_task

@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 from attrs import fields_dict
 
 from converge.core.text import did_you_mean
-from converge.plugins import default_manager
 
 _T = TypeVar("_T")
 
@@ -24,10 +23,3 @@ def from_table(kind: type[_T], given: _T | Mapping[str, Any], argument: str) -> 
         hint = did_you_mean(str(key), known) or f" Its keys are {', '.join(known)}."
         raise TypeError(f"{argument} has no key {key!r}.{hint}")
     return kind(**given)
-
-
-def provider_of(given: object) -> object:
-    """Return the provider that a name or a table `{"use": name, …}` describes, and anything else as it is."""
-    if isinstance(given, str) or type(given) is dict:
-        return default_manager().build("llm_provider", given, where="provider")
-    return given

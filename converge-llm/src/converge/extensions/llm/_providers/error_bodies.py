@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final, Self
 
 from attrs import frozen
 
+from converge.extensions.llm.errors import _Fault
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
-
-    from converge.extensions.llm.errors import _Fault
 
 NO_CREDIT: Final = re.compile(
     r"credit balance|insufficient[_ ](quota|credit|balance)|billing[_ ](error|hard)|API usage limits?\b", re.IGNORECASE

@@ -1,0 +1,130 @@
+"""The vendors that speak OpenAI's Chat Completions, each with its own address and key.
+
+Users reach these classes by name, as in `model="groq:llama-3.3-70b-versatile"`.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, ClassVar, Final, Unpack
+from urllib.parse import urlsplit
+
+from attrs import field, frozen
+
+from converge.extensions.llm._providers.openai import OpenAIProvider
+from converge.extensions.llm._providers.vendor import VendorOptions, VendorSettings
+from converge.extensions.llm._providers.vendor_errors import NO_KEY
+
+if TYPE_CHECKING:
+    from openai import AsyncOpenAI
+
+    from converge.plugins import Secret
+
+_OLLAMA_PORT: Final = 11434
+
+
+@frozen
+class CompatibleOptions(VendorOptions):
+    """The options of a vendor that has no default model: give `model`, or write `"vendor:model"`."""
+
+    model: str = field(kw_only=True)
+
+
+class _CompatibleProvider(OpenAIProvider):
+    """Calls another vendor through OpenAI's library. Nothing of the user's account with OpenAI reaches that vendor."""
+
+    converge_options: ClassVar[type] = CompatibleOptions
+    _url_variable: ClassVar[str]
+    _url: ClassVar[str]
+    """The vendor's own address."""
+
+    def __init__(self, api_key: str | Secret | None, model: str, **settings: Unpack[VendorSettings]) -> None:
+        if settings.get("base_url") is None:
+            settings["base_url"] = self._default_url()
+        super().__init__(api_key, model, **settings)
+
+    def _default_url(self) -> str:
+        url = self._url_in_environment().rstrip("/")
+        if not url:
+            return self._url
+        # Other programs read these variables too, and some expect the host alone.
+        return url if urlsplit(url).path else url + urlsplit(self._url).path
+
+    def _url_in_environment(self) -> str:
+        return os.environ.get(self._url_variable, "")
+
+    def _default_key(self) -> str | None:
+        return None
+
+    def _connect(self, key: str) -> AsyncOpenAI:
+        client = super()._connect(key)
+        # The library takes these from OPENAI_ variables, and has no argument against that. A header may hold a key.
+        client.organization = None
+        client.project = None
+        client._custom_headers = {}
+        return client
+
+
+class GeminiProvider(_CompatibleProvider):
+    """Calls a model of Google's Gemini API. The key is `api_key`, `GEMINI_API_KEY` or `GOOGLE_API_KEY`."""
+
+    vendor = "gcp.gemini"
+    _key_variable = "GEMINI_API_KEY"
+    _url_variable = "GEMINI_BASE_URL"
+    _url = "https://generativelanguage.googleapis.com/v1beta/openai"
+    _limit_name = "max_tokens"
+
+    def _default_key(self) -> str | None:
+        return os.environ.get("GOOGLE_API_KEY", "").strip() or None
+
+
+class OpenRouterProvider(_CompatibleProvider):
+    """Calls a model through OpenRouter. The key is `api_key`, or `OPENROUTER_API_KEY`."""
+
+    vendor = "openrouter"
+    _key_variable = "OPENROUTER_API_KEY"
+    _url_variable = "OPENROUTER_BASE_URL"
+    _url = "https://openrouter.ai/api/v1"
+    _limit_name = "max_tokens"
+
+
+class DeepSeekProvider(_CompatibleProvider):
+    """Calls a DeepSeek model. The key is `api_key`, or `DEEPSEEK_API_KEY`."""
+
+    vendor = "deepseek"
+    takes_schema = False  # its API has no schema for a reply, so an agent takes a typed result through a function
+    _key_variable = "DEEPSEEK_API_KEY"
+    _url_variable = "DEEPSEEK_BASE_URL"
+    _url = "https://api.deepseek.com/v1"
+    _limit_name = "max_tokens"
+
+
+class GroqProvider(_CompatibleProvider):
+    """Calls a model at Groq. The key is `api_key`, or `GROQ_API_KEY`."""
+
+    vendor = "groq"
+    takes_schema = False  # few of its models take a schema for the reply, and none beside tools
+    _key_variable = "GROQ_API_KEY"
+    _url_variable = "GROQ_BASE_URL"
+    _url = "https://api.groq.com/openai/v1"
+    _limit_name = "max_completion_tokens"
+
+
+class OllamaProvider(_CompatibleProvider):
+    """Calls a model of Ollama, on this machine or at `OLLAMA_HOST`. Only its cloud needs a key, `OLLAMA_API_KEY`."""
+
+    vendor = "ollama"
+    _key_variable = "OLLAMA_API_KEY"
+    _url_variable = "OLLAMA_BASE_URL"
+    _url = f"http://localhost:{_OLLAMA_PORT}/v1"
+    _limit_name = "max_tokens"
+
+    def _url_in_environment(self) -> str:
+        url = super()._url_in_environment() or os.environ.get("OLLAMA_HOST", "")
+        if not url or "://" in url:
+            return url
+        has_port = url.rpartition(":")[2].isdigit()
+        return f"http://{url}" if has_port else f"http://{url}:{_OLLAMA_PORT}"
+
+    def _default_key(self) -> str | None:
+        return NO_KEY
