@@ -2,7 +2,7 @@
 
 from converge.app import App
 from converge.core.tools import tool
-from converge.extensions.llm import LLMAgent, OpenAIProvider
+from converge.extensions.llm import LLMAgent
 
 app = App()
 
@@ -13,7 +13,7 @@ def weather(city: str) -> str:
     return f"It is sunny in {city}."
 
 
-assistant = app.add("assistant", LLMAgent, OpenAIProvider(), tools=[weather])
+assistant = app.add("assistant", LLMAgent, "openai:gpt-5.4-mini", tools=[weather])
 
 if __name__ == "__main__":
     print(app.run(assistant.submit("What is the weather in Paris?")))

@@ -20,7 +20,7 @@ async def test_the_refund_waits_for_a_person(tmp_path, monkeypatch, capsys, capl
     program, sample_log = (next(block for block in blocks if block.language == kind) for kind in ("python", "text"))
     (tmp_path / "chat.py").write_text(program.text)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(llm, "AnthropicProvider", lambda: llm.ScriptedProvider(reply))
+    monkeypatch.setattr(llm.AnthropicProvider, "from_options", lambda options: llm.ScriptedProvider(reply))
     names = runpy.run_path("chat.py")
     app = names["app"]
     async with app.workers(), asyncio.timeout(30):

@@ -84,7 +84,7 @@ def test_the_agent_with_a_model_uses_its_tool(
             return str(json.loads(messages[-1].content))
         return Reply("", (ToolCall("1", "weather", {"city": "Paris"}),), finish="tool_calls")
 
-    monkeypatch.setattr(converge.extensions.llm, "OpenAIProvider", lambda: ScriptedProvider(reply))
+    monkeypatch.setattr(converge.extensions.llm.OpenAIProvider, "from_options", lambda _: ScriptedProvider(reply))
     (tmp_path / "model.py").write_text(program)
     runpy.run_path(str(tmp_path / "model.py"), run_name="__main__")
     assert capsys.readouterr().out == "It is sunny in Paris.\n"
