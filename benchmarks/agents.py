@@ -4,12 +4,14 @@
 
 streams  200 tasks send 30 tokens a second each to a reading process, and then stay open and silent. Needs redis-server
 far      the same with 200 tasks and with 3, when a round trip to the database takes 10 ms
-turn     sessions of 10 turns; each turn has 10 tool calls with results of 2 kB
+turn     10 tool calls with results of 2 kB, and an answer of 300 streamed tokens, over TLS; beside `create_agent`.
+         With 5 tools and 10 earlier messages, alone; and with 50 tools and 400 messages, 8 at once
 crowd    2,000 agents wait for a model at once
 leases   5,000 agents wait for a model for longer than a lease; none may call it twice
 
-Processor time is that of all processes but the model's stand-in, database included. For a turn and a crowd, that of
-a run without load is subtracted. The last line is JSON. Exit code 1 when a bar is missed.
+Processor time is that of all processes but the model's stand-in, database included. For a crowd, that of a run
+without load is subtracted. Turns are measured in a warm process: medians of 5 rounds of 8, with the entrants in turn.
+The last line is JSON. Exit code 1 when a bar is missed.
 """
 
 from __future__ import annotations
@@ -25,11 +27,13 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
+import trustme
 from _rig import HERE, Entrant, cpu, postgres
 from entrants._agents import AGENTS_PER_CLIENT, SILENT_SEC, TALK_SEC, TOKENS_PER_SEC
-from figures import Figure, header, report, summary
+from figures import Figure, compare, header, report, summary
 from latency import delayed
 
 if TYPE_CHECKING:
@@ -38,7 +42,10 @@ if TYPE_CHECKING:
     from _rig import Measures
     from local_postgres import LocalPostgres
 
-STREAMS, TURNS, CROWD, LARGE_CROWD = 200, 30, 2_000, 5_000
+STREAMS = 200
+CROWD = 2_000
+LARGE_CROWD = 5_000
+TURN_ROUNDS = 5
 START_SEC = 8  # for the reader to start and the tasks to begin
 SLOWING_SEC = 5
 
@@ -130,8 +137,36 @@ def beside_langgraph(title: str, server: LocalPostgres, function: str, count: in
     return Figure(f"processor ms {title} / LangGraph", *costs, costs[0] / costs[1], 1, True)
 
 
+@contextmanager
+def model_with_tls() -> Iterator[dict[str, str]]:
+    """Run the model's stand-in, and yield the environment in which an entrant finds and trusts it."""
+    authority = trustme.CA()
+    model = [sys.executable, str(HERE / "entrants/_model.py")]
+    with (
+        authority.cert_pem.tempfile() as trusted,
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.tempfile() as certificate,
+        serving(lambda port: [*model, port, "0", "0", certificate]) as port,
+    ):
+        yield {"RACE_MODEL": f"https://127.0.0.1:{port}/v1", "SSL_CERT_FILE": trusted, "no_proxy": "127.0.0.1"}
+
+
+def compare_turns(ours: Entrant, theirs: Entrant, *, tools: int, messages: int, at_once: int, bar: float) -> Figure:
+    title = f"ms a turn, {tools} tools, {messages} messages, {at_once} at once / LangGraph"
+    sides = [partial(entrant.call, "turn_ms", tools, messages, at_once) for entrant in (ours, theirs)]
+    return compare(title, bar, TURN_ROUNDS, *sides, at_most=True)
+
+
 def turn(server: LocalPostgres) -> Iterator[Figure]:
-    yield beside_langgraph("a turn with 10 tools", server, "turns", TURNS)
+    with (
+        model_with_tls() as environment,
+        Entrant("converge_turns", server) as ours,
+        Entrant("langgraph_turns", server) as theirs,
+    ):
+        environment |= {"RACE_RIG": str(HERE), "RACE_SERVER_PID": str(ours.server_pid), "LANGSMITH_TRACING": "false"}
+        ours.env |= environment
+        theirs.env |= environment
+        yield compare_turns(ours, theirs, tools=5, messages=10, at_once=1, bar=0.5)
+        yield compare_turns(ours, theirs, tools=50, messages=400, at_once=8, bar=0.3)
 
 
 def crowd(server: LocalPostgres) -> Iterator[Figure]:

@@ -2,7 +2,7 @@
 
     python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
 
-step       1,000 steps in a row that take 200 bytes and do nothing, timed inside the task, in turn with DBOS
+step       1,000 steps in a row that take 200 bytes and wait for 1 ms, timed inside the task, in turn with DBOS
 resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
 restarted  from the claim of a parked task to its next step, after 1,000 restarts or none; 25 times in each round
 sleeping   memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards

@@ -12,7 +12,6 @@ MODEL = os.environ.get("RACE_MODEL", "")
 TOKENS_PER_SEC, TALK_SEC = 30, 3
 SILENT_SEC = 15  # the polls slow down in the first 5; the rest has one renewal of each lease
 AGENTS_PER_CLIENT = 250  # the pool of the SDK's client walks over all its connections for each request
-_WORDS = ["".join(random.Random(n).choices("etaoinshrdlucmfwyp", k=2 + n % 7)) for n in range(3_000)]
 
 
 async def talk(start: float, send: Callable[[dict[str, Any]], Awaitable[object]]) -> None:
@@ -38,17 +37,6 @@ async def listen(streams: list[AsyncIterator[dict[str, Any]]]) -> dict[str, floa
     await asyncio.gather(*map(read, streams))
     assert len(arrivals) == len(streams) * TOKENS_PER_SEC * TALK_SEC
     return {"delay_ms": 1000 * statistics.median(at - due for at, due in arrivals), "last_at": arrivals[-1][0]}
-
-
-def look_up(number: int) -> str:
-    """Return 2 kB of text that compresses about as well as English."""
-    return " ".join(random.Random(number).choices(_WORDS, k=340))
-
-
-async def turns(count: int, turn: Callable[[str, str], Awaitable[object]]) -> None:
-    """Make one turn to warm up, and then `count` turns in sessions of 10."""
-    for number in range(-1, count):
-        assert await turn(f"session {number // 10}", f"question {number}") == "done"
 
 
 async def crowd(count: int, ask: Callable[[str], Awaitable[object]]) -> None:

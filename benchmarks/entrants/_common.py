@@ -21,6 +21,7 @@ Trips = list[tuple[float, float]]
 
 STORE = os.environ["RACE_STORE"]
 PAYLOAD = random.Random(0).randbytes(int(os.environ.get("RACE_BYTES", 200)) // 2).hex()
+STEP_WAIT_SEC = 0.001  # a step that never waits would share one commit between its beginning and its result
 _marks = os.open(os.environ["RACE_MARKS"], os.O_RDWR | os.O_APPEND | os.O_CREAT)
 
 

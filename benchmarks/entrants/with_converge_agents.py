@@ -5,16 +5,10 @@ from typing import Any
 
 import _agents
 
-from converge.app import App, tool
+from converge.app import App
 from converge.extensions.llm import Budget, LLMAgent, MemoryWindow, OpenAIProvider
 
 app = App()
-
-
-@tool
-async def lookup(number: int) -> str:
-    """Look it up."""
-    return _agents.look_up(number)
 
 
 def _add(name: str, **options: Any) -> Any:  # noqa: ANN401  # an agent
@@ -26,12 +20,6 @@ def _add(name: str, **options: Any) -> Any:  # noqa: ANN401  # an agent
 
 def setup() -> None:
     app.tasks.holders()  # creates the store
-
-
-async def turns(count: int) -> None:
-    helper = _add("helper", tools=[lookup])
-    async with app.workers():
-        await _agents.turns(count, lambda session, text: helper.options(session=session).ask(text))
 
 
 async def crowd(count: int, clients: int) -> None:

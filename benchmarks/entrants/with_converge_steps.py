@@ -1,11 +1,12 @@
 """Workflows with all defaults, for durable.py."""
 
+import asyncio
 import statistics
 import time
 from datetime import timedelta
 from typing import cast
 
-from _common import PAYLOAD, Timed, mark
+from _common import PAYLOAD, STEP_WAIT_SEC, Timed, mark
 
 from converge.app import App, emit, receive, restart, sleep
 from converge.core.task import TaskState
@@ -16,6 +17,7 @@ app = App()
 @app.step
 async def step(number: int, text: str) -> int:
     mark(text)
+    await asyncio.sleep(STEP_WAIT_SEC)
     return number
 
 

@@ -1,20 +1,23 @@
 """DBOS workflows with all defaults, for durable.py. The faster of its plain and async steps counts."""
 
 import asyncio
+import time
 
-from _common import PAYLOAD, STORE, Timed, mark
+from _common import PAYLOAD, STEP_WAIT_SEC, STORE, Timed, mark
 from dbos import DBOS
 
 
 @DBOS.step()
 def step(number: int, text: str) -> int:
     mark(text)
+    time.sleep(STEP_WAIT_SEC)
     return number
 
 
 @DBOS.step()
 async def async_step(number: int, text: str) -> int:
     mark(text)
+    await asyncio.sleep(STEP_WAIT_SEC)
     return number
 
 

@@ -3,7 +3,6 @@
 It calls the SDK in its cheapest way: without LangChain, without a stream, and without the SDK's walk over the messages.
 """
 
-import json
 import operator
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -16,9 +15,6 @@ import openai
 from _common import STORE
 from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver
 from langgraph.graph import END, START, StateGraph
-
-PARAMETERS = {"type": "object", "properties": {"number": {"type": "integer"}}, "required": ["number"]}
-TOOLS = [{"type": "function", "function": {"name": "lookup", "description": "Look it up.", "parameters": PARAMETERS}}]
 
 
 class State(TypedDict):
@@ -35,21 +31,15 @@ def _clients(count: int) -> list[openai.AsyncOpenAI]:
 
 
 @asynccontextmanager
-async def _graph(clients: int, **request: object) -> AsyncIterator[Callable[[str, str], Awaitable[str]]]:
+async def _graph(clients: int) -> AsyncIterator[Callable[[str, str], Awaitable[str]]]:
     sdks = cycle(_clients(clients))
 
     async def think(state: State) -> State:
-        body = {"messages": state["messages"], **request}
+        body = {"messages": state["messages"]}
         reply = await next(sdks).chat.completions.create(model="m", messages=[], extra_body=body)
         return {"messages": [reply.choices[0].message.model_dump(exclude_none=True)]}
 
-    async def act(state: State) -> State:
-        call = state["messages"][-1]["tool_calls"][0]
-        found = _agents.look_up(**json.loads(call["function"]["arguments"]))
-        return {"messages": [{"role": "tool", "tool_call_id": call["id"], "content": found}]}
-
-    builder = StateGraph(State).add_node(think).add_node(act).add_edge(START, "think").add_edge("act", "think")
-    builder.add_conditional_edges("think", lambda state: "act" if "tool_calls" in state["messages"][-1] else END)
+    builder = StateGraph(State).add_node(think).add_edge(START, "think").add_edge("think", END)
     async with AsyncPostgresSaver.from_conn_string(STORE) as saver:
         graph = builder.compile(saver)
 
@@ -64,11 +54,6 @@ async def _graph(clients: int, **request: object) -> AsyncIterator[Callable[[str
 async def setup() -> None:
     async with AsyncPostgresSaver.from_conn_string(STORE) as saver:
         await saver.setup()
-
-
-async def turns(count: int) -> None:
-    async with _graph(1, tools=TOOLS) as turn:
-        await _agents.turns(count, turn)
 
 
 async def crowd(count: int, clients: int) -> None:
