@@ -30,7 +30,11 @@ CALLS = {
     "flex": ("gpt-5", {"service_tier": "flex"}, 1125),
     "priority": ("gpt-5", {"service_tier": "priority"}, 4500),
     "audio": ("gemini-2.0-flash", {"prompt_tokens_details": {"audio_tokens": 1000}}, 700 + 40),
-    "cached audio": ("gemini-2.0-flash", {"prompt_tokens_details": {"audio_tokens": 1000, "cached_tokens": 500}}, 477.5),
+    "cached audio": (
+        "gemini-2.0-flash",
+        {"prompt_tokens_details": {"audio_tokens": 1000, "cached_tokens": 500}},
+        477.5,
+    ),
     "impossible audio": ("gemini-2.0-flash", {"prompt_tokens_details": {"audio_tokens": 5000}}, 100 + 40),
     "billed": ("gpt-5", {"cost": 0.02}, 20_000),
     "free": ("gpt-5", {"cost": 0}, 0),
