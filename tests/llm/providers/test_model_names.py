@@ -106,6 +106,11 @@ def test_ollama_is_where_its_own_command_looks(host, url, monkeypatch):
     assert as_chat_provider("ollama:m").base_url == url
 
 
+def test_a_fallback_starts_without_one_of_its_keys_and_says_so(caplog):
+    agent_from(model=FallbackProvider(["ollama:m", "groq:m"])).on_start()
+    assert "GROQ_API_KEY" in caplog.text
+
+
 def test_a_name_stands_wherever_a_provider_does(tmp_path):
     providers = [
         agent_from(provider="groq:m").provider,

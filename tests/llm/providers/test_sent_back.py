@@ -7,7 +7,7 @@ import httpx2
 import openai
 import pytest
 
-from converge.extensions.llm import ChatMessage, OpenAIProvider
+from converge.extensions.llm import ChatMessage, OpenAIProvider, Rejected, ToolCall
 from converge.testing.llm import Answer
 from tests.llm.providers.loopback import Raw
 from tests.llm.providers.test_settings import ask, refund
@@ -165,6 +165,25 @@ async def test_a_refused_pair_is_sent_only_once(vendor, message, dropped, caplog
     first, *later = server.seen
     assert [first.body.keys() - seen.body.keys() for seen in later] == [{dropped}] * 2
     assert caplog.text.count("does not accept temperature") == (dropped == "temperature")
+
+
+@pytest.mark.parametrize(
+    ("complaint", "placeholder"),
+    [
+        ("The call is missing a `thought_signature`.", '"thought_signature": "skip_thought_signature_validator"'),
+        ("`reasoning_content` must be passed back.", '"reasoning_content": ""'),
+    ],
+)
+async def test_the_call_of_another_vendor_gets_a_placeholder_where_reasoning_is_demanded(complaint, placeholder):
+    foreign = ChatMessage("assistant", "", (ToolCall("c", "refund", {}),))
+    messages = [HELLO, foreign, ChatMessage("tool", "Paid.", tool_call_id="c")]
+    refusal = raw(400, error={"message": complaint})
+    async with asking("openai") as (server, provider):
+        server.will(refusal, Answer("Done."), refusal)
+        assert (await provider.complete(messages)).text == "Done."
+        with pytest.raises(Rejected):
+            await provider.complete(messages)
+    assert [placeholder in json.dumps(seen.body) for seen in server.seen] == [False, True, True]
 
 
 async def test_the_default_limit_leaves_room_after_a_thinking_budget():
