@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from converge.extensions.llm._providers.events import Events
+
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
+    from collections.abc import Mapping
     from types import ModuleType
 
 
@@ -32,18 +34,19 @@ def is_instrumented(library: ModuleType, client: object, resource: object) -> bo
     return False
 
 
-def open_plain_stream(
+async def open_plain_stream(
     library: ModuleType,
     client: Any,  # noqa: ANN401  # a client of `library`
     path: str,
     arguments: Mapping[str, Any],
     *,
-    encodes: bool,
+    is_own: bool,
     **options: object,
-) -> Awaitable[Any]:
+) -> object:
     """Send what `create(**arguments, stream=True)` would, with the library's request `options`.
 
-    If it `encodes`, the client gets the body as bytes. The client of a cloud needs a dict, to find the model in it.
+    If the client `is_own`, the provider also encodes the body and decodes the events. A user's client does both itself:
+    that of a cloud has to find the model in the body.
     """
     body = {**arguments, "stream": True}
     options["headers"] = body.pop("extra_headers")
@@ -51,10 +54,8 @@ def open_plain_stream(
         options["timeout"] = body.pop("timeout")
     extra_body = body.pop("extra_body")
     request: dict[str, object] = {"body": body, "options": options | {"extra_json": extra_body}}
-    if encodes:
+    if is_own:
         with suppress(TypeError, UnicodeError):  # left to the library, which also knows a subclass of float or `omit`
             request = {"content": msgspec.json.encode(body | extra_body), "options": options}
-    call: Awaitable[Any] = client.post(
-        path, **request, cast_to=object, stream=True, stream_cls=library.AsyncStream[object]
-    )
-    return call
+    stream = await client.post(path, **request, cast_to=object, stream=True, stream_cls=library.AsyncStream[object])
+    return Events(stream) if is_own else stream
