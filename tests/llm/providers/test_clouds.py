@@ -29,7 +29,7 @@ BILLED = Answer(TEXT, input_tokens=100_000, output_tokens=10)
         ("vertex", "claude-sonnet-4-5@20250929", False),
         ("vertex", "claude-sonnet-4-5@20250929", True),
         ("bedrock", "global.anthropic.claude-sonnet-4-5-20250929-v1:0", False),
-        ("foundry", "claude-sonnet-4-5", False),
+        ("foundry", "claude-sonnet-4-6", False),
         ("azure", "gpt-4o", True),
     ],
 )

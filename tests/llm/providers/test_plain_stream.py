@@ -88,22 +88,23 @@ async def test_a_wrapper_sees_the_call_and_changes_neither_request_nor_reply(ven
 
 
 @pytest.mark.filterwarnings("ignore:.*opentelemetry:DeprecationWarning")  # the tracer imports a module that has moved
-async def test_a_tracer_for_opentelemetry_sees_each_call():
+async def test_a_tracer_for_opentelemetry_sees_each_call(monkeypatch):
     from opentelemetry.instrumentation.anthropic import AnthropicInstrumentor
 
-    instrumentor = AnthropicInstrumentor()
+    # These are restored here, because the `uninstrument` of older versions fails.
+    for package in (anthropic.resources, anthropic.resources.beta):
+        for resource in (package.Messages, package.AsyncMessages):
+            for name in ("create", "stream"):
+                monkeypatch.setattr(resource, name, vars(resource)[name])
     spans = InMemorySpanExporter()
     tracers = TracerProvider()
     tracers.add_span_processor(SimpleSpanProcessor(spans))
     async with asking("anthropic") as (server, provider):
         server.will(*(Answer("Done.", input_tokens=count, output_tokens=1) for count in (1, 2, 3)))
         await provider.complete([HELLO])
-        instrumentor.instrument(tracer_provider=tracers)
-        try:
-            for _ in range(2):
-                assert (await provider.complete([HELLO])).text == "Done."
-        finally:
-            instrumentor.uninstrument()
+        AnthropicInstrumentor().instrument(tracer_provider=tracers)
+        for _ in range(2):
+            assert (await provider.complete([HELLO])).text == "Done."
     assert [span.attributes["gen_ai.usage.input_tokens"] for span in spans.get_finished_spans()] == [2, 3]
 
 

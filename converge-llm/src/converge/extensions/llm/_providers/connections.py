@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+from contextlib import asynccontextmanager
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -24,6 +25,22 @@ def is_on_loopback(url: str | None) -> bool:
     host = "" if url is None else urlsplit(url).hostname or ""
     is_wildcard = host in ("0.0.0.0", "::")  # noqa: S104  # some servers print it as their address
     return is_loopback(host) or is_wildcard or host.endswith(".localhost")
+
+
+@asynccontextmanager
+async def closing_stream(events: Any) -> AsyncIterator[None]:  # noqa: ANN401  # a library's stream, or a tracer's proxy
+    """Close `events` after the block, which reads `events` itself.
+
+    The proxies of some tracers are no context managers. Others return the stream behind them, and then see no event.
+    """
+    if hasattr(type(events), "__aenter__"):
+        async with events:
+            yield
+        return
+    try:
+        yield
+    finally:
+        await events.close()
 
 
 async def unstreamed(events: object) -> object:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -53,12 +53,6 @@ class Events:
     def __init__(self, stream: Any) -> None:  # noqa: ANN401  # an AsyncStream of either library
         self._stream = stream
         self.response: Response = stream.response
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_error: object) -> None:
-        await self.close()
 
     async def close(self) -> None:
         """Close the response."""
