@@ -101,6 +101,7 @@ def test_every_configuration_is_valid(block: Block, tmp_path: Path, monkeypatch:
         monkeypatch.setenv(name, "a secret of some length")
     tables, plugins = tomllib.loads(block.text), default_manager()
     kinds = {"store": "store", "transport": "transport", "admission": "admission", "provider": "llm_provider"}
+    kinds["model"] = "llm_provider"
     for key in kinds.keys() & tables.keys():
         plugins.check_options(kinds[key], tables[key])
     if tables.keys() - {*kinds, "project"}:  # [project] belongs to a pyproject.toml
