@@ -57,7 +57,6 @@ def test_nothing_is_read_without_the_option(tmp_path):
     assert seen_at_import(tmp_path) == "[None, None, None]"
 
 
-@pytest.mark.slow
 def test_the_variables_choose_the_store_and_reach_each_process_after_a_restart(tmp_path):
     (tmp_path / ".env").write_text("SHOP_REGION=north\nCONVERGE_STORE=sqlite:tasks.db")
     (tmp_path / "jobs.py").write_text(PROGRAM)
@@ -79,7 +78,6 @@ def test_a_bad_line_is_named_but_not_shown(converge, tmp_path, line):
     assert "secret" not in done.out + done.err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["check", "doctor"])
 def test_the_other_commands_that_import_the_program_read_the_file(converge, tmp_path, command):
     converge("init")
