@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, overload
 
+from converge.app._given_history import HISTORY_INPUT, checked_history
 from converge.app._handle import Handle, LookedUp
 from converge.app._options import AgentOptions, CallOptions, attempt_constraints, checked, with_options
 from converge.app._replaying import current_replay
@@ -22,7 +23,7 @@ from converge.core.task import Task
 from converge.core.tools import current_call, value_schema
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Coroutine, Mapping
+    from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 
     from converge.app._client import Client
     from converge.core.agent import Agent
@@ -46,15 +47,24 @@ class AppAgent(Registered):
         self._options: CallOptions = {}
         self._constraints: dict[str, Plain] = {}
         self._session: str | None = None
+        self._history: list[Plain] = []
         self._has_sessions = True
         self._is_model = True  # as far as is known
         self._mistaken: set[str] = set()  # the keywords that it has warned of; its copies share the set
         self._capability = name  # that its tasks require
 
-    def options(self, *, session: str | None = None, **options: Unpack[AgentOptions]) -> Self:
+    def options(
+        self,
+        *,
+        session: str | None = None,
+        history: Sequence[Mapping[str, str]] | None = None,
+        **options: Unpack[AgentOptions],
+    ) -> Self:
         """Return this agent with options for the tasks that it is given, as `TaskFunction.options` does.
 
         The tasks of one `session` run one after the other, across processes, and a model remembers the earlier ones.
+        A caller that keeps the conversation itself gives `history` instead: dicts with a `role`, which is "user" or
+        "assistant", and a text as `content`.
         `retries`, `timeout` and `budget` are those of `App.task`, and replace what `App.add` was given.
         """
         changed = copy.copy(self)
@@ -65,6 +75,10 @@ class AppAgent(Registered):
             if not self._has_sessions:
                 raise TypeError(f"{self.name} has no sessions; make its class a subclass of Worker")
             changed._session = session
+        if history is not None:
+            changed._history = checked_history(self.name, history)
+        if changed._history and changed._session is not None:
+            raise ValueError(f"{self.name}: a session has a history of its own; give either session or history")
         return changed
 
     def _declare(self, defaults: Mapping[str, object], hidden: object) -> None:
@@ -161,9 +175,15 @@ class TypedAgent(Generic[R_co]):
         self.name = agent.name
         self.hidden = agent.hidden
 
-    def options(self, *, session: str | None = None, **options: Unpack[AgentOptions]) -> TypedAgent[R_co]:
+    def options(
+        self,
+        *,
+        session: str | None = None,
+        history: Sequence[Mapping[str, str]] | None = None,
+        **options: Unpack[AgentOptions],
+    ) -> TypedAgent[R_co]:
         """Return this agent with options for its tasks."""
-        return TypedAgent(self._agent.options(session=session, **options), self._schema, self._convert)
+        return TypedAgent(self._agent.options(session=session, history=history, **options), self._schema, self._convert)
 
     def handle(self, task_id: str) -> Handle[R_co]:
         """Return the handle of a task that was submitted elsewhere."""
@@ -177,6 +197,8 @@ class TypedAgent(Generic[R_co]):
                 raise TypeError(f"{agent.name}: a model sees the objective, so give the hidden input as {name}=…")
         if inputs:
             agent._warn_of_options(inputs)
+        if agent._history:
+            inputs[HISTORY_INPUT] = agent._history
         task = Task(
             objective=as_plain(objective, "the objective"),
             inputs={name: as_plain(value, f"the input {name!r}") for name, value in inputs.items()},

@@ -42,11 +42,11 @@ def users_lane(session: str) -> str:
     return find_lane("$session-users", session)
 
 
-def with_turn(stored: Plain, session: str, task_id: str, now: float) -> Plain:
-    """Return the record with one more turn."""
+def with_turn(stored: Plain, session: str, task_id: str | None, now: float) -> Plain:
+    """Return the record with one more turn, or only as used now."""
     known = stored if isinstance(stored, dict) else {}
     earlier = cast("list[str]", known.get("turns", []))
-    turns: list[Plain] = [*dict.fromkeys([*earlier, task_id])]
+    turns: list[Plain] = [*dict.fromkeys(earlier if task_id is None else [*earlier, task_id])]
     return known | {
         "session": session,
         "turns": turns[-_REMEMBERED_TURNS:],

@@ -4,6 +4,16 @@ from converge._features.streams.events import send_event
 from converge._features.streams.notes import TaskNotes, awaited_events
 from converge._features.streams.reader import TaskStream
 from converge.coordination._attachments import attach, attachment_key
+from converge.coordination._session_notes import SessionNotes
 from converge.core._exact_form import plain_inputs
 
-__all__ = ["TaskNotes", "TaskStream", "attach", "attachment_key", "awaited_events", "plain_inputs", "send_event"]
+__all__ = [
+    "SessionNotes",
+    "TaskNotes",
+    "TaskStream",
+    "attach",
+    "attachment_key",
+    "awaited_events",
+    "plain_inputs",
+    "send_event",
+]

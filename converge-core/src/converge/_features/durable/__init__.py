@@ -1,7 +1,7 @@
 """Workflows: a body is run again from its start, and a journal answers the calls that have ended.
 
 - What users call: `steps` with their `tries`, `journal` (also `sleep`, `receive`, `changed`, `restart`), `subtasks`,
-  `waits` and `decisions`. `recording` has what the rest of an app calls.
+  `waits` and `decisions`. `recording` has what the rest of an app calls, and `turn` what an agent shows of its work.
 - One attempt: `running` plans it, `run` drives the body, `replay` answers its calls, and `writer` stores them.
 - Which call is which: `identity` and `defaults`; where it stands in the code, `source` and `syntax`.
 - Concurrency: `body`, `branches`, `timers`, `loop_events` and `idleness`; `facts`, `order` and `held` keep the order.

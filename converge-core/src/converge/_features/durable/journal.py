@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overload
 
@@ -19,11 +19,11 @@ from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of,
 from converge.app._handle import StepFailed
 from converge.app._limits import defaults_of
 from converge.app._options import seconds_of
-from converge.app._replaying import called_directly, current_replay
+from converge.app._replaying import called_directly, current_replay, lasting_subtasks
 from converge.app._writes import outlast_outage
 from converge.coordination._grants import Asker
-from converge.coordination.errors import TaskConflict
 from converge.core._grants.chain import GRANTS, inherit_grants
+from converge.core._lineage import digest
 from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from converge._features.durable.identity import Call
     from converge._features.durable.replay import Replay
     from converge._features.durable.source import Site
+    from converge._features.durable.turn import Turn
     from converge._features.durable.waits import Events
     from converge.app._typed_function import TypedFunction
     from converge.coordination._journal import Entry
@@ -87,6 +88,24 @@ class Journal:
         check(arguments)
         return self._identified(Request("step", name, arguments, key), body, approval)()
 
+    def _step_asking_once(self, name: str, body: Callable[[], Awaitable[Plain]], *, key: str) -> Awaitable[Plain]:
+        """Like `step`. If a crash or a deploy cuts `body` short, its next run finds the tasks that it has submitted."""
+        replay = self._replay
+        entry = replay.entries.get(first_slot(Request("step", name, None, key)), {})
+        # After a failure, the step must not find the subtask that has failed.
+        salt = digest(replay.writer.log.salt, replay.attempt.task.id, entry.get("last_failure"))
+
+        async def run() -> Plain:
+            await replay.writer.flush()  # the salt of the journal is in its first page
+            token = lasting_subtasks.set(salt)
+            try:
+                return await body()
+            finally:
+                with suppress(ValueError):  # the event loop has ended
+                    lasting_subtasks.reset(token)
+
+        return self.step(name, {}, run, key=key)
+
     def _identified(
         self,
         request: Request,
@@ -109,7 +128,8 @@ class Journal:
         replay, gate = self._replay, self._replay.attempt.context._gate
         call = replay.identify(Request("approval", _name_of(decision), [key, _content_of(decision)]))
         policy = ApprovalPolicy(()) if gate is None else gate.policy
-        return replay.result(call, partial(wait_for_approval, replay, call, decision, policy), self._error_of)
+        wait = partial(wait_for_approval, replay, call, decision, policy, self._turn)
+        return replay.result(call, wait, self._error_of)
 
     def execute(
         self,
@@ -222,13 +242,15 @@ class Journal:
 
         Raises `GiveUp` if they have worked for another user.
         """
-        from converge.coordination._sessions import load_state  # as above
+        if "session" not in self._replay.attempt.task.constraints:
+            return None
+        return (await self._turn.load_session()).state
 
-        writer, task = self._replay.writer, self._replay.attempt.task
-        try:
-            return await writer.on_store(load_state, writer.tasks, task) if "session" in task.constraints else None
-        except TaskConflict as conflict:
-            raise GiveUp(str(conflict)) from None
+    @cached_property
+    def _turn(self) -> Turn:
+        from converge._features.durable.turn import Turn  # as above
+
+        return Turn(self._replay)
 
     async def _load_session_of(self, capability: str, session: str) -> Plain:
         """Like `load_session`, for a session in which this task has asked another agent."""

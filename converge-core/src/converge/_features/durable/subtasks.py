@@ -77,6 +77,11 @@ class Subtask(Handle[R_co]):
         """The id of the task, which is the same in each attempt of its parent."""
         return self._first_id
 
+    @property
+    def _latest_id(self) -> str:
+        """After `stored`, the id of the task, or of the copy that a retry of its parent has made."""
+        return str(self._replay.entries[self._call.slot]["task"])
+
     async def stored(self) -> Self:
         """Wait until the task is in the store, and return this handle."""
         if self._start is not None and not self._start.done():

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from converge._features.durable.identity import Call
     from converge._features.durable.replay import Replay
+    from converge._features.durable.turn import Turn
     from converge.coordination._journal import Entry
     from converge.core._typed_values import ValueType
     from converge.core.decisions import Decision
@@ -99,7 +100,9 @@ def _log_first_wait(replay: Replay, name: str) -> None:
     _log.warning("task %s waits for the event %r; to send it, %s. Later waits are not logged", task_id, name, how)
 
 
-async def wait_for_approval(replay: Replay, call: Call, decision: Decision, policy: ApprovalPolicy) -> Entry:
+async def wait_for_approval(
+    replay: Replay, call: Call, decision: Decision, policy: ApprovalPolicy, turn: Turn
+) -> Entry:
     """Ask once, and wait for the answer."""
     await replay.admit(call)
     writer, task_id = replay.writer, replay.attempt.task.id
@@ -119,10 +122,12 @@ async def wait_for_approval(replay: Replay, call: Call, decision: Decision, poli
         await writer.on_store(ask)
     except (TypeError, ValueError) as error:
         return {"error": f"{call.name} needs approval and cannot wait for it: {error}", "final": True}
+    turn.begin_approval(approval_id, call.name)
     while (record := await writer.on_store(approvals._take_answer, approval_id)).is_open:
         until = min(record.expires_at, time.time() + _APPROVAL_CHECK_SEC)
         await replay.wait_or_look(call, Wait(f"approval of {call.name}", until), _poll(is_answered))
     due = record.decided_at or min(record.expires_at, time.time())
+    turn.end_approval(is_approved=record.standing is ApprovalState.DONE)
     if record.standing is ApprovalState.DONE:
         return {"result": record.decided_by, "due": due}
     return {"error": f"{call.name} was not approved: {why_refused(record)}", "final": True, "due": due}

@@ -2,6 +2,7 @@
 
 - `handles` has `emit`, and what `Handle.stream` and `Handle.send` do.
 - `writer` collects emitted items in batches, `pages` stores them, and `reader` follows them.
+- `merging` gives a reader the items of specialists too, and on request the extras of a page.
 - `events` stores events, and `notes` what a server remembers beside them.
 - `checks` reads these records for `store check`.
 

@@ -120,7 +120,10 @@ def send(
 class Stream:
     """The items of a task as (position, item), until it ends. Use `async for` in a coroutine, and `for` elsewhere."""
 
-    def __init__(self, client: Client, task_id: str, after: int, ready: Callable[[], Awaitable[object]]) -> None:
+    def __init__(
+        self, client: Client, task_id: str, after: int, ready: Callable[[], Awaitable[object]], **options: bool
+    ) -> None:
+        self._options = options  # of `TaskStream`
         self._client, self._task_id, self._after, self._ready = client, task_id, after, ready
         self._warn_at = time.monotonic() + _UNCLAIMED_SEC
 
@@ -148,7 +151,7 @@ class Stream:
     def _open(self) -> TaskStream:
         from converge._features.streams.reader import TaskStream  # as above
 
-        return TaskStream(self._client.caller.tasks(), self._task_id, after=self._after)
+        return TaskStream(self._client.caller.tasks(), self._task_id, after=self._after, **self._options)
 
     def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:
         """Wait for news. The threads of a process share a poll in its background loop, if it can have one."""
@@ -174,11 +177,13 @@ class Stream:
                 self._client.waits.hints.warn_if_unclaimable(None, task)
 
 
-def stream(client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]]) -> Stream:
+def stream(
+    client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]], **options: bool
+) -> Stream:
     """Return the stream of a task after a position. Raises `ValueError` for an invalid one."""
     from converge._features.streams.pages import position_of  # as above
 
-    return Stream(client, task_id, position_of(after), ready)
+    return Stream(client, task_id, position_of(after), ready, **options)
 
 
 def _block_until(ready: Callable[[], Awaitable[object]]) -> None:

@@ -2,6 +2,8 @@
 
 A writer takes the next number by compare-and-set, after it has read the page before. So positions have no gaps, and an
 attempt that finds a page of its successor stops.
+
+An *extra* is an item that only readers who ask for it get. A page has its extras in a field that 0.4 ignores.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import math
 from bisect import bisect_left
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, cast
 
 from converge.coordination.errors import ClaimLost
 from converge.core._store import task_layout as layout
@@ -31,9 +33,17 @@ MAX_VALUE_BYTES: Final = 256 * 1024
 MAX_ITEMS: Final = 1_000_000
 MAX_STREAM_BYTES: Final = 64 * 2**20
 PAGES_AT_ONCE: Final = 16
+HANDOFF: Final = "handoff"
+RESULT: Final = "result"
+"""The type of the extra that has the result for the `tool_result` after it."""
 
 
-class Page(TypedDict):
+class _Extras(TypedDict, total=False):
+    extras: list[list[Any]]
+    """Pairs of a number and an extra. The number says how many items of the page come before that extra."""
+
+
+class Page(_Extras):
     """A stored batch. `count` and `size` are the items and bytes of the stream up to its end."""
 
     attempt: int
@@ -50,6 +60,7 @@ class Item(NamedTuple):
     value: Plain
     size: int
     replay_id: str | None
+    is_extra: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -133,6 +144,26 @@ def numbered(page: Page) -> list[tuple[int, Plain]]:
     return [*enumerate(cast("list[Plain]", page["items"]), page["count"] - len(page["items"]) + 1)]
 
 
+def with_extras(page: Page) -> list[tuple[object, bool]]:
+    """Return the items and extras of `page` in order, and whether each is an extra."""
+    entries = [(item, False) for item in page["items"]]
+    for place, extra in reversed(page.get("extras", [])):
+        entries.insert(place, (extra, True))
+    return entries
+
+
+def note_handoff(store: Store, task_id: str) -> None:
+    """Record that a stream is about to get a handoff, after which its pages no longer tell the positions."""
+    if not has_handoff(store, task_id):
+        prefix = layout.owned(layout.EVENTS, task_id)
+        versioned(store).put_many({prefix + "0": {}, prefix + HANDOFF: {}})  # see `owned`
+
+
+def has_handoff(store: Store, task_id: str) -> bool:
+    """Return whether a stream may have a handoff."""
+    return store.get(layout.owned(layout.EVENTS, task_id) + HANDOFF) is not None
+
+
 def last_items(store: Store, task_id: str, limit: int) -> list[tuple[int, Plain]]:
     """Return the last `limit` items of a task with their positions, oldest first."""
     pages = Pages(store, task_id)
@@ -170,7 +201,7 @@ class Appender:
             if not pages:
                 found = self._tasks._tasks.read_again(self._task_id)  # after the pages, so that it knows their attempts
                 page = self._page(batch, items, found)
-                if not page["items"]:
+                if _is_empty(page):
                     return
                 pages = [page] if self._pages.add(self._next, page) else []
             for page in pages:
@@ -183,7 +214,7 @@ class Appender:
         if self._replay_ids is None and any(item.replay_id for item in batch.items):
             return None
         page = self._page(batch.id, batch.items, found)
-        return Write(self._pages.keys(self._next, 1)[0], cast("Plain", page), 0) if page["items"] else None
+        return None if _is_empty(page) else Write(self._pages.keys(self._next, 1)[0], cast("Plain", page), 0)
 
     def _pass(self, page: Page) -> None:
         self._last, self._next = page, self._next + 1
@@ -195,20 +226,36 @@ class Appender:
         if found is None or not found[0].is_open or found[0].attempt != self._attempt:
             raise ClaimLost(f"cannot emit: attempt {self._attempt} of task {task_id} is over", task_id)
         new = [item for item in items if item.replay_id not in (self._replay_ids or ())]
-        count, size = self._last["count"] + len(new), self._last["size"] + sum(item.size for item in new)
+        values: list[object] = []
+        extras: list[list[Any]] = []
+        size = self._last["size"]
+        for item in new:
+            if item.is_extra:
+                extras.append([len(values), item.value])
+            else:
+                values.append(item.value)
+                size += item.size
+        count = self._last["count"] + len(values)
         if count > MAX_ITEMS or size > MAX_STREAM_BYTES:
             raise ValueError(
                 f"the stream of task {task_id} is full: it holds at most {MAX_ITEMS} items and {MAX_STREAM_BYTES} "
                 "bytes; emit less, or split the work into subtasks"
             )
-        return Page(
+        page = Page(
             attempt=self._attempt,
             batch=batch,
             count=count,
             size=size,
-            items=[item.value for item in new],
+            items=values,
             replay_ids=[item.replay_id for item in new if item.replay_id],
         )
+        if extras:
+            page["extras"] = extras
+        return page
+
+
+def _is_empty(page: Page) -> bool:
+    return not page["items"] and "extras" not in page
 
 
 def append_together(tasks: TaskManager, batches: list[Batch]) -> list[bool | Exception]:

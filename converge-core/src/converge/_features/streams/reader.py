@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from converge._features.streams.pages import PAGES_AT_ONCE, Pages, last_items, numbered, position_of
+from converge._features.streams.merging import Merger
+from converge._features.streams.pages import PAGES_AT_ONCE, Page, Pages, has_handoff, last_items, position_of
 from converge.coordination._tasks.writer import raised
 from converge.coordination.errors import UnknownTask
 from converge.core._batcher import in_halves
@@ -16,8 +18,9 @@ from converge.core._user_code import call_directly, call_in_thread
 from converge.core.task import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Mapping
 
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
@@ -35,12 +38,24 @@ class TaskStream:
     """Reads what a task has emitted after the position `after`. Use it from one thread at a time.
 
     Positions count from 1. `after` may be the text of a `Last-Event-ID`; an invalid one raises `ValueError`.
+    `all` and `results` are those of `Handle.stream`.
     """
 
-    def __init__(self, tasks: TaskManager, task_id: str, *, after: int | str | None = None) -> None:
+    def __init__(
+        self,
+        tasks: TaskManager,
+        task_id: str,
+        *,
+        after: int | str | None = None,
+        all: bool = False,  # noqa: A002  # as users write it
+        results: bool = False,
+    ) -> None:
         self._tasks, self._task_id, self._after = tasks, task_id, position_of(after)
-        self._pages = Pages(tasks.store, task_id)
-        self._next: int | None = None if self._after else 0
+        self._options = {"all": all, "results": results}
+        self._merger = Merger(task_id, shows_all=all, shows_results=results)
+        self._pages = Pages(tasks.store, task_id)  # those of the merger's source
+        self._must_seek = self._after > 0 and self._merger.is_plain
+        self._is_behind = False  # whether the next read may find more at once
         self._pages_to_read = PAGES_AT_ONCE
         self._pause_sec = 0.0  # before the next read; it grows while nothing arrives
         self._read_at: object = None  # the end of the store's feed, for `_Poll`
@@ -53,7 +68,7 @@ class TaskStream:
 
         Raises `UnknownTask` if the task does not exist, or is deleted meanwhile.
         """
-        while (items := raised(_read_together(self._tasks, [self])[0])) == [] and self._has_ended:
+        while (items := raised(_read_together(self._tasks, [self])[0])) == [] and self._is_behind:
             pass
         return items
 
@@ -65,51 +80,81 @@ class TaskStream:
         loop = asyncio.get_running_loop()
         if self._poll is None or self._poll.loop is not loop:
             self._poll = self._tasks._shared((_Poll, loop), partial(_Poll, self._tasks))
-        if self._next is None:  # the search takes many calls, which the other readers must not wait for
+        if self._must_seek:  # the search takes many calls, which the other readers must not wait for
             await self._poll.call(self._next_keys)
         return await self._poll.add(self, timeout)
 
     def last(self, count: int) -> _Items:
         """Return the latest `count` items with their positions, oldest first. It does not affect `read`."""
-        return last_items(self._tasks.store, self._task_id, count)
-
-    @property
-    def _has_ended(self) -> bool:
-        return self.progress is not None and self.progress[0].is_final
+        store = self._tasks.store
+        if not any(self._options.values()) and not has_handoff(store, self._task_id):
+            return last_items(store, self._task_id, count)
+        whole = TaskStream(self._tasks, self._task_id, **self._options)
+        latest: deque[tuple[int, Plain]] = deque(maxlen=count)
+        while items := whole.read():
+            latest += items
+        return [*latest]
 
     def _next_keys(self) -> list[str]:
-        if self._next is None:
-            self._next = self._pages.find(self._after)
-        return self._pages.keys(self._next, self._pages_to_read)
+        if self._must_seek and not has_handoff(self._tasks.store, self._task_id):
+            self._merger.root.next_page = self._pages.find(self._after)
+        self._must_seek = False
+        return self._pages.keys(self._merger.source.next_page, self._pages_to_read)
+
+    def _take(self, pages: list[Page], records: Mapping[str, tuple[TaskRecord, int]]) -> _Items | Exception | None:
+        """Return the result of a read that has found `pages`, or else the `records` of its tasks."""
+        source = self._merger.source
+        if pages:
+            items: _Items | None = self._merger.add(pages)
+            self._is_behind = len(pages) == self._pages_to_read or source.has_ended
+            self._pause_sec = _POLL_SEC
+        elif self._task_id in records:
+            items = self._take_states(records)
+            self._pause_sec = min(max(1.1 * self._pause_sec, _POLL_SEC), _MAX_POLL_SEC)
+        else:
+            return UnknownTask(self._task_id)
+        if self._merger.source is not source:
+            self._pages = Pages(self._tasks.store, self._merger.source.task_id)
+            self._is_behind = True
+        if items is not None:
+            items = [item for item in items if item[0] > self._after]
+        if pages and not items:  # an empty result says that there is nothing more for now
+            self._is_behind = True
+        if self._is_behind:
+            self._pause_sec = 0.0
+        self._pages_to_read = PAGES_AT_ONCE if self._is_behind else _FEW_PAGES
+        return items
+
+    def _take_states(self, records: Mapping[str, tuple[TaskRecord, int]]) -> _Items | None:
+        """End the present source if its task had ended before this read. Else its last page may be just written."""
+        source = self._merger.source
+        root = records[self._task_id][0]
+        self.progress = TaskState(root.state), root.attempt
+        found = records.get(source.task_id)  # a specialist's task may be deleted before its caller's
+        state = TaskState.CANCELLED if found is None else TaskState(found[0].state)
+        had_ended = source.has_ended
+        source.has_ended = state.is_final or not root.is_open
+        self._is_behind = source.has_ended and not had_ended
+        if not (had_ended and source.has_ended):
+            return []
+        if source is self._merger.root:
+            return None
+        return self._merger.leave_specialist(has_answered=state is TaskState.COMPLETED)
 
 
 def _read_together(tasks: TaskManager, readers: list[TaskStream]) -> list[_Items | Exception | None]:
-    """Read these streams. An empty result of one that `_has_ended` is not final: its last page may be just written."""
+    """Read these streams. An empty result of one that `_is_behind` is not final."""
     keys = [reader._next_keys() for reader in readers]
     found = tasks._tasks.store.get_many([key for own in keys for key in own])
     pages = [reader._pages.among(own, found) for reader, own in zip(readers, keys, strict=True)]
-    versions = tasks._tasks.versions(reader._task_id for reader, own in zip(readers, pages, strict=True) if not own)
+    silent = [reader for reader, own in zip(readers, pages, strict=True) if not own]
+    task_ids = {reader._task_id for reader in silent}
+    task_ids |= {reader._merger.source.task_id for reader in silent}
+    versions = tasks._tasks.versions(task_ids)
     records = tasks._tasks.read_at(versions)
     records |= {task_id: tasks._tasks.read_existing(task_id) for task_id in versions.keys() - records}  # says why not
-
-    results: list[_Items | Exception | None] = []  # only now do the readers change, as an error above makes a repeat
-    for reader, own in zip(readers, pages, strict=True):
-        if own:
-            reader._next = (reader._next or 0) + len(own)
-            is_behind = len(own) == reader._pages_to_read or reader._has_ended
-            reader._pause_sec = 0.0 if is_behind else _POLL_SEC
-            results.append([item for page in own for item in numbered(page) if item[0] > reader._after])
-        elif reader._task_id in records:
-            record, had_ended = records[reader._task_id][0], reader._has_ended
-            reader.progress = TaskState(record.state), record.attempt
-            is_behind = reader._has_ended and not had_ended
-            reader._pause_sec = 0.0 if is_behind else min(max(1.1 * reader._pause_sec, _POLL_SEC), _MAX_POLL_SEC)
-            results.append(None if had_ended and reader._has_ended else [])
-        else:
-            is_behind = False
-            results.append(UnknownTask(reader._task_id))
-        reader._pages_to_read = PAGES_AT_ONCE if is_behind else _FEW_PAGES
-    return results
+    # Only now do the readers change, as an error above makes a repeat.
+    return [reader._take(own, records) for reader, own in zip(readers, pages, strict=True)]
 
 
 class _Wait(NamedTuple):
@@ -185,7 +230,7 @@ class _Poll:
     def _deliver(self, reader: TaskStream, result: _Items | Exception | None) -> None:
         wait, now = self._waits[reader], self.loop.time()
         has_waited = now >= wait.until or reader.progress != wait.progress
-        if result == [] and (reader._has_ended or not has_waited):
+        if result == [] and (reader._is_behind or not has_waited):
             self._due[reader] = now + reader._pause_sec
             return
         del self._waits[reader], self._due[reader]

@@ -55,12 +55,12 @@ class StreamWriter:
         make = partial(Batcher, partial(append_together, self.tasks), self.run)
         return self.tasks._shared((StreamWriter, self.loop, self.run), make)
 
-    def add(self, value: Plain, replay_id: str | None = None) -> None:
+    def add(self, value: Plain, replay_id: str | None = None, *, is_extra: bool = False) -> None:
         """Queue an item. Raises `ValueError` if it is too large."""
         if self._error is not None:
             raise self._error.with_traceback(None)
         size = checked_size(value, "the item")
-        self._items.append(Item(value, size, replay_id))
+        self._items.append(Item(value, size, replay_id, is_extra))
         self._bytes += size
         if self._writing is None or self._writing.done():
             self._is_due.clear()

@@ -22,7 +22,7 @@ from converge.app._client.opened import AppStore, NotOpen, OpenRuns, block_agent
 from converge.app._client.submitter import Submitter
 from converge.app._client.waits import Waits
 from converge.app._handle import Handle
-from converge.app._replaying import called_directly, current_replay
+from converge.app._replaying import called_directly, current_replay, lasting_subtasks
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -93,6 +93,8 @@ class Client:
         """Cancel a task that is no longer awaited, unless the program was interrupted."""
         agent = self.caller.job_agent()
         if agent is not None and agent._context is None:  # a wait that has outlasted the stop was protected from it
+            return
+        if lasting_subtasks.get() is not None:  # the next attempt awaits it, and a cancel of its parent reaches it
             return
         if not self.keeps_tasks or agent is not None:  # work that is done again submits its tasks again
             self.submitter.cancel(task, write, "cancelled, as nobody waits for it any more")

@@ -6,6 +6,7 @@ import asyncio
 import os
 from functools import partial
 from typing import TYPE_CHECKING
+from uuid import UUID
 
 from converge.app._background import BackgroundLoop, at_exit, running_loop
 from converge.app._client.caller import Caller, in_event_loop, in_tool
@@ -13,10 +14,12 @@ from converge.app._client.gate_wait import GateWait, WritesAtGate
 from converge.app._client.opened import NotOpen
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
+from converge.app._replaying import lasting_subtasks
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
 from converge.core._batcher import commit_ranges
 from converge.core._budgets import inherit_budgets
 from converge.core._grants.chain import inherit_grants
+from converge.core._lineage import digest
 from converge.core._store.packing import task_sizes
 from converge.core._user_code import describe
 from converge.core.tools import current_call
@@ -148,6 +151,9 @@ class Submitter:
             if call.task_id is not None and "parent" not in task.constraints:
                 key = call._next_key(task.required_capabilities[0], request_of(task))
                 lineage: dict[str, Plain] = {"parent": [call.task_id, call.epoch], "once_key": key, **protection}
+                if (salt := lasting_subtasks.get()) is not None and task.idempotency_key is None:
+                    task.id = str(UUID(digest(salt, key, task.outputs)))
+                    lineage["parent"] = [call.task_id, None]
                 task.constraints = ({"once_key": key} if is_elsewhere else lineage) | task.constraints
             if call._grants:
                 inherit_grants(task, call._grants)

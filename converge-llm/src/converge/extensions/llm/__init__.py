@@ -8,6 +8,7 @@ from converge.extensions.llm._adapters.sessions import latest_turns
 from converge.extensions.llm._agent.agent import LLMAgent, LLMAgentOptions
 from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
+from converge.extensions.llm._agent.hooks import Blocked
 from converge.extensions.llm._agent.memory import MemoryWindow
 from converge.extensions.llm._agent.prompt import task_message
 from converge.extensions.llm._agent.result import result_schema, result_validator
@@ -57,6 +58,7 @@ __all__ = [
     "AnthropicProvider",
     "Attachment",
     "BadReply",
+    "Blocked",
     "BlockingChat",
     "Budget",
     "ChatMessage",

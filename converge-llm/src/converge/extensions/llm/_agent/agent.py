@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, cast
 
 from attrs import field, fields, frozen
@@ -24,6 +25,7 @@ from converge.core.decisions import (
 from converge.extensions.llm._agent.audience import explain
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.decisions import MAX_DECISIONS, DecisionRules
+from converge.extensions.llm._agent.hooks import FUNCTION_OPTIONS, Function, Hooks, SystemPrompt, function_of, parts_of
 from converge.extensions.llm._agent.host import Counts, Host
 from converge.extensions.llm._agent.job import Job
 from converge.extensions.llm._agent.memory import MemoryWindow, Talk
@@ -79,13 +81,18 @@ def _refuse_two_models(options: LLMAgentOptions, _field: object, model: object) 
         raise ValueError(_TWO_MODELS)
 
 
+def _require_prompt(_options: LLMAgentOptions, option: object, prompt: object) -> None:
+    if not (isinstance(prompt, str | list | tuple | dict | None) or callable(prompt)):
+        raise ValueError(f"must be a str, or a list of texts and functions, not {prompt!r:.80}", option)
+
+
 @frozen(kw_only=True)
 class LLMAgentOptions:
     """The options of `use = "llm"` in a configuration; see `LLMAgent`, `DecisionRules`, `Budget`, `MemoryWindow`."""
 
     model: object = plugin_field("llm_provider", default=None, validator=_refuse_two_models)
     provider: object = plugin_field("llm_provider", default=None, validator=_require_one_model)
-    system_prompt: str | None = None
+    system_prompt: Any = field(default=None, validator=_require_prompt)
     result: dict[str, Any] | None = None
     decisions: list[str] | None = None
     broadcast: bool = True
@@ -102,6 +109,9 @@ class LLMAgentOptions:
     concurrency: int = 1
     hidden: list[str] = field(factory=list)
     handoffs: list[Any] | dict[Any, str] = field(factory=list)
+    check_question: Any = None
+    check_answer: Any = None
+    summarize: Any = None
 
     def __attrs_post_init__(self) -> None:
         if self.provider is None:  # the `from_options` of a subclass reads only `provider`
@@ -111,6 +121,9 @@ class LLMAgentOptions:
         """Return the `LLMAgent` arguments except identity and provider. Raises `ValueError` for an unknown decision."""
         of_rules = ("model", "provider", "decisions", "broadcast", "topics")
         given = {one.name: getattr(self, one.name) for one in fields(LLMAgentOptions) if one.name not in of_rules}
+        for name in FUNCTION_OPTIONS:
+            if given[name] is None:  # the `__init__` of a subclass may not take it
+                del given[name]
         return given | {"rules": DecisionRules(self.decisions, broadcast=self.broadcast, topics=self.topics)}
 
 
@@ -136,6 +149,11 @@ class LLMAgent(Host):
     session over to one of `handoffs`: added agents or their names, or a dict that tells the model what each is for.
     It never sees the inputs that `hidden` names; a function among its tools gets them for the parameters of those
     names, and so does an agent that hides them too.
+
+    `system_prompt` may be a list of texts and functions; what those return ends the prompt. `check_question` and
+    `check_answer` get a text, and return None to allow it, return a replacement, or raise `Blocked`. `summarize` gets
+    the older half of a full history, and returns a summary. Further parameters of these functions get the task's
+    inputs of their names, and its `question`. Each call is a recorded step.
 
     Arguments may be written as in a config file: the provider and tools by plugin name or as `{"use": name, …}`,
     `budget` and `memory` as dicts, and `decisions`, `broadcast` and `topics` in place of `rules`.
@@ -170,12 +188,15 @@ class LLMAgent(Host):
         self,
         identity: Identity,
         provider: LLMProvider | ChatProvider | str | dict[str, Any] | None = None,
-        system_prompt: str | None = None,
+        system_prompt: SystemPrompt | None = None,
         *,
         model: LLMProvider | ChatProvider | str | dict[str, Any] | None = None,
         tools: Sequence[Tool | Specialist | str | dict[str, Any]] = (),
         handoffs: Handoffs = (),
         hidden: Collection[str] = (),
+        check_question: Function | str | None = None,
+        check_answer: Function | str | None = None,
+        summarize: Function | str | None = None,
         result: Any = None,  # noqa: ANN401  # a type hint need not be a class
         rules: DecisionRules | None = None,
         decisions: Sequence[str] | None = None,
@@ -221,7 +242,14 @@ class LLMAgent(Host):
         can_call = callable(getattr(provider, "complete", None)) and getattr(provider, "calls_functions", True) is True
         self.concurrency = self.concurrency if concurrency is None else concurrency
         self._result = None if result is None else ResultType(result)
-        self._words = "" if system_prompt is None else system_prompt
+        prompt_parts = parts_of(system_prompt)
+        self._words = "\n\n".join(part for part in prompt_parts if isinstance(part, str))
+        self._hooks = Hooks(
+            instructions=tuple(filter(callable, prompt_parts)),
+            check_question=function_of("check_question", check_question),
+            check_answer=function_of("check_answer", check_answer),
+            summarize=function_of("summarize", summarize),
+        )
         self._prompt_bytes, self._timeout = max_prompt_bytes, timeout_sec
         self._corrections = corrections
         self._check_arguments()
@@ -233,6 +261,7 @@ class LLMAgent(Host):
             budget = Budget(requests_per_minute=(_DEFAULT_BUDGET.requests_per_minute or 1) * self.concurrency)
         budget = from_table(Budget, budget, "budget")
         window = MemoryWindow() if memory is None else from_table(MemoryWindow, memory, "memory")
+        self._check_hooks(window)
         self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")), self.provider)
         self._records = Records(self, self._ledger, window, clock, timeout_sec)
         self._requests = Requests(self, self._words, max_prompt_bytes, native=native_calls and can_call)
@@ -255,13 +284,26 @@ class LLMAgent(Host):
         self._job_decisions: list[Decision] = []  # likewise
 
     @classmethod
-    def from_options(cls, options: LLMAgentOptions, *, identity: Identity) -> LLMAgent:
-        """Create the agent from configuration options."""
-        return cls(identity, cast("Any", options.provider), **options.arguments())
+    def from_options(cls, options: LLMAgentOptions, *, identity: Identity, config_folder: Path = Path()) -> LLMAgent:
+        """Create the agent from configuration options. The modules of its functions are found in `config_folder`."""
+        arguments = options.arguments()
+        for name in arguments.keys() & FUNCTION_OPTIONS:
+            arguments[name] = function_of(name, arguments[name], config_folder)
+        if not isinstance(options.system_prompt, str | None):
+            arguments["system_prompt"] = parts_of(options.system_prompt, config_folder)
+        return cls(identity, cast("Any", options.provider), **arguments)
+
+    def _check_hooks(self, window: MemoryWindow) -> None:
+        if self._hooks != Hooks() and self._overrides_decide:
+            problem = "so nothing would call its checks, summaries or computed instructions"
+            raise ValueError(f"{type(self).__name__} overrides decide, {problem}; use DecisionRules instead")
+        if self._hooks.needs_task and self._chooses:
+            problem = "the model would read and end tasks without its checks and computed instructions"
+            raise ValueError(f"with ClaimTask, {problem}; remove it from decisions")
+        if self._hooks.summarize is not None and window.messages < 4:
+            raise ValueError("summarize needs room for a summary and a turn; set memory.messages to at least 4")
 
     def _check_arguments(self) -> None:
-        if not isinstance(self._words, str):
-            raise TypeError(f"system_prompt is a str, not {type(self._words).__name__}")
         if self._prompt_bytes < _MIN_PROMPT_BYTES:
             raise ValueError(f"max_prompt_bytes is {self._prompt_bytes}; give at least {_MIN_PROMPT_BYTES}")
         size, most = len(self._words.encode()), self._prompt_bytes // 4
@@ -476,6 +518,10 @@ class LLMAgent(Host):
         known = {talk.message.id for talk in self._mail if talk.message is not None}  # of a call that was cancelled
         for message in messages:
             if message.id in known:
+                continue
+            if self._hooks.needs_task:
+                text = "%s ignores message %s, which would bypass its checks or computed instructions; use ask()"
+                _log.warning(text, self.name, message.id)
                 continue
             if message.is_signed and message.verify():
                 self._requests.note_writer(message.sender)

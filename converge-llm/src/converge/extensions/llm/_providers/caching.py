@@ -17,10 +17,14 @@ def system_blocks(system: str, mark: Mapping[str, Any], *, has_tools: bool, kind
     """Return a system prompt as blocks, with `mark` after the agent's instructions.
 
     The rest depends on the kind of task. It gets a mark too if the request has no tools, as it may then describe them.
+    Computed instructions follow all marks.
     """
-    instructions = agent_call.get().instructions
-    end = len(instructions) if instructions and system.startswith(instructions) else len(system)
-    parts = [(system[:end], mark), (system[end:], {} if has_tools else mark)]
+    call = agent_call.get()
+    fixed = system.removesuffix(call.computed)
+    if fixed != system:
+        fixed = fixed.removesuffix("\n\n")  # so that a task without computed text has the same blocks
+    end = len(call.instructions) if call.instructions and fixed.startswith(call.instructions) else len(fixed)
+    parts = [(fixed[:end], mark), (fixed[end:], {} if has_tools else mark), (system[len(fixed) :], {})]
     return [{"type": kind, "text": text, **fields} for text, fields in parts if text.strip()]
 
 

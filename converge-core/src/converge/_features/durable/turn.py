@@ -1,0 +1,152 @@
+"""What an agent's task tells others while it runs: the readers of its stream, and the next turn of its session.
+
+Nothing here is a call of the journal, so it changes no replay. `converge.coordination._unfinished_turns` reads the
+marks, and `converge._features.streams.merging` the extras.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
+
+from converge._features.streams.pages import HANDOFF, RESULT, note_handoff
+from converge.app._endings import GiveUp
+from converge.app._replaying import replay_id
+from converge.coordination._sessions import load_session, notes_of
+from converge.coordination._unfinished_turns import CALL_MARK, HANDOFF_MARK, TURN_MARK
+from converge.coordination.errors import TaskConflict
+from converge.core._lineage import digest, first_id
+from converge.core.plain import check, pack, unpack_own
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge._features.durable.replay import Replay
+    from converge.coordination._sessions import Session
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+
+_MAX_VALUE_BYTES: Final = 64 * 1024
+_DEPTH_IN_NOTE: Final = 6
+_LEFT_OUT: Final = "(too large to keep)"
+_open_call: ContextVar[str | None] = ContextVar("converge_open_call", default=None)
+"""The id of the tool call that this branch has begun. An approval that the branch asks for is about that call."""
+
+
+class Turn:
+    """One attempt at a task, for Converge's own agents and adapters. Use it on the event loop of the task."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self._writer = replay.writer
+        self._task = replay.attempt.task
+        self._session: Session | None = None
+
+    # -- the session
+
+    async def load_session(self) -> Session:
+        """Return what the earlier turns have left. Raises `GiveUp` if they have worked for another user."""
+        try:
+            self._session = await self._writer.on_store(load_session, self._writer.tasks, self._task)
+        except TaskConflict as conflict:
+            raise GiveUp(str(conflict)) from None
+        return self._session
+
+    async def read(self, read: Callable[[TaskManager], Any]) -> Any:  # noqa: ANN401  # its result
+        """Return `read(tasks)`, which may block, and is repeated while the store is down."""
+        return await self._writer.on_store(read, self._writer.tasks)
+
+    async def load_note(self, name: str) -> Any:  # noqa: ANN401  # as stored
+        """Return a note of the session, or None."""
+        return await self.read(lambda tasks: notes_of(tasks, self._task).get(name))
+
+    async def save_note(self, name: str, value: Plain) -> None:
+        """Replace a note of the session, unless this attempt is over, in which case the session may be erased."""
+        if not self._replay.is_dry and await self._writer.holds_task():
+            notes = await self.read(lambda tasks: notes_of(tasks, self._task))
+            await self._writer.on_store(notes.update, name, lambda _: value)
+
+    def mark(self, said: dict[str, Plain]) -> None:
+        """After `load_session`, set what the next turn learns of this one if it never ends."""
+        if (session := self._session) is not None and not session.has_own_turn:
+            self._mark(TURN_MARK, {"session": session.name, "after": session.saved_by, "said": said})
+
+    # -- tool calls
+
+    def begin_call(self, key: str, name: str, arguments: Plain, *, handoff: str | None = None) -> str:
+        """Show a call before it is made, and return its id. `key` is unique in the task, and the same in a replay."""
+        call_id = f"call_{digest(self._writer.id, key, name):.24}"
+        _open_call.set(call_id)
+        item: dict[str, Plain] = {"type": "tool_call", "name": name, "arguments": arguments}
+        if handoff is not None:
+            self._emit(item, id=call_id, handoff=handoff)
+            return call_id
+        self._emit(item, id=call_id)
+        if self._session is not None and CALL_MARK + call_id not in self._replay.marks:
+            kept = _if_small("arguments", arguments) or {"arguments": _LEFT_OUT}
+            self._mark(CALL_MARK + call_id, {"call": {"name": name, "status": "running", **kept}})
+        return call_id
+
+    def end_call(self, call_id: str, name: str, status: str, result: object = None) -> None:
+        """Show the outcome of a call. Its `result` counts if it is done, and plain data of at most 64 KiB."""
+        _open_call.set(None)
+        kept = _if_small("result", result) if status == "done" else {}
+        if kept:
+            self._emit_extra({"type": RESULT, "id": call_id, **kept}, once=call_id)
+        self._emit({"type": "tool_result", "name": name, "status": status}, id=call_id)
+        self._mark_call(call_id, {"status": status, **kept})
+
+    def begin_approval(self, approval_id: str, name: str) -> None:
+        """Show a request that is stored, and waits for a person."""
+        call_id = _open_call.get()
+        self._emit_extra({"type": "approval", "id": approval_id, "call": call_id, "name": name}, once=approval_id)
+        self._mark_call(call_id, {"status": "waiting"})
+        self._writer.push()  # no further call may come that would store the mark
+
+    def end_approval(self, *, is_approved: bool) -> None:
+        """Note the answer to the request of this branch."""
+        self._mark_call(_open_call.get(), {"status": "running" if is_approved else "refused"})
+
+    async def hand_over(self, agent: str, task_id: str, *, turn: int, shows_text: bool) -> None:
+        """Have readers follow the stored subtask `task_id`. `turn` is the number of the latest model call."""
+        if self._replay.is_dry:
+            return
+        await self._writer.on_store(note_handoff, self._writer.tasks._tasks.store, self._task.id)
+        handoff: Plain = {"type": HANDOFF, "agent": agent, "task": task_id, "turn": turn, "shows_text": shows_text}
+        self._emit_extra(handoff, once=task_id)
+        if self._session is not None:
+            self._mark(HANDOFF_MARK + first_id(task_id), {"agent": agent})
+            self._writer.push()
+
+    async def flush_stream(self) -> None:
+        """Store the items so far."""
+        if (stream := self._replay.attempt.stream) is not None:
+            await stream.flush()
+
+    def _emit(self, item: dict[str, Plain], **more: Plain) -> None:
+        """Like `emit`. The item is identified without `more`, as 0.4 does, which may run another attempt."""
+        if not self._replay.is_dry and (stream := self._replay.attempt.writer()) is not None:
+            stream.add(unpack_own(pack(item | more, "the item")), replay_id("emit", item))
+
+    def _emit_extra(self, extra: Plain, *, once: str) -> None:
+        if not self._replay.is_dry and (stream := self._replay.attempt.writer()) is not None:
+            stream.add(extra, once, is_extra=True)
+
+    def _mark_call(self, call_id: str | None, fields: dict[str, Plain]) -> None:
+        slot = f"{CALL_MARK}{call_id}"
+        if (mark := self._replay.marks.get(slot)) is not None:
+            self._mark(slot, {"call": mark["call"] | fields})
+
+    def _mark(self, slot: str, fields: dict[str, Any]) -> None:
+        if not self._replay.is_dry and self._replay.marks.get(slot) != fields:
+            self._writer.note(slot, fields)
+
+
+def _if_small(name: str, value: object) -> dict[str, Plain]:
+    """Return a copy of `value` under `name`, or nothing if it is too large, or cannot be stored."""
+    try:
+        check(value, depth=_DEPTH_IN_NOTE)
+    except TypeError:
+        return {}
+    packed = pack(value)
+    return {name: unpack_own(packed)} if len(packed) <= _MAX_VALUE_BYTES else {}

@@ -1,0 +1,136 @@
+"""Turning stored pages into the items that a reader gets. No I/O.
+
+An agent that hands its task over stores a `handoff` extra, and the specialist writes only to a stream of its own. A
+reader goes through that stream to its end, and then returns. The order so depends on the stored pages alone, and each
+read gives an item the same position and turn number.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from converge._features.streams.pages import HANDOFF, RESULT, numbered, with_extras
+
+if TYPE_CHECKING:
+    from converge._features.streams.pages import Page
+    from converge.core.plain import Plain
+
+Numbered: TypeAlias = "list[tuple[int, Plain]]"
+_OF_A_REPLY: Final = ("turn", "text")
+_OF_AN_AGENT: Final = (*_OF_A_REPLY, "tool_call", "tool_result")
+
+
+@dataclass
+class Source:
+    """The stream of one task: the one that was asked for, or that of a specialist."""
+
+    task_id: str
+    next_page: int = 0
+    has_ended: bool = False
+    """Whether its task had ended at the last read."""
+    shows_text: bool = True
+    """False if an agent before it checks the answer, and streams the checked text itself."""
+    turn_offset: int = 0
+    handed_in_turn: int = 0
+    repeats_answer: bool = False
+    """Whether its remaining text only repeats its specialist's, for readers of 0.4, which do not merge."""
+    unread: deque[tuple[Any, bool]] = field(default_factory=deque)
+    """The items that wait for the end of a specialist's stream, and whether each is an extra."""
+
+
+class Merger:
+    """Numbers the items of a task and of the specialists to which it is handed over."""
+
+    def __init__(self, task_id: str, *, shows_all: bool, shows_results: bool) -> None:
+        self.root = Source(task_id)
+        self.source = self.root
+        """The stream whose next page is needed."""
+        self.is_plain = not (shows_all or shows_results)
+        """Whether the items so far are the stored ones, at their stored positions."""
+        self._shows_all = shows_all
+        self._shows_results = shows_results
+        self._callers: list[Source] = []
+        self._position = 0
+        self._last_turn = 0
+        self._has_text = False  # in the latest turn
+        self._results: dict[str, Plain] = {}  # by the id of the call, until its `tool_result` comes
+
+    def add(self, pages: list[Page]) -> Numbered:
+        """Take the next pages of `source`, and return the items up to the next handoff."""
+        self.source.next_page += len(pages)
+        items: Numbered = []
+        for page in pages:
+            if self.is_plain and "extras" in page and _has_handoff(page):
+                self.is_plain = False
+                self._position = page["count"] - len(page["items"])
+            if self.is_plain:
+                items += numbered(page)
+            else:
+                self.source.unread += with_extras(page)
+        return items + self._take_unread()
+
+    def leave_specialist(self, *, has_answered: bool) -> Numbered:
+        """Go back to the caller of `source`, whose pages have all been added. Return the items that waited."""
+        caller = self.source = self._callers.pop()
+        caller.turn_offset = self._last_turn - caller.handed_in_turn
+        caller.repeats_answer = has_answered and self._has_text
+        return self._take_unread()
+
+    def _take_unread(self) -> Numbered:
+        items: Numbered = []
+        while self.source.unread:
+            stored, is_extra = self.source.unread.popleft()
+            shown = self._take_extra(stored) if is_extra else self._take_item(stored)
+            for item in shown:
+                self._position += 1
+                items.append((self._position, item))
+        return items
+
+    def _take_extra(self, extra: dict[str, Any]) -> list[Plain]:
+        if extra["type"] == RESULT:
+            if self._shows_results:
+                self._results[extra["id"]] = extra["result"]
+            return []
+        if extra["type"] == HANDOFF:
+            self._enter_specialist(extra)
+            extra = {"type": HANDOFF, "agent": extra["agent"], "task": extra["task"]}
+        return [extra] if self._shows_all else []
+
+    def _enter_specialist(self, handoff: dict[str, Any]) -> None:
+        caller = self.source
+        caller.handed_in_turn = handoff["turn"]
+        self._last_turn = max(self._last_turn, caller.handed_in_turn + caller.turn_offset)
+        self._has_text = False
+        self._callers.append(caller)
+        shows_text = caller.shows_text and handoff["shows_text"]
+        self.source = Source(handoff["task"], shows_text=shows_text, turn_offset=self._last_turn)
+
+    def _take_item(self, item: Any) -> list[Plain]:  # noqa: ANN401  # whatever the task has emitted
+        if not self._is_shown(item.get("type") if isinstance(item, dict) else None):
+            return []
+        match item:
+            case {"type": "text"}:
+                self._has_text = True
+            case {"type": "turn", "turn": int(own_turn)}:
+                turn = own_turn + self.source.turn_offset
+                self._last_turn = max(self._last_turn, turn)
+                self._has_text = False
+                return [item | {"turn": turn}]
+            case {"type": "tool_result", "id": str(call_id)} if call_id in self._results:
+                return [item | {"result": self._results.pop(call_id)}]
+        return [item]
+
+    def _is_shown(self, kind: object) -> bool:
+        source = self.source
+        if source is not self.root and kind not in _OF_AN_AGENT:
+            # The reader of an agent may know no other items, and they may hold any text.
+            return self._shows_all and source.shows_text
+        if source.repeats_answer and kind in _OF_A_REPLY:
+            return False
+        return source.shows_text or kind != "text"
+
+
+def _has_handoff(page: Page) -> bool:
+    return any(extra["type"] == HANDOFF for _, extra in page["extras"])

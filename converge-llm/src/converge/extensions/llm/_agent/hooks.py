@@ -1,0 +1,220 @@
+"""The program's own functions around a task: computed instructions, two checks, and summaries.
+
+Each call is a step of the task. So a replay gets the same prompt and the same verdict, and pays for neither twice.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from attrs import evolve, frozen
+
+from converge.app import AgentFunction, GiveUp, TaskFailed, current_journal
+from converge.application import import_object
+from converge.coordination.task_io import plain_inputs
+from converge.core.tools import as_plain
+from converge.extensions.llm._agent.specialists import AddedAgent
+from converge.extensions.llm._history.exchanges import (
+    SUMMARY_QUESTION,
+    Exchange,
+    Room,
+    cut,
+    with_large_ones_shortened,
+)
+from converge.extensions.llm._history.given import HISTORY_INPUT, given_messages
+from converge.extensions.llm._history.summary import as_text, older_half
+from converge.extensions.llm._providers.base import _in_thread
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+Function: TypeAlias = Callable[..., Any]
+SystemPrompt: TypeAlias = str | Function | Sequence[str | Function | Mapping[str, str]]
+FUNCTION_OPTIONS: Final = ("check_question", "check_answer", "summarize")
+_BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+_log = logging.getLogger(__name__)
+
+
+class Blocked(GiveUp):
+    """Raise this from `check_question` or `check_answer`, with words for the user. The task fails without a retry.
+
+    The caller's `TaskFailed` has those words as `reason`, and its `raised(Blocked)` is true.
+    """
+
+    __module__ = "converge.extensions.llm"  # failed tasks store this name
+
+
+def function_of(option: str, given: object, folder: Path = Path()) -> Function | None:
+    """Return the function that an option gives, or names as `module:name`. Raises `TypeError` or `ConfigError`."""
+    function = import_object(given, folder) if isinstance(given, str) else given
+    if function is None:
+        return None
+    if isinstance(function, AddedAgent) or not callable(function):
+        raise TypeError(f"{option} is a function, not {function!r:.80}; call an agent's `ask` in that function")
+    return function
+
+
+def parts_of(system_prompt: object, folder: Path = Path()) -> list[Any]:
+    """Return the texts and the functions of a system prompt. Raises `TypeError` or `ConfigError`."""
+    if system_prompt is None:
+        return []
+    parts: list[Any] = []
+    for part in system_prompt if isinstance(system_prompt, list | tuple) else [system_prompt]:
+        if isinstance(part, Mapping) and part.keys() == {"function"}:
+            parts.append(function_of("a function of system_prompt", part["function"], folder))
+        elif isinstance(part, str) or callable(part):
+            parts.append(part)
+        else:
+            forms = 'a function, or a list of both; a config names a function as { function = "module:name" }'
+            raise TypeError(f"system_prompt is a str, not {type(part).__name__}; it may also be {forms}")
+    return parts
+
+
+@frozen(kw_only=True)
+class Hooks:
+    """The functions of one agent. Its methods raise `Blocked`, and `TaskFailed` if a function breaks."""
+
+    instructions: tuple[Function, ...] = ()
+    check_question: Function | None = None
+    check_answer: Function | None = None
+    summarize: Function | None = None
+
+    @property
+    def needs_task(self) -> bool:
+        """Whether a message, which has no journal, would bypass one of the functions."""
+        return bool(self.instructions or self.check_question or self.check_answer)
+
+    async def computed_instructions(self, task: Task) -> str:
+        """Return the instructions for this task alone."""
+        texts = []
+        for number, function in enumerate(self.instructions, 1):
+            call = partial(_compute, function, task)
+            texts.append((await _step("instructions", str(number), call))["text"])
+        return "\n\n".join(filter(None, texts))
+
+    async def checked_task(self, task: Task) -> Task:
+        """Return `task` with its question, and the user's texts in a given history, as the check leaves them."""
+        if self.check_question is None:
+            return task
+        check = partial(_checked, "check_question", self.check_question, task)
+        question = await check(task.objective, "1")
+        inputs: dict[str, Any] = {**task.inputs}
+        if messages := given_messages(task):
+            inputs[HISTORY_INPUT] = messages
+        for number, message in enumerate(messages, 1):
+            if message["role"] == "user":
+                message["content"] = await check(message["content"], f"history {number}")
+        return evolve(task, objective=question, inputs=inputs)
+
+    async def checked_answer(self, task: Task, answer: Plain) -> Plain:
+        """Return `answer` itself, or its replacement."""
+        assert self.check_answer is not None  # only then does a job hold its text back
+        # A verdict counts only for the answer that it was given for, and a retry may come to another one.
+        checked: Plain = await _checked("check_answer", self.check_answer, task, answer, _key_of(ascii(answer)))
+        return checked
+
+    async def summarized(self, task: Task, history: list[Exchange], room: Room) -> list[Exchange]:
+        """Return `history`, with a summary in place of its older half if it has outgrown `room`. Raises nothing."""
+        if self.summarize is None:
+            return history
+        history = with_large_ones_shortened(history, room, room)
+        older = older_half(history, room)
+        if not older:
+            return history
+        said = as_text(older)
+        call = partial(_summarize, self.summarize, task, said, room.bytes // 4)
+        try:
+            summary = (await _step("summarize", _key_of(said), call))["text"]
+        except (TaskFailed, Blocked) as error:  # the user has an answer, and the next turn tries again
+            _log.warning("task %s: its session keeps the earlier summary, and drops a turn: %s", task.id, error)
+            return cut(history, room, room)
+        return [Exchange(SUMMARY_QUESTION, summary), *history[len(older) :]]
+
+
+async def _step(name: str, key: str, call: Function) -> dict[str, Any]:
+    """Await `call` as a step. A block is a result of that step, so no traceback is logged, and no retry asks again."""
+
+    async def body() -> Plain:
+        try:
+            result: Plain = await call()
+        except Blocked as blocked:
+            return {"blocked": str(blocked) or "This was blocked."}
+        except TaskFailed as failed:
+            if not failed.raised(Blocked):
+                raise
+            return {"blocked": failed.reason}  # by an agent that the function has asked
+        return result
+
+    recorded: Any = await current_journal()._step_asking_once(name, body, key=key)
+    if "blocked" in recorded:
+        raise Blocked(recorded["blocked"])
+    return dict(recorded)
+
+
+async def _checked(name: str, check: Function, task: Task, value: Plain, key: str) -> Any:  # noqa: ANN401  # like `value`
+    verdict = await _step(name, key, partial(_judge, check, task, value))
+    return verdict.get("replaced", value)
+
+
+async def _judge(check: Function, task: Task, value: Plain) -> Plain:
+    # The check gets a copy: what it changed in place would be missing in a replay.
+    copy = deepcopy(value)
+    returned = await _call(check, task, copy)
+    replacement = as_plain(copy if returned is None else returned, "the replacement")
+    if type(replacement) is type(value) and replacement == value:
+        return {}
+    is_text_lost = isinstance(value, str) and not isinstance(replacement, str)
+    if isinstance(replacement, bool) or is_text_lost:
+        what = replacement if isinstance(replacement, bool) else f"a {type(replacement).__name__} for a text"
+        raise GiveUp(f"it returned {what}; return None to allow, return a replacement, or raise Blocked")
+    return {"replaced": replacement}
+
+
+async def _compute(function: Function, task: Task) -> Plain:
+    text = await _call(function, task)
+    if not isinstance(text, str | None):
+        raise GiveUp(f"a function of system_prompt returned a {type(text).__name__}; return a str or None")
+    return {"text": text}
+
+
+async def _summarize(function: Function, task: Task, said: str, max_bytes: int) -> Plain:
+    text = await _call(function, task, said)
+    if not isinstance(text, str) or not text.strip() or len(text.encode()) > max_bytes:
+        raise GiveUp(f"it must return a text of 1 to {max_bytes} bytes, which is a quarter of memory.bytes")
+    return {"text": text}
+
+
+async def _call(function: Function, task: Task, *first: Plain) -> object:
+    call = partial(function, *first, **_named_arguments(function, task, len(first)))
+    # An agent's `ask` is a plain function that returns a coroutine, and it needs the event loop.
+    is_ask = isinstance(getattr(function, "__self__", None), AddedAgent | AgentFunction)
+    result = call() if is_ask or inspect.iscoroutinefunction(function) else await _in_thread(call)
+    return await result if inspect.isawaitable(result) else result
+
+
+def _named_arguments(function: Function, task: Task, skipped: int) -> dict[str, Plain]:
+    """Return the inputs of `task`, and its `question`, for the parameters of those names after the first `skipped`."""
+    offered = {**plain_inputs(task.inputs), "question": task.objective}
+    parameters = [*inspect.signature(function).parameters.values()][skipped:]
+    arguments = {}
+    for parameter in parameters:
+        name = parameter.name
+        if parameter.kind not in _BY_NAME:  # so `summarize=agent.ask` passes no hidden input on to a model
+            continue
+        if name in offered:
+            arguments[name] = deepcopy(offered[name])
+        elif parameter.default is parameter.empty:
+            raise GiveUp(f"the task has no input {name!r}; ask with {name}=…, or give that parameter a default")
+    return arguments
+
+
+def _key_of(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]

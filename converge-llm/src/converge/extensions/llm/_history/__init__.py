@@ -1,0 +1,7 @@
+"""What a model is told of earlier turns. An *exchange* is one request with its answer.
+
+- `exchanges` cuts a list of them to a window, and `summary` chooses those that a summary replaces.
+- `unfinished` words the turns that were stopped or have failed, and `given` reads a history that a client keeps.
+- `files` stores attachments beside the history, which holds only texts, since 0.4 reads it too.
+- `history` joins these for one task, of `LLMAgent` or of an adapter.
+"""

@@ -1,0 +1,61 @@
+"""The attachments of a history. They are stored in a note, each list under a digest of its exchange. No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.extensions.llm.chat import Attachment
+
+if TYPE_CHECKING:
+    from converge.extensions.llm._history.exchanges import Exchange
+
+FILES_NOTE: Final = "$files"
+MAX_FILES_BYTES: Final = 20 * 2**20  # as base64, that is about all that vendors take in a request
+_REFERENCE: Final = "(attachment "  # in the text of each request that has had a file
+_log = logging.getLogger(__name__)
+
+
+def with_latest_files(history: list[Exchange], max_bytes: int, advice: str = "raise memory.files") -> list[Exchange]:
+    """Return `history` with the latest files that fit. A text numbers its files, so they stay or go together."""
+    kept = [*history]
+    bytes_left = max_bytes
+    for place in reversed(range(len(kept))):
+        files = kept[place].files
+        size = sum(len(file.data) for file in files) if files else 0
+        if size <= bytes_left:
+            bytes_left -= size
+            continue
+        kept[place] = kept[place]._replace(files=())
+        kinds = ", ".join(file.media_type for file in files)
+        text = "later turns will not see the attachments of a message (%s; %d bytes); the limit is %d bytes, so %s"
+        _log.warning(text, kinds, size, max_bytes, advice)
+    return kept
+
+
+def note_of(history: list[Exchange]) -> list[Any]:
+    """Return the note for `history`. An exchange that has lost its files is listed, so it takes no equal one's."""
+    note = []
+    for exchange in history:
+        if exchange.files or _REFERENCE in exchange.question:
+            files = [[file.data, file.media_type] for file in exchange.files]
+            note.append([_digest(exchange), files])
+    return note
+
+
+def with_noted_files(history: list[Exchange], note: list[Any]) -> list[Exchange]:
+    """Return `history` with the files in `note`."""
+    by_digest: defaultdict[str, list[tuple[Attachment, ...]]] = defaultdict(list)
+    for digest, files in note:
+        by_digest[digest].append(tuple(Attachment(data, media_type) for data, media_type in files))
+    restored = [*history]
+    for place in reversed(range(len(restored))):  # from the end, since equal exchanges at the start may be gone
+        if found := by_digest.get(_digest(restored[place])):
+            restored[place] = restored[place]._replace(files=found.pop())
+    return restored
+
+
+def _digest(exchange: Exchange) -> str:
+    return hashlib.sha256(f"{exchange.question}\0{exchange.answer}".encode()).hexdigest()

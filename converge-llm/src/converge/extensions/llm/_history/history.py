@@ -1,0 +1,87 @@
+"""`History`: the earlier turns for one task, and what that task leaves to later ones."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from converge.app import current_journal
+from converge.extensions.llm._agent.prompt import task_message
+from converge.extensions.llm._history.exchanges import Exchange, without_middle
+from converge.extensions.llm._history.files import FILES_NOTE, note_of, with_latest_files, with_noted_files
+from converge.extensions.llm._history.given import HISTORY_INPUT, exchanges_of, given_messages
+from converge.extensions.llm._history.unfinished import Objection, Said, Unfinished, is_stuck, read_exchanges
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.core.task import Task
+    from converge.extensions.llm._agent.memory import MemoryWindow
+    from converge.extensions.llm.chat import ChatMessage
+
+_log = logging.getLogger(__name__)
+
+
+class History:
+    """Use it in the body of the task, in this order: `load`, `begin`, `completed`, and after the answer `save_files`.
+
+    The agent itself cuts the history and saves the state of the session, whose form only it knows.
+    """
+
+    def __init__(self, task: Task, window: MemoryWindow, hidden: Collection[str]) -> None:
+        self._window = window
+        self._hidden = (*hidden, HISTORY_INPUT)
+        self._has_session = "session" in task.constraints
+        self._turn = current_journal()._turn
+        self._unfinished: list[Unfinished] = []
+        self._given: list[Exchange] = []
+        self._files_note: list[Any] = []
+        self._said: Said | None = None
+
+    async def load(self) -> Any:  # noqa: ANN401  # as its agent has saved it
+        """Return the state of the session; None at its first turn, and without a session."""
+        if not self._has_session:
+            return None
+        session = await self._turn.load_session()
+        self._unfinished = msgspec.convert(session.unfinished, list[Unfinished])
+        return session.state
+
+    def begin(self, task: Task) -> ChatMessage:
+        """Return the request for `task`, whose checks have passed. From now on, the session keeps this turn."""
+        request = task_message(task, hidden=self._hidden)
+        self._given = exchanges_of(given_messages(task))
+        if self._has_session and self._window._room.exchanges and self._window.bytes:
+            self._said = Said(without_middle(request.content, self._window.bytes), len(request.attachments))
+            self._turn.mark(msgspec.to_builtins(self._said))
+        return request
+
+    def withhold(self, objection: Objection) -> None:
+        """If this turn fails, leave only the calls that it has made to later turns."""
+        if self._said is not None:
+            self._said.objection = objection
+            self._turn.mark(msgspec.to_builtins(self._said))
+
+    async def completed(self, saved: list[Exchange]) -> list[Exchange]:
+        """Return the `saved` exchanges with their files and the unfinished turns since, or those of the client."""
+        if not self._has_session:
+            return self._given
+        if self._window.files:
+            self._files_note = await self._turn.load_note(FILES_NOTE) or []
+        if is_stuck(self._unfinished):
+            _log.warning("the vendor has refused two turns in a row, so their session drops files and stopped turns")
+        elif self._files_note:
+            saved = with_noted_files(saved, self._files_note)
+        if self._unfinished:
+            keeps_results = self._window.tool_calls is not False
+            read = partial(read_exchanges, self._unfinished, self._hidden, keeps_results=keeps_results)
+            saved = saved + await self._turn.read(read)
+        return with_latest_files(saved, self._window.files)
+
+    async def save_files(self, history: list[Exchange]) -> None:
+        """Store the files of the history that is about to be saved."""
+        kept = with_latest_files(history, self._window.files)
+        if self._window.files and (note := note_of(kept)) != self._files_note:
+            await self._turn.save_note(FILES_NOTE, note)

@@ -1,0 +1,104 @@
+"""Turns that were stopped or have failed, as exchanges. Core collects them, from what each turn has marked."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from converge.coordination.errors import UnknownTask
+from converge.coordination.task_io import TaskStream
+from converge.extensions.llm._agent.prompt import task_message, with_calls
+from converge.extensions.llm._history.exchanges import Exchange
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.extensions.llm.chat import Attachment
+
+Objection: TypeAlias = Literal["refused", "blocked"]
+"""Why no model may see a turn again: a vendor has refused it, or a specialist's check has blocked it."""
+
+_STOPPED: Final = "[This answer was stopped.]"
+_FAILED: Final = "[This answer was not completed.]"
+_WITHHELD: Final = "(a message that is not kept)"
+_OUTCOMES: Final = {
+    "waiting": "not made: it was never approved",
+    "refused": "not made: it was refused",
+    "running": "unknown; check whether the call took effect before you repeat it",
+}
+
+
+class Said(msgspec.Struct):
+    """What a turn marks of itself."""
+
+    request: str
+    file_count: int
+    objection: Objection | None = None
+
+
+class Unfinished(msgspec.Struct):
+    """A turn as core has collected it."""
+
+    task: str
+    is_cancelled: bool
+    said: Said
+    calls: list[dict[str, Any]]
+
+
+def is_stuck(turns: list[Unfinished]) -> bool:
+    """Return whether the vendor has refused the last two turns, so that the cause may be in the history.
+
+    A turn may have been stopped before the vendor could refuse it, and a deploy may bring a model that takes no files.
+    """
+    return [turn.said.objection for turn in turns[-2:]] == ["refused", "refused"]
+
+
+def read_exchanges(
+    turns: list[Unfinished], hidden: Collection[str], tasks: TaskManager, *, keeps_results: bool
+) -> list[Exchange]:
+    """Return what stays of `turns`. Their texts so far and their files are read from their tasks, so this blocks."""
+    history = []
+    for turn in turns:
+        ending = _STOPPED if turn.is_cancelled else _FAILED
+        if turn.said.objection is None and not is_stuck(turns):
+            calls = [_shown_call(call, keeps_result=keeps_results) for call in turn.calls]
+            answer = "\n\n".join([*_streamed_texts(tasks, turn.task), ending])
+            history.append(Exchange(with_calls(turn.said.request, calls), answer, files=_files(tasks, turn, hidden)))
+        elif turn.calls:
+            # The model has made calls, so the vendor has accepted the request, but perhaps not the results.
+            request = _WITHHELD if turn.said.objection == "blocked" else turn.said.request
+            calls = [_shown_call(call, keeps_result=False) for call in turn.calls]
+            history.append(Exchange(with_calls(request, calls), ending))
+    return history
+
+
+def _shown_call(call: dict[str, Any], *, keeps_result: bool) -> dict[str, Any]:
+    shown = {"called": call["name"], "with": call["arguments"]}
+    if keeps_result and "result" in call:
+        return shown | {"result": call["result"]}
+    return shown | {"outcome": _OUTCOMES.get(call["status"], call["status"])}
+
+
+def _streamed_texts(tasks: TaskManager, task_id: str) -> list[str]:
+    """Return the replies as readers have seen them. So none has text that `check_answer` has held back."""
+    replies: dict[int, list[str]] = {}
+    pieces: list[str] = []
+    stream = TaskStream(tasks, task_id)
+    with suppress(UnknownTask):  # retention has deleted it
+        while items := stream.read():
+            for _, item in items:
+                match item:
+                    case {"type": "turn", "turn": int(number)}:
+                        pieces = replies[number] = []
+                    case {"type": "text", "text": str(piece)}:
+                        pieces.append(piece)
+    return ["".join(reply) for reply in replies.values() if reply]
+
+
+def _files(tasks: TaskManager, turn: Unfinished, hidden: Collection[str]) -> tuple[Attachment, ...]:
+    task = tasks.get_task(turn.task) if turn.said.file_count else None
+    files = () if task is None else task_message(task, hidden=hidden).attachments
+    return files if len(files) == turn.said.file_count else ()  # `check_question` may have removed one
