@@ -359,6 +359,35 @@ class TurnWithTools(Scenario):
         self.expect_effects("model sees 0", "book 0", "model sees 1", "book 1", "model sees 2")
 
 
+def transfer(messages):
+    return Reply("", (ToolCall("1", "transfer_to_booker", {}),), finish="tool_calls")
+
+
+NEW_OPTIONS = {"memory": {"files": 1_000}} if SIDE == "new" else {}
+reception = app.add("reception", LLMAgent, ScriptedProvider(transfer), handoffs=[booker], concurrency=4, **NEW_OPTIONS)
+
+
+class Handoff(TurnWithTools):
+    """The same turn behind a handoff, with a file. Each reader gets the answer once, and only the types of 0.4."""
+
+    def begin(self):
+        handle = reception.options(session=self.name).submit(f"<{self.name}>", file=b"%PDF-1.4 a passport")
+        self.wait_for_effect("hang")
+        return handle.id
+
+    def check(self, task_id):
+        handle = reception.handle(task_id)
+        numbered = list(handle.stream())
+        items = [item for _, item in numbered]
+        expect({item["type"] for item in items}, {"turn", "text", "tool_call", "tool_result"})
+        expect([item["text"] for item in items if item["type"] == "text"], ["booked"])
+        expect(
+            [item["type"] for item in items if item.get("name") == "transfer_to_booker"], ["tool_call", "tool_result"]
+        )
+        expect(list(handle.stream(after=len(items) - 1)), numbered[-1:])
+        self.expect_effects("model sees 0", "book 0", "model sees 1", "book 1", "model sees 2")
+
+
 # The client
 
 

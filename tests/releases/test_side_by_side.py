@@ -161,6 +161,35 @@ def test_a_follow_up_that_the_previous_release_does_not_know_is_found(old, new, 
         old.client("take_over", "rollback", "Cancelled", patience=2)
 
 
+CHAT_WITH_NOTES = """
+from jobs import *
+from converge.coordination.task_io import SessionNotes
+
+scenario = Handoff("erased", 60)
+stopped = reception.handle(scenario.begin())
+stopped.cancel()
+(SHARED / "erased.handed-over").touch()
+reception.options(session=scenario.name).submit("And now?").result(60)
+SessionNotes(app.tasks, "reception", scenario.name).update("transcript", lambda _: "a passport")
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_the_previous_release_erases_files_stopped_turns_and_notes(old, new, address):
+    new.start_worker()
+    chatted = new.run("-c", CHAT_WITH_NOTES)
+    assert chatted.returncode == 0, chatted.stdout
+    new.end_worker()
+    assert sum("note" in record for record in stored(address, "agent-session:").values()) == 3
+    assert old.converge("store", "check").returncode == 0
+
+    forgotten = old.converge("forget", "--session", "erased.Handoff", "--yes")
+
+    assert forgotten.returncode == 0, forgotten.stdout
+    assert stored(address, "agent-session:") == stored(address, "event:") == {}
+    assert "passport" not in repr(stored(address, ""))
+
+
 def wait_until_why_says(side, task_id, text):
     deadline = time.monotonic() + PATIENCE_SEC  # it may take a heartbeat
     while text not in (reason := side.converge("why", task_id).stdout):

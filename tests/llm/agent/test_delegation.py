@@ -366,7 +366,10 @@ def test_a_session_stays_with_the_specialist_who_sees_the_conversation(of_billin
     async def begin():
         assert await front.options(session="ann").ask("I am Ann.") == "Hello."
         handle = front.options(session="ann").submit("A refund, please.", user="ann-4711")
-        assert [item async for _, item in handle.stream()][-1] == {"type": "text", "text": "Which order?"}
+        assert [item async for _, item in handle.stream()][-2:] == [
+            {"type": "text", "text": "Which"},
+            {"type": "text", "text": " order?"},
+        ]
         assert await handle == "Which order?"
         assert await front.options(session="bob").ask("I am Bob.") == "Hello."
 
