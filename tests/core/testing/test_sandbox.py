@@ -219,6 +219,23 @@ def test_only_the_tests_that_ask_for_it_change_their_store(tmp_path, plugins):
     assert "4 passed, 1 xfailed" in ended.stdout, ended.stdout + ended.stderr
 
 
+HIDDEN_REFUSAL = """
+import asyncio, contextlib, socket
+
+async def test_it(converge_sandbox):
+    with socket.socket() as unused, contextlib.suppress(RuntimeError):
+        await asyncio.open_connection(sock=unused)
+    raise ConnectionError("Connection error.")
+"""
+
+
+def test_a_failed_test_names_the_sandbox_although_a_library_hides_its_refusal(tmp_path):
+    (tmp_path / "test_hidden.py").write_text(HIDDEN_REFUSAL)
+    command = [sys.executable, "-m", "pytest", "-q", "-pconverge.testing._pytest_plugin", "--disable-plugin-autoload"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "converge_sandbox has refused a connection" in ended.stdout, ended.stdout + ended.stderr
+
+
 WIDE_FIXTURE = """
 import pytest
 from converge.app import App

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from converge.app import App
 from converge.extensions.llm import (
     ChatMessage,
     ContextFull,
+    LLMAgent,
     OpenAIProvider,
     RateLimited,
     RecordingProvider,
@@ -183,7 +186,7 @@ async def test_a_replay_has_the_details_of_replies_and_errors(tmp_path: Path) ->
             await provider.complete(HELLO)
         assert caught.value.context_tokens == 4096
     with pytest.raises(ReplayMismatch, match="schema"):
-        await RecordingProvider(None, path).complete(HELLO)
+        await RecordingProvider(None, path).complete(HELLO, schema={"type": "array"})
 
 
 async def test_an_earlier_recording_replays_although_definitions_have_other_names(tmp_path):
@@ -198,3 +201,67 @@ async def test_an_earlier_recording_replays_although_definitions_have_other_name
     assert (await RecordingProvider(None, path).complete(messages, schema=schema("Id2"))).text == "{}"
     with pytest.raises(ReplayMismatch, match="required"):
         await RecordingProvider(None, path).complete(messages, schema=schema("Id") | {"required": ["a"]})
+
+
+def echo():
+    return ScriptedProvider(lambda messages: f"About {messages[-1].content}")
+
+
+async def ask(provider, *questions):
+    replies = await asyncio.gather(*(provider.complete([ChatMessage("user", question)]) for question in questions))
+    return [reply.text for reply in replies]
+
+
+async def test_a_replay_takes_any_order_and_keeps_that_of_equal_requests(tmp_path):
+    path = tmp_path / "talk.jsonl"
+    await ask(RecordingProvider(ScriptedProvider(["1", "2", "3", "4"]), path), "tea", "cake", "tea", "jam")
+    again = RecordingProvider(None, path)
+    assert await ask(again, "jam", "tea", "tea") == ["4", "1", "3"]
+    with pytest.raises(ReplayMismatch, match="more often than it was recorded"):
+        await ask(again, "tea")
+    with pytest.raises(ReplayMismatch, match="1 of 4"):
+        again.assert_consumed()
+
+
+def test_an_agent_replays_side_by_side_what_it_was_asked_in_turn(tmp_path, converge_sandbox):
+    def clerk_with(vendor):
+        app = App()
+        return app, app.add("clerk", LLMAgent, RecordingProvider(vendor, tmp_path / "talk.jsonl"), concurrency=5)
+
+    app, clerk = clerk_with(echo())
+    for question in ("tea", "cake", "jam"):
+        app.run(clerk.ask(question))
+    app, clerk = clerk_with(None)
+
+    async def both():
+        return await asyncio.gather(clerk.ask("jam"), clerk.ask("tea"))
+
+    assert app.run(both()) == ["About jam", "About tea"]
+
+
+async def test_a_miss_is_compared_with_the_nearest_request(tmp_path):
+    path = tmp_path / "talk.jsonl"
+    await ask(RecordingProvider(echo(), path), "Where are you?", "How much is tea?", "How much is cake?")
+    with pytest.raises(ReplayMismatch, match="nearest is in line 3") as caught:
+        await ask(RecordingProvider(None, path), "How much is green tea?")
+    assert '-   "content": "How much is tea?"' in str(caught.value)
+
+
+@pytest.mark.parametrize(("ending", "encoding"), [("\n", "utf-8"), ("", "utf-8-sig"), ("\r\n\r\n", "utf-16")])
+async def test_extending_asks_only_for_what_the_file_lacks(tmp_path, ending, encoding):
+    path = tmp_path / "talk.jsonl"
+    vendor = echo()
+    made_early = RecordingProvider(vendor, path, "extend")
+    await ask(RecordingProvider(vendor, path, "extend"), "tea")
+    path.write_text(path.read_text().rstrip() + ending, encoding)
+    await ask(made_early, "cake")
+    await ask(RecordingProvider(vendor, path, "extend"), "jam", "tea", "cake")
+    assert len(vendor.asked) == 3
+    assert await ask(RecordingProvider(None, path), "cake", "jam", "tea") == ["About cake", "About jam", "About tea"]
+
+
+async def test_extending_keeps_an_error_of_the_request_but_no_outage(tmp_path):
+    vendor = ScriptedProvider([RateLimited("slow"), ContextFull("full")])
+    for expected in (RateLimited, ContextFull, ContextFull):
+        with pytest.raises(expected):
+            await ask(RecordingProvider(vendor, tmp_path / "talk.jsonl", "extend"), "tea")

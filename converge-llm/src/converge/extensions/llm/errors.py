@@ -91,7 +91,7 @@ class ContextFull(Rejected):
 
 
 class ReplayMismatch(Rejected):
-    """The recording has a different request at this position, or none; the text shows the difference."""
+    """The recording has no reply left for this request; the text shows the difference to the nearest one."""
 
 
 class KeyMissing(ProviderError, LookupError):
