@@ -71,8 +71,8 @@ async def test_a_chat_graph_gets_a_message_streams_and_shows_its_calls(app, stor
     assert model.calls[0][0].text == 'Where is it?\n\n{"order": 7}'
     assert items == [
         {"type": "turn", "turn": 1},
-        {"type": "tool_call", "name": "look_up", "arguments": {"order": 7}},
-        {"type": "tool_result", "name": "look_up", "status": "done"},
+        {"type": "tool_call", "id": items[1]["id"], "name": "look_up", "arguments": {"order": 7}},
+        {"type": "tool_result", "id": items[1]["id"], "name": "look_up", "status": "done"},
         {"type": "turn", "turn": 2},
         {"type": "text", "text": "It "},
         {"type": "text", "text": "has shipped."},

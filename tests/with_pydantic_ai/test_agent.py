@@ -195,10 +195,11 @@ async def test_the_stream_has_the_items_of_an_llm_agent():
     plain = app.add("plain", Shop(JOB[1:]).agent)
     live = app.add("live", Agent(FunctionModel(stream_function=words)))
     async with app.workers():
-        assert [item async for _, item in plain.submit("Pay.").stream()] == [
+        items = [item async for _, item in plain.submit("Pay.").stream()]
+        assert items == [
             {"type": "turn", "turn": 1},
-            {"type": "tool_call", "name": "pay", "arguments": {"amount": 7}},
-            {"type": "tool_result", "name": "pay", "status": "done"},
+            {"type": "tool_call", "id": items[1]["id"], "name": "pay", "arguments": {"amount": 7}},
+            {"type": "tool_result", "id": items[1]["id"], "name": "pay", "status": "done"},
             {"type": "turn", "turn": 2},
             {"type": "text", "text": "Paid."},
         ]

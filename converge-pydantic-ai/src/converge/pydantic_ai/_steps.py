@@ -65,7 +65,7 @@ class Steps(DurableOperationBackend[None]):
         self._guard = guard
         self._journal = current_journal()
         self._counts: Counter[str] = Counter()
-        self.tools = ToolSteps(self._journal, self._key, guard.emit, deps_owner)
+        self.tools = ToolSteps(self._journal, self._key, deps_owner, shows_calls=not run_id)
 
     def bind(self, operation: _Operation) -> BoundDurableOperation[Any, Any, Any]:
         return cast("BoundDurableOperation[Any, Any, Any]", _Bound(operation, partial(self._dispatch, operation)))
@@ -109,6 +109,7 @@ class Steps(DurableOperationBackend[None]):
     async def _dispatch(self, operation: _Operation, params: Any) -> object:  # noqa: ANN401  # depends on the operation
         kind = operation.operation_id
         if isinstance(kind, ModelRequestId):
+            self.tools.shown.refuse_paused()
             stored = await self._model(operation, kind, params)
         elif isinstance(kind, ToolsetCallToolId):
             stored = await self.tools.call(params, partial(_perform, operation))

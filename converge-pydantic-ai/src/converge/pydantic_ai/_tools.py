@@ -18,6 +18,7 @@ from converge.app import TaskFailed
 from converge.core.decisions import InvokeTool
 from converge.core.tools import current_call
 from converge.extensions.llm import StateChanges
+from converge.pydantic_ai._shown import ShownCalls
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -56,10 +57,10 @@ class PendingCall(ToolsetTool[Any]):
 class ToolSteps:
     """Executes each call as a step, under the `key` of its turn and its id."""
 
-    def __init__(
-        self, journal: Journal, key: Callable[..., str], emit: Callable[[Plain], None], deps_owner: str | None
-    ) -> None:
-        self._journal, self._key, self._emit = journal, key, emit
+    def __init__(self, journal: Journal, key: Callable[..., str], deps_owner: str | None, *, shows_calls: bool) -> None:
+        self._journal = journal
+        self._key = key
+        self.shown = ShownCalls(journal if shows_calls else None)
         self.to_approve: set[tuple[int, str | None]] = set()
         """The turns and ids of the calls for which the agent itself wants approval."""
         self.recorded: dict[str, ToolsetTool[Any]] = {}
@@ -122,10 +123,10 @@ class ToolSteps:
             self._running.add(ended)
             return body(is_approved)
 
-        self._emit({"type": "tool_call", "name": name, "arguments": decision.params})
+        key = self._key(*call)
+        shown_key = self.shown.begin(ctx, decision, key)
         try:
             try:
-                key = self._key(*call)
                 # A tool that has raised `ApprovalRequired` gets a second step, which must not count again.
                 asks = call in self.to_approve
                 earlier_key = self._keys.get((*call, name)) if asks else None
@@ -143,11 +144,11 @@ class ToolSteps:
                 self._running.discard(ended)
                 ended.set_result(None)
         except TaskFailed:
-            self._emit({"type": "tool_result", "name": name, "status": "failed"})
+            self.shown.end(ctx, name, shown_key, "failed")
             while self._running:  # the error cancels the calls beside this one, and a retry would repeat them
                 await asyncio.wait(self._running)
             raise
-        self._emit({"type": "tool_result", "name": name, "status": outcome.status})
+        self.shown.end(ctx, name, shown_key, outcome.status, outcome.value)
         if outcome.status != "done":
             raise ToolFailed(f"The call was refused: {outcome.error}")
         return outcome.value  # type: ignore[return-value]  # that of a step is plain data

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from converge._features.streams.pages import HANDOFF, RESULT, note_handoff
 from converge.app._endings import GiveUp
-from converge.app._replaying import replay_id
+from converge.app._replaying import current_replay, replay_id
 from converge.coordination._sessions import load_session, notes_of
 from converge.coordination._unfinished_turns import CALL_MARK, HANDOFF_MARK, TURN_MARK
 from converge.coordination.errors import TaskConflict
@@ -41,6 +41,9 @@ class Turn:
         self._writer = replay.writer
         self._task = replay.attempt.task
         self._session: Session | None = None
+        self._shown: set[tuple[str, str]] = set()  # the id of a call, and "begun" or a status
+        self._open: set[str] = set()  # the calls that have not ended
+        self._entered: set[str] = set()  # see `enter_call`
 
     # -- the session
 
@@ -73,39 +76,69 @@ class Turn:
 
     # -- tool calls
 
+    def call_id(self, key: str, name: str) -> str:
+        """Return the id that `begin_call` gives a call. Any thread may ask."""
+        return f"call_{digest(self._writer.id, key, name):.24}"
+
     def begin_call(self, key: str, name: str, arguments: Plain, *, handoff: str | None = None) -> str:
-        """Show a call before it is made, and return its id. `key` is unique in the task, and the same in a replay."""
-        call_id = f"call_{digest(self._writer.id, key, name):.24}"
+        """Show a call before it is made, and return its id. `key` is unique in the task, and the same in a replay.
+
+        A call that begins again, as after an approval, is shown once.
+        """
+        call_id = self.call_id(key, name)
+        self._open.add(call_id)
         _open_call.set(call_id)
         item: dict[str, Plain] = {"type": "tool_call", "name": name, "arguments": arguments}
         if handoff is not None:
-            self._emit(item, id=call_id, handoff=handoff)
+            self._emit(item, call_id, "begun", handoff=handoff)
             return call_id
-        self._emit(item, id=call_id)
+        self._emit(item, call_id, "begun")
         if self._session is not None and CALL_MARK + call_id not in self._replay.marks:
             kept = _if_small("arguments", arguments) or {"arguments": _LEFT_OUT}
             self._mark(CALL_MARK + call_id, {"call": {"name": name, "status": "running", **kept}})
+            if current_replay.get() is None:  # a graph calls its tools within a step, so no commit comes first
+                self._writer.push()
         return call_id
 
-    def end_call(self, call_id: str, name: str, status: str, result: object = None) -> None:
-        """Show the outcome of a call. Its `result` counts if it is done, and plain data of at most 64 KiB."""
+    def enter_call(self, call_id: str) -> None:
+        """Have the next approvals of this branch name a call whose tool has begun, and so may have taken effect."""
+        _open_call.set(call_id)
+        self._entered.add(call_id)
+
+    def pause_call(self, name: str) -> None:
+        """Leave the call of this branch open: its tool wants approval, and the call will begin again."""
         _open_call.set(None)
+        # 0.4 has emitted this item here. Equal items are identified by their count, so it still has to count.
+        replay_id("emit", {"type": "tool_result", "name": name, "status": "done"})
+
+    def end_call(self, call_id: str, name: str, status: str, result: object = None) -> None:
+        """Show the outcome of a call. Its `result` counts if it is done, and plain data of at most 64 KiB.
+
+        Give `...` for a result that must not be shown, or is not known.
+        """
+        _open_call.set(None)
+        self._open.discard(call_id)
         kept = _if_small("result", result) if status == "done" else {}
         if kept:
             self._emit_extra({"type": RESULT, "id": call_id, **kept}, once=call_id)
-        self._emit({"type": "tool_result", "name": name, "status": status}, id=call_id)
+        self._emit({"type": "tool_result", "name": name, "status": status}, call_id, status)
         self._mark_call(call_id, {"status": status, **kept})
+        may_be_last_commit = bool(self._open) or current_replay.get() is None
+        if self._session is not None and may_be_last_commit:  # the turn may be stopped in what still runs
+            self._writer.push()
 
     def begin_approval(self, approval_id: str, name: str) -> None:
         """Show a request that is stored, and waits for a person."""
         call_id = _open_call.get()
         self._emit_extra({"type": "approval", "id": approval_id, "call": call_id, "name": name}, once=approval_id)
-        self._mark_call(call_id, {"status": "waiting"})
+        if call_id not in self._entered:
+            self._mark_call(call_id, {"status": "waiting"})
         self._writer.push()  # no further call may come that would store the mark
 
     def end_approval(self, *, is_approved: bool) -> None:
         """Note the answer to the request of this branch."""
-        self._mark_call(_open_call.get(), {"status": "running" if is_approved else "refused"})
+        if (call_id := _open_call.get()) not in self._entered:
+            self._mark_call(call_id, {"status": "running" if is_approved else "refused"})
 
     async def hand_over(self, agent: str, task_id: str, *, turn: int, shows_text: bool) -> None:
         """Have readers follow the stored subtask `task_id`. `turn` is the number of the latest model call."""
@@ -123,10 +156,19 @@ class Turn:
         if (stream := self._replay.attempt.stream) is not None:
             await stream.flush()
 
-    def _emit(self, item: dict[str, Plain], **more: Plain) -> None:
-        """Like `emit`. The item is identified without `more`, as 0.4 does, which may run another attempt."""
-        if not self._replay.is_dry and (stream := self._replay.attempt.writer()) is not None:
-            stream.add(unpack_own(pack(item | more, "the item")), replay_id("emit", item))
+    def _emit(self, item: dict[str, Plain], call_id: str, stage: str, **more: Plain) -> None:
+        """Like `emit`. The body identifies the item without the new keys, as 0.4 does, which may run an attempt."""
+        if self._replay.is_dry or (stream := self._replay.attempt.writer()) is None:
+            return
+        once = replay_id("emit", item) or f"{call_id}:{stage}"  # a step that runs again repeats no item either
+        if (call_id, stage) in self._shown:
+            return
+        self._shown.add((call_id, stage))
+        shown = {**item, "id": call_id, **more}
+        try:
+            stream.add(unpack_own(pack(shown, "the item")), once)
+        except ValueError:  # huge arguments must not fail the call; a full stream raises again
+            stream.add(shown | {"arguments": _LEFT_OUT}, once)
 
     def _emit_extra(self, extra: Plain, *, once: str) -> None:
         if not self._replay.is_dry and (stream := self._replay.attempt.writer()) is not None:
