@@ -58,7 +58,7 @@ def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
     A success is an attempt that was reported. A failure is one that its claimant failed, or whose lease ran out.
     Decisions by others do not count: a task that was cancelled, failed by an administrator or missed its deadline.
     Neither is an attempt that was released, nor one for which the submitter gave too little time: it timed out, or its
-    lease was shorter than 5 s.
+    lease was shorter than 5 s. Nor is one that a check has blocked.
     """
     found: list[TaskOutcome] = []
     failed: list[TaskOutcome] = []
@@ -70,7 +70,8 @@ def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
             found.append(outcome)
             if _is_event(event, "failed"):
                 failed.append(outcome)
-    if failed and record.state == "failed" and _is_event(record.history[-1], "failed") and _is_in_doubt(record, failed):
+    ends_in_failure = failed and record.state == "failed" and _is_event(record.history[-1], "failed")
+    if ends_in_failure and (record.is_declined or _is_in_doubt(record, failed)):
         found.remove(failed[-1])
     return found
 

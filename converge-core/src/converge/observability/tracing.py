@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, Type
 from attrs import define, field, frozen
 
 from converge.core._hidden_now import hidden_now
+from converge.core._store.tags import BLOCKED
 from converge.observability import _opentelemetry
 
 if TYPE_CHECKING:
@@ -229,7 +230,9 @@ def start_span(
 def end_span(span: Span, error: BaseException | str | None = None, *, end_ns: int | None = None) -> None:
     """End `span` now, or at the Unix time `end_ns`, and export it; `error` is what went wrong, if something did."""
     span.end_ns = max(time.time_ns() if end_ns is None else end_ns, span.start_ns)
-    if error is not None:
+    if error is not None and f"{type(error).__module__}.{type(error).__name__}" == BLOCKED:
+        span.set_attribute("converge.outcome", "declined")  # a check has done its job, which is no error
+    elif error is not None:
         span.error = error if isinstance(error, str) else _describe(error)
         if hidden := hidden_now.get():
             span.error = hidden.redact(span.error)

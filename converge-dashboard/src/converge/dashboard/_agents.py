@@ -61,6 +61,9 @@ def _lanes(tasks: Iterable[TaskSummary], view: StoreView) -> dict[str, list[tupl
                 continue
             if end is None:
                 until, level = view.now, view.why(task).level
+            elif end is events[-1] and view.status(task) == "declined":
+                until = end.at
+                level = Level.ENDED
             else:
                 until, level = end.at, Level.FAILED if end.event in ("failed", "timed out", "expired") else Level.ENDED
             first, last = (int((at - origin) // _SLOT_SEC) for at in (start.at, until))

@@ -63,6 +63,8 @@ class Timeline:
             if own := [event for event in events if event.attempt == attempt["attempt"]]:  # a long history loses some
                 last, name = own[-1], f"attempt {attempt['attempt']}"
                 status = _ATTEMPT_STATUSES.get(last.event, last.event)
+                if last is events[-1] and self._view.status(task) == "declined":
+                    status = "declined"
                 end = self._end_of(task) if status in ("running", "waiting") else last.at
                 place = [attempt["host"] and f"on {attempt['host']}", attempt["build"] and f"build {attempt['build']}"]
                 span = Span(name, "", name, status, own[0].at, end, 0, task, " · ".join(filter(None, place)))

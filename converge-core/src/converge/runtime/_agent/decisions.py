@@ -14,6 +14,8 @@ from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import Claim, FailedAttempt, FailMove
 from converge.core._grants.chain import Grants
 from converge.core._hidden_now import hidden_now, hiding
+from converge.core._store.tags import BLOCKED
+from converge.core._task_text import shorten_ids
 from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.clock import backoff
@@ -306,10 +308,18 @@ class DecisionRunner:
         level = logging.ERROR if is_last else logging.WARNING
         log_with_details(_log, level, f"{self._agent.name}: {failed}", details if is_last else None)
 
+    def _log_block(self, task_id: str, failed: FailedAttempt) -> None:
+        """Log a block without the question, which may be blocked for the secret that it has."""
+        reason = self._hidden.for_log(task_id, failed).reason
+        _log.info("%s: task %s was blocked by a check: %s", self._agent.name, shorten_ids(task_id), reason)
+
     def _log_outcome(self, outcome: Outcome) -> None:
         decision = outcome.decision
         if isinstance(outcome.value, FailedAttempt) and isinstance(decision, FailTask):
-            self._log_attempt(decision.task_id, outcome.value, decision.details)
+            if BLOCKED in decision._error_types[:1]:
+                self._log_block(decision.task_id, outcome.value)
+            else:
+                self._log_attempt(decision.task_id, outcome.value, decision.details)
         if outcome.status not in ("refused", "failed"):
             return
         repeats = ""
