@@ -3,16 +3,19 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-nats converge-websocket converge-otel converge-llm converge-mcp converge-acp converge-dashboard converge-guests
-ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents converge-a2a  # they bring frameworks that the demo does not need
+ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents converge-a2a converge-chat  # they bring frameworks that the demo does not need
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 BUILD_BACKENDS := 'hatchling>=1.27' 'editables>=0.5' 'setuptools>=70.1'  # setuptools builds nkeys, which has no wheel
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 PYTEST_IN_PARALLEL := $(BIN)/python -m pytest -n auto --no-loadscope-reorder  # tests/workers.py says how many processes
 
-.PHONY: demo demo-frameworks demo-guests test test-slow check soak releases lowest clients frameworks api wine docs screenshots bench build clean
+.PHONY: demo demo-chat demo-frameworks demo-guests test test-slow check soak releases lowest clients chat-clients frameworks api wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
+
+demo-chat: $(VENV)/chat $(if $(MODEL),$(VENV)/vendors)  ## a support chat in the browser; MODEL= gives it a real model
+	$(BIN)/python examples/support/demo.py $(if $(MODEL),--model $(MODEL))
 
 demo-frameworks: $(VENV)/adapters  ## a Pydantic AI agent, a graph and a remote A2A agent in one pool
 	$(BIN)/python examples/frameworks/demo.py
@@ -75,6 +78,10 @@ clients: $(VENV)/developing  ## the real Claude Code and Codex (750 MB) as worke
 	-$(BIN)/python -m pip install --quiet --no-deps claude-agent-sdk openai-codex-cli-bin  # without them, the tests are skipped
 	$(BIN)/python -m pytest tests/real_clients
 
+chat-clients: $(VENV)/developing  ## the real useChat, @ag-ui/client and openai against chat_api; needs npm and chromium
+	npm install --silent --prefix $(VENV)/chat-clients ai@7 @ai-sdk/react@4 @ag-ui/client@1 react@19 react-dom@19 zod@4 esbuild
+	CHAT_CLIENTS=$(VENV)/chat-clients $(BIN)/python -m pytest -v tests/chat/test_real_clients.py
+
 frameworks: $(VENV)/developing  ## the programs of docs/any-framework.md, each with its real framework; needs npm
 	for each in agno:'agno openai' crewai:crewai adk:google-adk smolagents:'smolagents[openai]' node:; do \
 		home=$(VENV)/frameworks/$${each%%:*}; $(PYTHON) -m venv $$home && $$home/bin/python -m pip install --quiet $${each#*:} \
@@ -120,6 +127,14 @@ $(VENV)/installed: $(MANIFESTS)
 	$(BIN)/python -m pip uninstall -qq --yes converge-cli  # the name of converge-commands in 0.1; both own the command
 	$(INSTALL) $(DISTRIBUTIONS:%=-e ./%)
 	$(BIN)/python -m compileall -q $(DISTRIBUTIONS:%=%/src)  # as pip does with a wheel
+	touch $@
+
+$(VENV)/chat: $(VENV)/installed
+	$(INSTALL) -e ./converge-chat 'uvicorn>=0.32.1'
+	touch $@
+
+$(VENV)/vendors: $(VENV)/installed
+	$(INSTALL) -e './converge-llm[all]'
 	touch $@
 
 $(VENV)/adapters: $(VENV)/installed

@@ -14,6 +14,7 @@ SLOW = (
     "*_races.py",
     # Folders whose tests start servers, programs or a framework. `QUICK` keeps a part of most.
     "agent_contract/*",
+    "chat/*",
     "core/features/durable/*",
     "core/testing/*",
     "dashboard/*",
@@ -77,6 +78,7 @@ SLOW = (
 """Patterns of paths under `tests`, in which `*` also matches a slash."""
 
 QUICK = (
+    "chat/test_answers.py",
     "core/features/durable/test_durable.py",
     "core/features/durable/test_workflow_journals.py",
     "dashboard/test_server.py",

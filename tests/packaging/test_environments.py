@@ -22,7 +22,8 @@ WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm
 DASHBOARD, GUESTS, NATS = "converge-dashboard", "converge-guests", "converge-nats"
 A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
 OPENAI_AGENTS = "converge-openai-agents"
-ADAPTERS = {A2A, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
+CHAT = "converge-chat"
+ADAPTERS = {A2A, CHAT, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
 WHEEL: Mode = "wheel"
 EDITABLE: Mode = "editable"
 WAYS: dict[str, dict[str, Mode]] = {
@@ -37,6 +38,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core and mcp, wheels": {CORE: WHEEL, MCP: WHEEL},
     "core and llm, wheels": {CORE: WHEEL, LLM: WHEEL},
     "core and a2a, wheels": {CORE: WHEEL, A2A: WHEEL},
+    "core, llm and chat, wheels": {CORE: WHEEL, LLM: WHEEL, CHAT: WHEEL},
     "core, llm and langgraph, wheels": {CORE: WHEEL, LLM: WHEEL, LANGGRAPH: WHEEL},
     "core, llm and openai-agents, wheels": {CORE: WHEEL, LLM: WHEEL, OPENAI_AGENTS: WHEEL},
     "core, llm and pydantic-ai, wheels": {CORE: WHEEL, LLM: WHEEL, PYDANTIC_AI: WHEEL},
@@ -96,6 +98,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
     "converge-acp": {"converge.acp": "ACPAgent"},
     A2A: {"converge.a2a": "A2AAgent"},
+    CHAT: {"converge.chat": "ChatUser chat_api"},
     LANGGRAPH: {"converge.langgraph": "LangGraphAgent StoreCheckpointer"},
     OPENAI_AGENTS: {"converge.openai_agents": "OpenAIAgent"},
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},

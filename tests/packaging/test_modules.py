@@ -13,6 +13,7 @@ PUBLIC = {
     "converge.acp": ".",
     "converge.app": ".",
     "converge.application": ". application config tools",
+    "converge.chat": ".",
     "converge.cli": ". main",
     "converge.coordination": (
         ". approvals ballots bidding consensus contract_net controls delegation errors members negotiation paths "

@@ -1,0 +1,13 @@
+"""Serve an agent to chat clients: the AI SDK's `useChat`, AG-UI, and OpenAI's chat completions."""
+
+# From the wire to the store:
+#   _api                          builds the ASGI app
+#   _ai_sdk, _ag_ui, _openai      one protocol each; `_http` has what they share
+#   _thread, _transcript          a conversation, and its stored copy; `_archiver` completes that copy
+#   _turn                         the task of one message
+#   _question, _answer, _changes  what was said, and what of it a client lacks; no I/O
+
+from converge.chat._api import chat_api
+from converge.chat._user import ChatUser
+
+__all__ = ["ChatUser", "chat_api"]

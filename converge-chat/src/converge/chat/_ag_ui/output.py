@@ -1,0 +1,170 @@
+"""Answers as AG-UI's messages and events. No I/O."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+from ag_ui import core as ag
+from ag_ui.encoder import EventEncoder
+from pydantic import BaseModel, Field, StrictBool
+
+from converge.chat._answer import as_text
+from converge.chat._changes import Change, ClientCopy, NewCall, Outcome, Reset, Text
+from converge.chat._refusal import FAILURE_TEXT
+from converge.chat._turn import MAX_REASON_CHARS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge.chat._answer import Answer, Call
+    from converge.chat._question import Question
+    from converge.chat._thread import Exchange
+    from converge.chat._turn import Turn
+
+
+# Other fields are refused: a user who has edited the arguments must not approve the original ones.
+class ApprovalPayload(BaseModel, extra="forbid"):
+    """Whether the tool call may run."""
+
+    approved: StrictBool
+    reason: str | None = Field(None, max_length=MAX_REASON_CHARS)
+
+
+def idle_run(run: ag.RunAgentInput, history: list[Exchange]) -> str:
+    """Return the events of a run that has only the thread's messages to tell."""
+    started = ag.RunStartedEvent(thread_id=run.thread_id, run_id=run.run_id)
+    finished = ag.RunFinishedEvent(thread_id=run.thread_id, run_id=run.run_id)
+    return _encode([started, _snapshot(history), finished])
+
+
+class RunWriter:
+    """The `EventWriter` of one run. Events can only add, so a snapshot replaces whatever the client has wrong."""
+
+    def __init__(self, run: ag.RunAgentInput, history: list[Exchange], turn: Turn) -> None:
+        self._thread_id = run.thread_id
+        self._run_id = run.run_id
+        self._history = history
+        self._turn = turn
+        self._answer = turn.answer
+        self._copy = ClientCopy()
+        self._text_id: str | None = None  # of the message that is open
+
+    def start(self) -> str:
+        started = ag.RunStartedEvent(thread_id=self._thread_id, run_id=self._run_id)
+        return _encode([started, self._start_over()])
+
+    def update(self) -> str:
+        events: list[ag.BaseEvent] = []
+        changes = [*self._copy.update(self._answer)]
+        if any(map(_takes_back, changes)):
+            events += [*self._end_text(), self._start_over()]
+            changes = [*self._copy.update(self._answer)]
+        for change in changes:
+            events += self._events(change)
+        return _encode(events)
+
+    def finish(self) -> str:
+        outcome: ag.RunFinishedOutcome = ag.RunFinishedSuccessOutcome()
+        if self._turn.asked:
+            interrupts = [_interrupt(approval_id, call) for approval_id, call in self._turn.asked.items()]
+            outcome = ag.RunFinishedInterruptOutcome(interrupts=interrupts)
+        elif self._answer.status == "stopped":
+            outcome = ag.RunFinishedCancelledOutcome()
+        finished = ag.RunFinishedEvent(thread_id=self._thread_id, run_id=self._run_id, outcome=outcome)
+        return _encode([*self._end_text(), finished])
+
+    def fail(self) -> str:
+        return _encode([*self._end_text(), ag.RunErrorEvent(message=FAILURE_TEXT)])
+
+    def _start_over(self) -> ag.BaseEvent:
+        """Return a snapshot of all but a text that may still grow, and go on from there."""
+        steps = self._answer.steps
+        may_grow = self._answer.is_open and steps and not steps[-1].calls
+        settled = self._answer.model_copy(update={"steps": steps[:-1] if may_grow else steps})
+        self._copy = ClientCopy(settled.steps, {call.id: call.status for call in settled.calls()})
+        return _snapshot(self._history, settled)
+
+    def _events(self, change: Change) -> Iterator[ag.BaseEvent]:
+        if not isinstance(change, Text | Outcome):
+            yield from self._end_text()
+        match change:
+            case Text(index, delta):
+                if self._text_id is None:
+                    self._text_id = _step_id(self._answer, index)
+                    yield ag.TextMessageStartEvent(message_id=self._text_id, role="assistant")
+                yield ag.TextMessageContentEvent(message_id=self._text_id, delta=delta)
+            case NewCall(index, call):
+                parent_id = _step_id(self._answer, index)
+                yield ag.ToolCallStartEvent(tool_call_id=call.id, tool_call_name=call.name, parent_message_id=parent_id)
+                yield ag.ToolCallArgsEvent(tool_call_id=call.id, delta=json.dumps(call.arguments))
+                yield ag.ToolCallEndEvent(tool_call_id=call.id)
+            case Outcome(call):
+                result = _tool_message(call)
+                yield ag.ToolCallResultEvent(message_id=result.id, tool_call_id=call.id, content=result.content)
+
+    def _end_text(self) -> Iterator[ag.BaseEvent]:
+        if self._text_id is not None:
+            yield ag.TextMessageEndEvent(message_id=self._text_id)
+            self._text_id = None
+
+
+def _takes_back(change: Change) -> bool:
+    return change.is_correction if isinstance(change, Outcome) else isinstance(change, Reset)
+
+
+def _interrupt(approval_id: str, call: Call) -> ag.Interrupt:
+    return ag.Interrupt(
+        id=approval_id,
+        reason="tool_call",
+        message=f"Allow {call.name}?",
+        tool_call_id=call.id,
+        response_schema=ApprovalPayload.model_json_schema(),
+    )
+
+
+def _snapshot(history: list[Exchange], current: Answer | None = None) -> ag.BaseEvent:
+    """Return all messages, with `current` in place of the answer that has its id."""
+    messages: list[ag.Message] = []
+    for message_id, question, answer in history:
+        messages.append(ag.UserMessage(id=message_id, content=_content(question)))
+        if current is not None and current.id == answer.id:
+            messages += _answer_messages(current)
+        else:
+            messages += _answer_messages(answer)
+    return ag.MessagesSnapshotEvent(messages=messages)
+
+
+def _content(question: Question) -> str | list[ag.ContentPart]:
+    if not question.files:
+        return question.text
+    parts: list[ag.ContentPart] = [ag.TextPart(text=question.text)]
+    for file in question.files:
+        kind = ag.ImagePart if file.media_type.startswith("image/") else ag.DocumentPart
+        source = ag.DataSource(value=file.to_base64(), mime_type=file.media_type)
+        parts.append(kind(source=source, metadata={"filename": file.name}))
+    return parts
+
+
+def _answer_messages(answer: Answer) -> Iterator[ag.Message]:
+    for index, step in enumerate(answer.steps):
+        calls = [_tool_call(call) for call in step.calls]
+        if step.text or calls:
+            yield ag.AssistantMessage(id=_step_id(answer, index), content=step.text or None, tool_calls=calls or None)
+        yield from (_tool_message(call) for call in step.calls if call.status != "open")
+
+
+def _tool_call(call: Call) -> ag.ToolCall:
+    return ag.ToolCall(id=call.id, function=ag.FunctionCall(name=call.name, arguments=json.dumps(call.arguments)))
+
+
+def _tool_message(call: Call) -> ag.ToolMessage:
+    return ag.ToolMessage(id=f"{call.id}.result", tool_call_id=call.id, content=as_text(call.output))
+
+
+def _step_id(answer: Answer, index: int) -> str:
+    return f"{answer.id}.{index}"
+
+
+def _encode(events: Iterable[ag.BaseEvent]) -> str:
+    return "".join(map(EventEncoder().encode, events))

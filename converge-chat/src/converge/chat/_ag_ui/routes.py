@@ -1,0 +1,121 @@
+"""The route that an AG-UI client calls for each run."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from ag_ui import core as ag
+from starlette.responses import Response
+
+from converge.chat._ag_ui.output import ApprovalPayload, RunWriter, idle_run
+from converge.chat._http import EventStream, Http, validated
+from converge.chat._question import File, Question
+from converge.chat._refusal import Refusal
+from converge.chat._thread import Exchange, Thread
+from converge.chat._turn import Decision, Turn
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from starlette.requests import Request
+    from starlette.routing import Route
+
+    from converge.chat._archiver import Archiver
+    from converge.chat._settings import Settings
+    from converge.chat._user import ChatUser
+
+
+class AgUiRoutes:
+    """A run sends a message, answers interrupts, or only reconnects."""
+
+    def __init__(self, settings: Settings, http: Http, archiver: Archiver) -> None:
+        self._settings = settings
+        self._http = http
+        self._archiver = archiver
+
+    def routes(self) -> list[Route]:
+        """Return the routes."""
+        return [self._http.route("POST", "/ag-ui", self._run)]
+
+    async def _run(self, request: Request, user: ChatUser) -> Response:
+        run = await self._http.read(request, ag.RunAgentInput)
+        thread = Thread(self._settings, user, run.thread_id)
+        history, turn = await asyncio.to_thread(_carry_out, thread, run)
+        if turn is None:
+            response = Response(idle_run(run, history), media_type="text/event-stream")
+        else:
+            self._archiver.watch(thread, turn.answer)
+            response = EventStream(turn, RunWriter(run, history, turn))
+        self._http.report_ignored(response, _ignored_fields(run))
+        return response
+
+
+def _carry_out(thread: Thread, run: ag.RunAgentInput) -> tuple[list[Exchange], Turn | None]:
+    """Return the thread's messages, and the turn to follow."""
+    entries = enumerate(run.resume or ())
+    decisions = [_decision(entry, f"$.resume[{index}]") for index, entry in entries]
+    message, where = _unanswered_message(run)
+    is_new = message is not None and not thread.has_message(message.id)
+    turn = None
+    if decisions and not is_new:
+        turn = thread.decide(decisions)
+    elif message is not None:
+        # A client has to address its interrupts before it can go on. The new message then stops the turn that asked.
+        if any(decision.is_approved for decision in decisions):
+            raise Refusal("$.resume: a run cannot both approve a call and send a new message; use two runs")
+        turn = thread.say(message.id, _question(message, where))
+    history, open_turn = thread.snapshot()
+    return history, turn or open_turn
+
+
+def _unanswered_message(run: ag.RunAgentInput) -> tuple[ag.UserMessage | None, str]:
+    """Return the user's last message and its place, unless an answer follows it."""
+    for index, message in reversed([*enumerate(run.messages)]):
+        if isinstance(message, ag.UserMessage):
+            return message, f"$.messages[{index}]"
+        if message.role in ("assistant", "tool"):
+            break
+    return None, ""
+
+
+def _decision(entry: ag.ResumeEntry, where: str) -> Decision:
+    if entry.status == "cancelled":
+        return Decision(entry.interrupt_id, is_approved=False, reason=None)
+    payload = validated(ApprovalPayload, entry.payload or {}, f"{where}.payload")
+    return Decision(entry.interrupt_id, payload.approved, payload.reason)
+
+
+def _question(message: ag.UserMessage, where: str) -> Question:
+    if isinstance(message.content, str):
+        return Question(message.content, [])
+    parts = [_part(part, f"{where}.content[{index}]") for index, part in enumerate(message.content)]
+    return Question.of(parts)
+
+
+def _part(part: ag.ContentPart, where: str) -> str | File:
+    if isinstance(part, ag.TextPart):
+        return part.text
+    name = None
+    match part.metadata:
+        case {"filename": str(filename)}:
+            name = filename
+    if isinstance(part.source, ag.DataSource):
+        return File.from_base64(part.source.value, name, where)
+    if isinstance(part.source, ag.UrlSource):
+        return File.from_url(part.source.value, name, where)
+    raise Refusal(f'{where}: this server has no uploaded files; send the content in a source of the type "data"')
+
+
+def _ignored_fields(run: ag.RunAgentInput) -> Iterator[str]:
+    """Yield what ordinary clients send, but must not steer the agent with."""
+    given = {
+        "tools": run.tools,
+        "context": run.context,
+        "state": run.state,
+        "forwardedProps": run.forwarded_props,
+        "parentRunId": run.parent_run_id,
+        "system messages": any(message.role in ("system", "developer") for message in run.messages),
+    }
+    yield from (name for name, value in given.items() if value)
+    yield from run.model_extra or ()

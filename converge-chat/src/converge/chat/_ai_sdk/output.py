@@ -1,0 +1,145 @@
+"""Answers as the AI SDK's `UIMessage`s and `UIMessageChunk`s. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from converge.chat._changes import Change, ClientCopy, NewCall, NewStep, Outcome, Reset, Text
+from converge.chat._http import DONE, as_events
+from converge.chat._refusal import FAILURE_TEXT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge.chat._answer import Answer, Call
+    from converge.chat._question import Question
+    from converge.chat._thread import Exchange
+    from converge.chat._turn import Turn
+
+_Json: TypeAlias = dict[str, object]
+_FINISH_REASONS: Final = {"open": "tool-calls", "done": "stop", "blocked": "content-filter"}
+
+
+def ui_messages(history: list[Exchange]) -> list[_Json]:
+    """Return a thread's messages. An open answer is left out, since a resume sends it from its start."""
+    messages: list[_Json] = []
+    for message_id, question, answer in history:
+        messages.append({"id": message_id, "role": "user", "parts": [*_question_parts(question)]})
+        if not answer.is_open:
+            parts = [*_answer_parts(answer)]
+            metadata = {"status": answer.status}
+            messages.append({"id": answer.id, "role": "assistant", "parts": parts, "metadata": metadata})
+    return messages
+
+
+def _question_parts(question: Question) -> Iterator[_Json]:
+    for file in question.files:
+        url = f"data:{file.media_type};base64,{file.to_base64()}"
+        yield {"type": "file", "mediaType": file.media_type, "filename": file.name, "url": url}
+    if question.text:
+        yield {"type": "text", "text": question.text}
+
+
+def _answer_parts(answer: Answer) -> Iterator[_Json]:
+    for step in answer.steps:
+        yield {"type": "step-start"}
+        if step.text:
+            yield {"type": "text", "text": step.text, "state": "done"}
+        for call in step.calls:
+            state, fields = _outcome(call)
+            if state == "output-denied":  # the SDK's schema needs an approval, also where a grant has refused
+                fields["approval"] = {"id": call.id, "approved": False}
+            yield {"type": f"tool-{call.name}", **_input(call), "state": state, **fields}
+
+
+def _input(call: Call) -> _Json:
+    # Without `providerExecuted`, the SDK would ask the page to run the tool.
+    return {"toolCallId": call.id, "input": call.arguments, "providerExecuted": True}
+
+
+def _outcome(call: Call) -> tuple[str, _Json]:
+    """Return the state of a call that has ended, and the fields of that state."""
+    if call.status == "done":
+        return "output-available", {"output": call.output}
+    if call.status == "refused":
+        return "output-denied", {}
+    if call.status == "unfinished":
+        return "output-error", {"errorText": "The answer ended before this call had a result."}
+    return "output-error", {"errorText": "The tool failed."}
+
+
+class ChunkWriter:
+    """The `EventWriter` for a client that has `copy`."""
+
+    def __init__(self, turn: Turn, copy: ClientCopy) -> None:
+        self._turn = turn
+        self._answer = turn.answer
+        self._copy = copy
+        self._text_id: str | None = None  # of the text part that is open
+
+    def start(self) -> str:
+        return as_events([{"type": "start", "messageId": self._answer.id}])
+
+    def update(self) -> str:
+        return as_events(self._chunks(self._copy.update(self._answer)))
+
+    def finish(self) -> str:
+        chunks = [*self._chunks(self._hide_open_calls()), *self._end_text()]
+        for approval_id, call in self._turn.asked.items():
+            chunks.append({"type": "tool-approval-request", "approvalId": approval_id, "toolCallId": call.id})
+        status = self._answer.status
+        reason = _FINISH_REASONS.get(status, "other")
+        if not self._answer.is_open:
+            chunks.append({"type": "finish-step"})
+        chunks.append({"type": "finish", "finishReason": reason, "messageMetadata": {"status": status}})
+        return as_events(chunks) + DONE
+
+    def fail(self) -> str:
+        metadata = {"type": "message-metadata", "messageMetadata": {"status": self._answer.status}}
+        return as_events([*self._end_text(), metadata, {"type": "error", "errorText": FAILURE_TEXT}]) + DONE
+
+    def _hide_open_calls(self) -> Iterator[Change]:
+        """Draw the last step again, without the calls that still run or wait for the staff.
+
+        `useChat` sends the user's decisions only if all other calls of that step have ended. The response to those
+        decisions brings the hidden calls back.
+        """
+        index = len(self._answer.steps) - 1
+        step = self._answer.steps[index]
+        shown = [call for call in step.calls if call.status != "open" or call in self._turn.asked.values()]
+        if shown == step.calls:
+            return
+        yield Reset(index)
+        if step.text:
+            yield Text(index, step.text)
+        for call in shown:
+            yield NewCall(index, call)
+            if call.status != "open":
+                yield Outcome(call, is_correction=False)
+
+    def _chunks(self, changes: Iterable[Change]) -> Iterator[_Json]:
+        for change in changes:
+            if not isinstance(change, Text | Outcome):
+                yield from self._end_text()
+            match change:
+                case Text(index, delta):
+                    if self._text_id is None:
+                        self._text_id = f"text-{index}"
+                        yield {"type": "text-start", "id": self._text_id}
+                    yield {"type": "text-delta", "id": self._text_id, "delta": delta}
+                case NewStep(index):
+                    if index:
+                        yield {"type": "finish-step"}
+                    yield {"type": "start-step"}
+                case Reset():
+                    yield {"type": "reset-step"}
+                case NewCall(_, call):
+                    yield {"type": "tool-input-available", "toolName": call.name, **_input(call)}
+                case Outcome(call):
+                    state, fields = _outcome(call)
+                    yield {"type": f"tool-{state}", "toolCallId": call.id, **fields}
+
+    def _end_text(self) -> Iterator[_Json]:
+        if self._text_id is not None:
+            yield {"type": "text-end", "id": self._text_id}
+            self._text_id = None

@@ -1,0 +1,87 @@
+"""The ASGI app."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from starlette.applications import Starlette
+
+from converge.chat._ag_ui.routes import AgUiRoutes
+from converge.chat._ai_sdk.routes import AiSdkRoutes
+from converge.chat._archiver import Archiver
+from converge.chat._http import Http, Login
+from converge.chat._openai.routes import OpenAiRoutes
+from converge.chat._question import FILES_INPUT
+from converge.chat._settings import ChatAgent, Settings
+from converge.chat._transcript import MAX_THREAD_BYTES, MAX_THREAD_FILE_BYTES
+from converge.core.plain import check_count, check_text
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.app import App
+
+
+def chat_api(
+    app: App,
+    agent: ChatAgent,
+    *,
+    user: Login,
+    may_approve: Collection[str] = (),
+    tool_results: bool = False,
+    max_text_bytes: int = 64 * 2**10,
+    max_file_bytes: int = 5 * 2**20,
+    max_body_bytes: int = 32 * 2**20,
+) -> Starlette:
+    """Return an ASGI app that serves `agent` to the AI SDK, to AG-UI and to OpenAI's clients. It starts no workers.
+
+    - `agent`: what `app.add` has returned.
+    - `user`: a function that takes Starlette's request, and returns who is logged in: an id, a `ChatUser`, or None
+      for a 401. A plain function runs in a thread.
+    - `may_approve`: the names of the tools whose calls users approve in their own threads. Others wait for the staff.
+    - `tool_results`: whether clients see what tools return. They always see names, arguments and statuses.
+    - `max_text_bytes`: the limit on the text of one message, with its text files.
+    - `max_file_bytes`: the limit on the files of one message together. 0 turns files off.
+    - `max_body_bytes`: the limit on a request, in which clients usually repeat the whole thread.
+
+    Raises `TypeError` or `ValueError` for an invalid argument. The first request opens the store.
+    """
+    _check_agent(agent)
+    if not callable(user):
+        raise TypeError(f"chat_api: user must be a function from a request to who is logged in, not {user!r:.80}")
+    if isinstance(may_approve, str):
+        raise TypeError(f"chat_api: may_approve is a list of names; write [{may_approve!r}]")
+    names = frozenset(may_approve)
+    for name in names:
+        check_text(name, "chat_api: a name in may_approve")
+    _check_limit("max_text_bytes", max_text_bytes, MAX_THREAD_BYTES)
+    _check_limit("max_file_bytes", max_file_bytes, MAX_THREAD_FILE_BYTES)
+    check_count(max_body_bytes, "chat_api: max_body_bytes")
+    settings = Settings(
+        app=app,
+        agent=agent,
+        may_approve=names,
+        tool_results=tool_results,
+        max_text_bytes=max_text_bytes,
+        max_file_bytes=max_file_bytes,
+    )
+    http = Http(user, max_body_bytes)
+    archiver = Archiver()
+    routes = AiSdkRoutes(settings, http, archiver).routes()
+    routes += AgUiRoutes(settings, http, archiver).routes()
+    routes += OpenAiRoutes(settings, http).routes()
+    return Starlette(routes=routes)
+
+
+def _check_agent(agent: ChatAgent) -> None:
+    if not all(hasattr(agent, name) for name in ("hidden", "options", "submit")):
+        raise TypeError(f"chat_api: the agent must be what app.add returns, not {agent!r:.80}")
+    if FILES_INPUT in agent.hidden:
+        raise ValueError(f"chat_api: clients set the input {FILES_INPUT!r}, which {agent.name} hides; rename yours")
+    agent.options(session="chat")  # raises now if it has no sessions
+
+
+def _check_limit(name: str, limit: int, most: int) -> None:
+    check_count(limit, f"chat_api: {name}")
+    if limit > most:
+        raise ValueError(f"chat_api: {name} is {limit}, but a whole thread holds {most}; lower it")

@@ -1,0 +1,95 @@
+"""What a client lacks of an answer. No I/O.
+
+A response sends the difference between the answer and what its client has. So text that has piled up goes out in one
+piece, and a reload never sees a model call that broke off.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from converge.chat._answer import Answer, Call, Step
+
+
+@dataclass
+class NewStep:
+    """The step with this index begins."""
+
+    index: int
+
+
+@dataclass
+class Reset:
+    """The client has to empty its last step, which has this index."""
+
+    index: int
+
+
+@dataclass
+class Text:
+    """More text of the step with this index."""
+
+    index: int
+    delta: str
+
+
+@dataclass
+class NewCall:
+    """The step with this index calls a tool."""
+
+    index: int
+    call: Call
+
+
+@dataclass
+class Outcome:
+    """A call has ended. A handoff ends a second time if its specialist fails."""
+
+    call: Call
+    is_correction: bool
+
+
+Change: TypeAlias = NewStep | Reset | Text | NewCall | Outcome
+
+
+class ClientCopy:
+    """What one client has of an answer: at first the texts of `steps`, and the calls in `statuses`, by their ids."""
+
+    def __init__(self, steps: Sequence[Step] = (), statuses: dict[str, str] | None = None) -> None:
+        self._index = len(steps) - 1  # of its last step
+        self._text = steps[-1].text if steps else ""  # of that step
+        self._statuses = statuses or {}
+
+    def update(self, answer: Answer) -> Iterator[Change]:
+        """Yield what has changed since the last call."""
+        for index, step in enumerate(answer.steps):
+            if index > self._index:
+                self._index = index
+                self._text = ""
+                yield NewStep(index)
+            if index == self._index:
+                yield from self._update_last(step)
+            for call in step.calls:
+                known = self._statuses.get(call.id, call.status)
+                if known != call.status:
+                    self._statuses[call.id] = call.status
+                    yield Outcome(call, is_correction=known != "open")
+
+    def _update_last(self, step: Step) -> Iterator[Change]:
+        text = step.text
+        if not text.startswith(self._text):
+            self._text = ""
+            for call in step.calls:
+                self._statuses.pop(call.id, None)
+            yield Reset(self._index)
+        if delta := text.removeprefix(self._text):
+            self._text = text
+            yield Text(self._index, delta)
+        for call in step.calls:
+            if call.id not in self._statuses:
+                self._statuses[call.id] = "open"
+                yield NewCall(self._index, call)

@@ -1,0 +1,203 @@
+"""What the protocols share: the login, JSON bodies, errors and server-sent events."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import inspect
+import json
+import logging
+import re
+from contextlib import aclosing, suppress
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.routing import Route
+
+from converge.chat._refusal import Refusal
+from converge.chat._user import ChatUser
+from converge.core.errors import StoreError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+
+    from starlette.types import Receive, Scope, Send
+
+    from converge.chat._turn import Turn
+
+Login: TypeAlias = "Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]"
+_Model = TypeVar("_Model", bound=BaseModel)
+DONE: Final = "data: [DONE]\n\n"
+_KEEP_ALIVE: Final = ": keep-alive\n\n"
+_OBJECT: Final = TypeAdapter(dict[str, Any])
+_MAX_VALUES: Final = 250_000
+_MAX_IGNORED: Final = 50  # clients choose these names, and must not fill a header, the log or the memory
+_log = logging.getLogger("converge.chat")
+
+
+def _as_plain_text(refusal: Refusal) -> Response:
+    return PlainTextResponse(str(refusal), refusal.status)
+
+
+class Http:
+    """Makes the routes of one `chat_api`, and reads their requests."""
+
+    def __init__(self, login: Login, max_body_bytes: int) -> None:
+        self._login = login
+        self._max_body_bytes = max_body_bytes
+        self._logged_fields: set[str] = set()
+
+    def route(
+        self,
+        method: str,
+        path: str,
+        handle: Callable[[Request, ChatUser], Awaitable[Response]],
+        refuse: Callable[[Refusal], Response] = _as_plain_text,
+    ) -> Route:
+        """Return a route for logged-in users. `refuse` gives an error the form of the protocol."""
+
+        async def endpoint(request: Request) -> Response:
+            try:
+                response = await handle(request, await self._user_of(request))
+            except Refusal as refusal:
+                response = refuse(refusal)
+            except ClientDisconnect:
+                response = refuse(Refusal("the request was cut off; send it again"))
+            except StoreError as error:  # also the release gate; its text names hosts, so only the log has it
+                _log.warning("%s %s cannot be served: %s", method, path, error)
+                problem = "the chat is not available at the moment; try again shortly"
+                response = refuse(Refusal(problem, HTTPStatus.SERVICE_UNAVAILABLE))
+                response.headers["retry-after"] = "5"
+            # One URL has another thread for each user, so no cache may keep it.
+            response.headers["cache-control"] = "no-store, no-transform"
+            response.headers["x-content-type-options"] = "nosniff"
+            return response
+
+        return Route(path, endpoint, methods=[method])
+
+    async def read(self, request: Request, model: type[_Model]) -> _Model:
+        """Return the validated body."""
+        media_type, _, _ = request.headers.get("content-type", "").partition(";")
+        # A form on another site can send the user's cookies, but not this type.
+        if media_type.strip().lower() != "application/json":
+            problem = "the body must be JSON; send it with Content-Type: application/json"
+            raise Refusal(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+        body = bytearray()
+        async for piece in request.stream():
+            body += piece
+            if len(body) > self._max_body_bytes:
+                problem = f"the body has over {self._max_body_bytes} bytes; send fewer messages or smaller files"
+                raise Refusal(problem, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+        return await asyncio.to_thread(_parse, body, model)
+
+    def report_ignored(self, response: Response, fields: Iterable[str]) -> None:
+        """Name the fields of a request that have no effect: in a header, and once in the log."""
+        safe_names = {re.sub(r"[^A-Za-z0-9_ -]", "_", field[:40]).strip() for field in fields}
+        names = sorted(safe_names - {""})[:_MAX_IGNORED]
+        if names:
+            response.headers["converge-ignored"] = ", ".join(names)
+        for name in names:
+            if name not in self._logged_fields and len(self._logged_fields) < _MAX_IGNORED:
+                self._logged_fields.add(name)
+                _log.warning("ignoring %r in a chat client's request; only the agent's own settings count", name)
+
+    async def _user_of(self, request: Request) -> ChatUser:
+        found: object
+        if inspect.iscoroutinefunction(self._login):
+            found = self._login(request)
+        else:  # it may block. This pool is not that of the store's calls, so open answers go on meanwhile.
+            found = await run_in_threadpool(self._login, request)
+        if inspect.isawaitable(found):
+            found = await found
+        if found is None or found == "":
+            raise Refusal("you are not logged in; log in and try again", HTTPStatus.UNAUTHORIZED)
+        if isinstance(found, str):
+            return ChatUser(found)
+        if not isinstance(found, ChatUser):
+            raise TypeError(f"chat_api: user must return a str, a ChatUser or None, not {type(found).__name__}")
+        return found
+
+
+def _parse(body: bytearray, model: type[_Model]) -> _Model:
+    # Parsed values take far more memory than their text, so they are limited too. A file in base64 has no commas.
+    if sum(map(body.count, b",[{")) > _MAX_VALUES:
+        problem = f"the body has over {_MAX_VALUES} values; send fewer messages"
+        raise Refusal(problem, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+    try:
+        given = _OBJECT.validate_json(body.removeprefix(codecs.BOM_UTF8))
+    except ValidationError as error:
+        raise Refusal(f"the body: {error.errors()[0]['msg']}; send a JSON object in UTF-8") from None
+    return validated(model, given, "$")
+
+
+def validated(model: type[_Model], value: object, where: str) -> _Model:
+    """Return `value` as a `model`, or raise a `Refusal` that names the place of a mistake below `where`."""
+    try:
+        return model.model_validate(value)
+    except ValidationError as error:
+        # Of the alternatives of a union, the one that got furthest is what the client has meant.
+        mistake = max(error.errors(include_url=False), key=lambda found: len(found["loc"]))
+    for step in mistake["loc"]:
+        if isinstance(step, int):
+            where += f"[{step}]"
+        elif step.isidentifier() and step != "str":  # the others name such alternatives
+            where += f".{step}"
+    problem = "Input should be an object" if mistake["type"] == "model_type" else mistake["msg"]
+    raise Refusal(f"{where}: {problem:.300}; correct the request")
+
+
+class EventWriter(Protocol):
+    """Turns one turn into the server-sent events of a protocol."""
+
+    def start(self) -> str:
+        """Return the first events."""
+
+    def update(self) -> str:
+        """Return the events for what has changed in the answer, if anything."""
+
+    def finish(self) -> str:
+        """Return the last events, when the answer has ended or the user is asked."""
+
+    def fail(self) -> str:
+        """Return the last events after a failure."""
+
+
+class EventStream(StreamingResponse):
+    """The response that follows a turn. However it ends, it calls `on_close`; the task itself goes on."""
+
+    def __init__(self, turn: Turn, writer: EventWriter, on_close: Callable[[], Awaitable[None]] | None = None) -> None:
+        self._events = _events(turn, writer)
+        self._on_close = on_close
+        headers = {"x-accel-buffering": "no"}  # or nginx holds the tokens back
+        super().__init__(self._events, media_type="text/event-stream", headers=headers)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            with suppress(ClientDisconnect):  # as at each reload
+                await super().__call__(scope, receive, send)
+        finally:
+            await self._events.aclose()
+            if self._on_close is not None:
+                await self._on_close()
+
+
+async def _events(turn: Turn, writer: EventWriter) -> AsyncGenerator[str, None]:
+    yield writer.start()
+    try:
+        async with aclosing(turn.follow()) as reads:
+            async for _ in reads:
+                yield writer.update() or _KEEP_ALIVE
+    except Exception:  # noqa: BLE001  # the status is sent, so only an event can tell the client
+        _log.exception("could not read the answer of task %s", turn.answer.id)
+        yield writer.fail()
+    else:
+        yield writer.fail() if turn.answer.status == "failed" else writer.finish()
+
+
+def as_events(chunks: Iterable[object]) -> str:
+    """Return a server-sent event for each of these JSON values."""
+    return "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)

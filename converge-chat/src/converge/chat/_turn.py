@@ -1,0 +1,180 @@
+"""The task of one message: submitting it, following it, and answering its requests for approval."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from converge.app import TaskFailed
+from converge.chat._answer import Answer, Call
+from converge.chat._refusal import Refusal
+from converge.coordination.approvals import ApprovalRecord, Approvals, ApprovalState
+from converge.coordination.errors import ApprovalRefused, TaskConflict, UnknownApproval, UnknownTask
+from converge.coordination.task_io import TaskStream
+from converge.core.task import TaskState
+from converge.extensions.llm import Blocked
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable
+
+    from converge.chat._question import Question
+    from converge.chat._settings import Settings
+    from converge.chat._user import ChatUser
+    from converge.core.plain import Plain
+
+MAX_REASON_CHARS: Final = 256  # an approval's reason takes 1,024 bytes
+_KEEP_ALIVE_SEC: Final = 15.0  # proxies commonly close a response after 30 or 60 s of silence
+_GATHER_SEC: Final = 0.25  # for the requests of parallel calls, so that the user gets them together
+_OUTAGE_PAUSE_SEC: Final = 1.0
+_EXPIRED_TEXT: Final = "This answer is no longer available."
+_log = logging.getLogger("converge.chat")
+
+
+class Decision(NamedTuple):
+    """A user's answer to a request for approval."""
+
+    approval_id: str
+    is_approved: bool
+    reason: str | None
+
+
+def submit(settings: Settings, user: ChatUser, question: Question, **options: object) -> Answer:
+    """Store the task for a question, and return its answer, which is still empty. It blocks."""
+    agent = settings.agent.options(user=user.id, **user.grant, **options)
+    try:
+        handle = agent.submit(question.text, **question.inputs(), **user.inputs)
+    except TaskConflict:
+        problem = "another message was sent with this id or key; give each message its own"
+        raise Refusal(problem, HTTPStatus.CONFLICT) from None
+    return Answer(id=handle.id)
+
+
+class Turn:
+    """Fills `answer`, which is empty or has ended. `follow` calls `on_end` if it reads the end; other methods block."""
+
+    def __init__(
+        self, settings: Settings, user: ChatUser, answer: Answer, on_end: Callable[[Answer], None] | None = None
+    ) -> None:
+        self.answer = answer
+        self.asked: dict[str, Call] = {}
+        """The calls for whose approval `follow` has ended, by the id of their request."""
+        self._settings = settings
+        self._user = user
+        self._on_end = on_end
+        self._tasks = settings.app.tasks
+        self._approvals = Approvals(self._tasks.store)
+        self._stream = TaskStream(self._tasks, answer.id, all=True, results=settings.tool_results)
+        self._checked: set[str] = set()  # the requests that were found not to wait for this user
+
+    def catch_up(self) -> None:
+        """Read all that is stored by now."""
+        while self.answer.is_open:
+            try:
+                items = self._stream.read()
+            except UnknownTask:
+                items = None
+            if items is None:
+                self._end()
+            elif not items:
+                return
+            else:
+                self._add(items)
+
+    async def follow(self) -> AsyncGenerator[None, None]:
+        """Yield after each read, and often enough for a keep-alive, until the answer ends or the user is `asked`."""
+        yield
+        is_store_down = False
+        while self.answer.is_open and not self.asked:
+            try:
+                await self._read()
+                is_store_down = False
+            except ConnectionError as error:  # the task outlasts an outage, so its response does too
+                if not is_store_down:
+                    _log.warning("the response for task %s waits for the store: %s", self.answer.id, error)
+                is_store_down = True
+                await asyncio.sleep(_OUTAGE_PAUSE_SEC)
+            yield
+
+    def waiting_for_user(self) -> dict[str, Call]:
+        """Return the calls that the user can approve now, by the id of their request."""
+        requests = self._open_requests()
+        return {approval_id: call for approval_id, call in requests.items() if self._waits_for_user(approval_id)}
+
+    def may_decide(self, approval_id: str) -> bool:
+        """Return whether this turn has made the request, for a tool that users may approve."""
+        return self.answer.step_of(approval_id) is not None and self._request_for_user(approval_id) is not None
+
+    def decide(self, decision: Decision) -> None:
+        """Store a decision that `may_decide` allows. Repeating it changes nothing."""
+        store = self._approvals.approve if decision.is_approved else self._approvals.deny
+        try:
+            store(decision.approval_id, by=self._user.id, reason=decision.reason)
+        except (ApprovalRefused, UnknownApproval):  # its text may name a member of the staff
+            problem = f"the approval {decision.approval_id} is already decided, or has expired; reload the thread"
+            raise Refusal(problem, HTTPStatus.CONFLICT) from None
+
+    def stop(self, reason: str) -> None:
+        """Cancel the task, unless it has ended."""
+        self._tasks.cancel_task(self.answer.id, reason)
+
+    async def _read(self) -> None:
+        unchecked = self._open_requests().keys() - self._checked
+        try:
+            items = await self._stream.read_async(_GATHER_SEC if unchecked else _KEEP_ALIVE_SEC)
+        except UnknownTask:
+            items = None
+        if items is None:
+            await asyncio.to_thread(self._end)
+            if self._on_end is not None:
+                await asyncio.to_thread(self._on_end, self.answer)
+        elif items:
+            self._add(items)
+        elif unchecked:
+            self.asked = await asyncio.to_thread(self.waiting_for_user)
+            self._checked |= unchecked
+
+    def _add(self, items: list[tuple[int, Plain]]) -> None:
+        for _, item in items:
+            self.answer.add(item)
+
+    def _end(self) -> None:
+        task = self._tasks.get_task(self.answer.id)
+        if task is None:
+            self.answer.end("expired", _EXPIRED_TEXT)
+        elif task.state is TaskState.COMPLETED:
+            self.answer.complete(task.result)
+        elif task.state is TaskState.CANCELLED:
+            self.answer.end("stopped")
+        elif (reason := self._reason_of_block()) is not None:
+            self.answer.end("blocked", reason)
+        else:
+            self.answer.end("failed")
+
+    def _reason_of_block(self) -> str | None:
+        try:
+            self._settings.agent.handle(self.answer.id).result()
+        except TaskFailed as failed:
+            if failed.raised(Blocked):
+                return failed.reason
+        return None
+
+    def _open_requests(self) -> dict[str, Call]:
+        return {call.approvals[-1]: call for call in self.answer.open_calls() if call.approvals}
+
+    def _request_for_user(self, approval_id: str) -> ApprovalRecord | None:
+        request = self._approvals.get(approval_id)
+        if request is not None and request.decision.get("tool_name") in self._settings.may_approve:
+            return request
+        return None
+
+    def _waits_for_user(self, approval_id: str) -> bool:
+        request = self._request_for_user(approval_id)
+        if request is None or request.is_overdue(time.time()):
+            return False
+        # A request that needs several people goes on waiting after this user's approval.
+        approvers = [name.casefold() for name in request.approved_by]
+        has_approved = self._user.id.strip().casefold() in approvers
+        return request.standing is ApprovalState.WAITING and not has_approved

@@ -1,0 +1,67 @@
+"""Who is logged in, as the host application says."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, TypedDict, Unpack
+
+from converge.chat._question import FILES_INPUT
+from converge.core.plain import check_text
+
+if TYPE_CHECKING:
+    from datetime import datetime, timedelta
+
+
+class _Grant(TypedDict, total=False):
+    may: Collection[str] | Mapping[str, Mapping[str, object]]
+    expires: float | timedelta | datetime
+
+
+class ChatUser:
+    """A logged-in user, with a grant and inputs for the task of each message.
+
+    - `id`: the task's `user`.
+    - `may`, `expires`: as in an agent's `options`. None is a `TypeError`, since a failed lookup must not lift a limit.
+    - `inputs`: inputs of the task. List their names in the agent's `hidden`, or its model sees them.
+
+    Raises `ValueError` for a `total` without `per`, which each new thread would start afresh.
+    """
+
+    def __init__(
+        self,
+        id: str,  # noqa: A002  # as users write it
+        *,
+        inputs: Mapping[str, object] | None = None,
+        **grant: Unpack[_Grant],
+    ) -> None:
+        check_text(id, "ChatUser: the id")
+        for option, value in grant.items():
+            if option not in _Grant.__annotations__:
+                raise TypeError(f"ChatUser has no option {option!r}; there are may, expires and inputs")
+            if value is None:
+                raise TypeError(f"ChatUser: {option} cannot be None; for a user without it, leave the option out")
+        _check_totals(grant.get("may"))
+        self.id = id
+        self.grant = grant
+        self.inputs = dict(inputs or {})
+        if FILES_INPUT in self.inputs:
+            raise ValueError(f"ChatUser: the input {FILES_INPUT!r} holds the files of a message; choose another name")
+
+    def __repr__(self) -> str:
+        return f"<ChatUser {self.id}>"
+
+
+def _check_totals(may: object) -> None:
+    for name, limits in _entries(may).items():
+        for argument, limit in _entries(limits).items():
+            bounds = _entries(limit)
+            if "total" in bounds and bounds.get("per") is None:
+                raise ValueError(
+                    f"ChatUser: the total on {argument} in {name} would start afresh in each thread that the client "
+                    'opens; add a period in seconds, such as "per": 86400'
+                )
+
+
+def _entries(value: object) -> Mapping[object, object]:
+    """Return `value` if it is a mapping. Other forms have no totals, and the agent's `options` validates them."""
+    return value if isinstance(value, Mapping) else {}
