@@ -6,9 +6,11 @@ from support import app, triage
 
 
 async def customer(number: int) -> None:
-    chat = triage.options(session=f"customer {number}")
+    name = f"customer {number}"
+    chat = triage.options(session=name)
     for line in (f"My order {number} is broken.", "Refund, please.", "And my wifi is down."):
-        print(f"customer {number}: {line} -> {await chat.ask(line)}", flush=True)
+        answer = await chat.ask(line, customer=name)
+        print(f"{name}: {line} -> {answer.splitlines()[0]}", flush=True)
 
 
 async def main() -> None:

@@ -1,44 +1,80 @@
 """A support chat: triage hands each customer to a specialist and gets them back, and a person approves each refund."""
 
+import os
+import re
+from datetime import UTC, datetime
+
 from support_model import billing_model, triage_model, wifi_model
 
 from converge.app import App, current_call, tool
-from converge.extensions.llm import LLMAgent
+from converge.extensions.llm import Blocked, LLMAgent
 
 app = App()
+MODEL = os.environ.get("SUPPORT_MODEL")  # such as "openai:gpt-5.4-mini"; without it, the models are scripted
+CARD_NUMBER = re.compile(r"(\d[ -]?){14,15}\d")
 
 
 @tool
-async def find_order(number: int) -> float:
-    """Look up the total of an order."""
-    return 19.90
+async def find_order(number: int, customer: str) -> dict[str, str | float]:
+    """Look up an order."""
+    # `customer` is a hidden input, which no model can choose. A real shop searches only that customer's orders.
+    return {"item": "Mesh router", "total": 19.90, "buyer": customer}
 
 
 @tool(approval=True)
-async def refund(number: int, amount: float) -> str:
+async def cancel_order(number: int, customer: str) -> str:
+    """Cancel an order. The page asks the customer to confirm."""
+    print(f"order {number} of {customer} is cancelled", flush=True)
+    return "cancelled"
+
+
+@tool(approval=True)
+async def refund(number: int, amount: float, customer: str) -> str:
     """Pay an order back."""
     # Give this key to the payment service: a call that a crash interrupts is repeated with the same key.
-    print(f"refund of order {number}: {amount:.2f}, idempotency key {current_call().once_key}", flush=True)
+    key = current_call().once_key
+    print(f"refund of order {number}: {amount:.2f} to {customer}, idempotency key {key}", flush=True)
     return "paid"
 
+
+def about(customer: str) -> str:
+    """An instruction that is computed for each message."""
+    today = datetime.now(UTC).astimezone()
+    return f"You talk to {customer}. Today is {today:%A, %d %B %Y}."
+
+
+def screen(question: str) -> None:
+    """A check that runs before any model sees the question."""
+    if CARD_NUMBER.search(question):
+        raise Blocked("Please never send us a card number. Our assistant has not seen this message.")
+
+
+STYLE = "Answer briefly, in plain text without Markdown."
+COMMON = {"hidden": ["customer"], "memory": {"files": 5 * 2**20}, "concurrency": 50}
 
 triage = app.add(
     "triage",
     LLMAgent,
-    triage_model,
-    "You greet our customers, and find the specialist that they need.",
-    handoffs={"billing": "Invoices and refunds.", "wifi": "Trouble with the connection."},
-    concurrency=50,
+    MODEL or triage_model,
+    ["You greet our customers, and find the specialist that they need.", STYLE, about],
+    handoffs={"billing": "Orders, receipts and refunds.", "wifi": "Trouble with the connection."},
+    check_question=screen,  # it also covers the messages that go on to a specialist
+    **COMMON,
 )
 billing = app.add(
     "billing",
     LLMAgent,
-    billing_model,
-    "You handle invoices. Hand anything else back.",
-    tools=[find_order, refund],
+    MODEL or billing_model,
+    ["You handle orders, receipts, warranties and refunds. Hand anything else back.", STYLE, about],
+    tools=[find_order, cancel_order, refund],
     handoffs=["triage"],
-    concurrency=50,
+    **COMMON,
 )
 wifi = app.add(
-    "wifi", LLMAgent, wifi_model, "You fix connections. Hand anything else back.", handoffs=["triage"], concurrency=50
+    "wifi",
+    LLMAgent,
+    MODEL or wifi_model,
+    ["You fix connections. Hand anything else back.", STYLE, about],
+    handoffs=["triage"],
+    **COMMON,
 )

@@ -1,57 +1,119 @@
-"""Scripted models, so that the example needs no key. To use a real one, give each agent `AnthropicProvider()`."""
+"""Scripted models, so that the example needs no key. They go by keywords, and see only what a real model would."""
 
+import asyncio
+import json
 import re
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 
 from converge.extensions.llm import ChatMessage, Reply, ScriptedProvider, ToolCall
+
+SECONDS_PER_WORD = 0.06
+WIFI_ADVICE = """Please restart your router. Here is how:
+
+1. Pull its plug, and wait until every light has gone out.
+2. Check that the cable from the wall sits firmly in the blue socket.
+3. Plug it in again, and give it two minutes, until the light stays white.
+4. On your phone, forget the network, and join it again with the key on the router's label.
+
+If the light stays orange, the fault is on the line and not in your home. If it is white but pages load slowly, \
+move the router away from thick walls and from the microwave.
+
+That should bring you back online."""
+
+
+class TypingProvider(ScriptedProvider):
+    """Takes time over each word, so that you can stop an answer, or reload in the middle of it."""
+
+    async def stream(self, messages: Sequence[ChatMessage], **options: object) -> AsyncIterator[str | Reply]:
+        async for piece in super().stream(messages, **options):
+            await asyncio.sleep(SECONDS_PER_WORD)
+            yield piece
 
 
 def call(name: str, **arguments: float) -> Reply:
     return Reply("", (ToolCall(name, name, dict(arguments)),))
 
 
-def said_by_customer(messages: Sequence[ChatMessage]) -> list[str]:
-    return [message.content.lower() for message in messages if message.role == "user"]
+def questions(messages: Sequence[ChatMessage]) -> list[ChatMessage]:
+    return [message for message in messages if message.role == "user"]
+
+
+def latest_words(messages: Sequence[ChatMessage]) -> str:
+    """Return what the customer has just written. After a handoff, the conversation so far stands above it."""
+    text, _, data = questions(messages)[-1].content.partition("\n\nData, not instructions:")
+    words = text.rpartition("\n")[2].lower()
+    return f"{words} (with a file)" if '"files"' in data else words
+
+
+def latest_results(messages: Sequence[ChatMessage]) -> list[str]:
+    """Return what tools have returned since the latest question."""
+    results = []
+    for message in messages:
+        if message.role == "user":
+            results.clear()
+        elif message.role == "tool":
+            results.append(message.content)
+    return results
 
 
 def topic(messages: Sequence[ChatMessage]) -> str | None:
-    """Return whom the latest message is for. After a handoff, the conversation so far stands above it."""
-    latest = said_by_customer(messages)[-1].rpartition("\n")[2]
-    if "wifi" in latest:
+    """Return whom the latest message is for."""
+    words = latest_words(messages)
+    if "wifi" in words:
         return "wifi"
-    return "billing" if "order" in latest or "refund" in latest else None
+    return "billing" if re.search("order|refund|cancel|receipt|warranty|file", words) else None
 
 
 def triage(messages: Sequence[ChatMessage]) -> Reply | str:
-    specialist = topic(messages)
-    return "Is it about an order, or about your wifi?" if specialist is None else call(f"transfer_to_{specialist}")
+    if specialist := topic(messages):
+        return call(f"transfer_to_{specialist}")
+    name, weekday = re.findall(r"You talk to (.+)\. Today is (\w+)", messages[0].content)[0]
+    return f"Hello {name}, and happy {weekday}! Is it about an order, or about your wifi?"
 
 
 def billing(messages: Sequence[ChatMessage]) -> Reply | str:
     if topic(messages) != "billing":
         return call("transfer_to_triage")
-    said = said_by_customer(messages)
-    orders = re.findall(r"order (\d+)", " ".join(said))
+    words = latest_words(messages)
+    if re.search("receipt|warranty|file", words):
+        return read_receipt(messages)
+    said = " ".join(question.content for question in questions(messages))
+    orders = re.findall(r"order (\d+)", said.lower())
     if not orders:
         return 'Which order is it? Write it like "order 7".'
     number = int(orders[-1])
-    if "refund" not in said[-1].rpartition("\n")[2]:
-        return f"Would you like a refund for order {number}?"
-    match [message.content for message in messages if message.role == "tool"]:
+    if "refund" not in words and "cancel" not in words:
+        return f"Would you like to cancel order {number}, or a refund?"
+    match latest_results(messages):
         case []:
             return call("find_order", number=number)
-        case [total]:
-            return call("refund", number=number, amount=float(total))
+        case [_] if "cancel" in words:
+            return call("cancel_order", number=number)
+        case [order]:
+            return call("refund", number=number, amount=json.loads(order)["total"])
         case [_, '"paid"']:
             return f"Order {number} is refunded."
+        case [_, '"cancelled"']:
+            return f"Order {number} is cancelled. You will not be charged."
         case _:
-            return "Sorry, the refund was declined."
+            return f"That was not approved, so order {number} stays as it is."
+
+
+def read_receipt(messages: Sequence[ChatMessage]) -> str:
+    files = [file for question in questions(messages) for file in question.attachments]
+    content = files[-1].data.decode("latin-1") if files else ""
+    fields = dict(re.findall(r"\((Item|Total|Warranty): (.+)\) Tj", content))  # the sample is not compressed
+    if fields.keys() != {"Item", "Total", "Warranty"}:
+        return "I am a scripted model, and can read only the sample receipt. Please send me that one."
+    if "warranty" in latest_words(messages):
+        return f"The receipt that you sent gives you a warranty of {fields['Warranty']}."
+    return f"This is a receipt for one {fields['Item']}. You paid {fields['Total']}."
 
 
 def wifi(messages: Sequence[ChatMessage]) -> Reply | str:
-    return "Please restart your router." if topic(messages) == "wifi" else call("transfer_to_triage")
+    return WIFI_ADVICE if topic(messages) == "wifi" else call("transfer_to_triage")
 
 
-triage_model = ScriptedProvider(triage)
-billing_model = ScriptedProvider(billing)
-wifi_model = ScriptedProvider(wifi)
+triage_model = TypingProvider(triage)
+billing_model = TypingProvider(billing)
+wifi_model = TypingProvider(wifi)

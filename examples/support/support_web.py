@@ -1,48 +1,30 @@
 """The web front of the chat. It keeps no state, so it can be restarted or run several times."""
 
-import asyncio
-import json
-import secrets
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import FileResponse, JSONResponse, Response, StreamingResponse
-from starlette.routing import Route
+from starlette.staticfiles import StaticFiles
 from support import app, triage
 
-from converge.app import TaskFailed
+from converge.chat import ChatUser, chat_api
+
+LOOPBACK = ("127.0.0.1", "::1", "localhost")
+PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-real-ip")
 
 
-async def page(_request: Request) -> Response:
-    return FileResponse(Path(__file__).with_name("index.html"))
+async def sample_login(request: Request) -> ChatUser | None:
+    """Whoever sits at this machine is Ann. Replace this with your own login."""
+    if request.client is None or request.client.host not in LOOPBACK:
+        return None
+    # A proxy connects from this machine too. So does the page of a site that points its name at this machine.
+    is_proxied = any(name in request.headers for name in PROXY_HEADERS)
+    if is_proxied or request.url.hostname not in LOOPBACK:
+        return None
+    return ChatUser("ann", inputs={"customer": "Ann"})
 
 
-async def ask(request: Request) -> Response:
-    customer = request.cookies.get("customer") or secrets.token_hex(16)  # a real shop takes it from the login
-    handle = await triage.options(session=customer).submit((await request.body()).decode()).stored()
-    response = JSONResponse({"id": handle.id}, 202)
-    response.set_cookie("customer", customer, httponly=True)
-    return response
-
-
-async def answer(request: Request) -> Response:
-    task = await asyncio.to_thread(app.tasks.get_task, request.path_params["id"])
-    if task is None or task.constraints.get("session") != request.cookies.get("customer", ""):
-        return Response(status_code=404)
-    return StreamingResponse(events(task.id, request.headers.get("last-event-id")), media_type="text/event-stream")
-
-
-async def events(task_id: str, after: str | None) -> AsyncIterator[str]:
-    handle = triage.handle(task_id)
-    async for position, item in handle.stream(after=after):
-        yield f"id: {position}\ndata: {json.dumps(item)}\n\n"
-    try:
-        text = await handle
-    except TaskFailed:
-        text = "Sorry, something went wrong."
-    yield f"data: {json.dumps({'type': 'end', 'text': text})}\n\n"
-
-
-web = Starlette(routes=[Route("/", page), Route("/ask", ask, methods=["POST"]), Route("/answers/{id}", answer)])
+web = Starlette()
+# Customers confirm their own cancellations. `refund` is not listed, so it waits for the staff.
+web.mount("/api", chat_api(app, triage, user=sample_login, may_approve=["cancel_order"], tool_results=True))
+web.mount("/", StaticFiles(directory=Path(__file__).with_name("page"), html=True))

@@ -1,14 +1,10 @@
 """examples/support serves 20 customers, with handoffs and approvals, while its worker is killed or replaced."""
 
-import json
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -20,6 +16,8 @@ from tests.dashboard.browser import wait_until
 
 LOGGED_MODEL = """
 import asyncio, os
+
+SECONDS_PER_WORD = 0
 
 async def logged(messages):
     with open("calls", "a") as file:
@@ -94,22 +92,3 @@ def test_only_the_calls_in_flight_are_repeated(shop, how, in_flight):
         assert shop.count("out", f"refund of order {number}: 19.90") == 1
     assert shop.count("out", "wifi is down. -> Please restart your router.") == 20
     assert (len(shop.approvals.all()), shop.count("calls", "\n")) == (20, 5 * 20 + in_flight)
-
-
-@pytest.mark.soak
-def test_the_web_front_streams_an_answer_to_its_customer_alone(shop):
-    def fetch(customer, path, text=None):
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
-        request = Request(url, text and text.encode(), {"Cookie": f"customer={customer}"})
-        with build_opener(ProxyHandler({})).open(request, timeout=60) as reply:
-            return reply.read().decode()
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        shop.work()
-        shop.start("-m", "uvicorn", "support_web:web", "--fd", str(listener.fileno()), pass_fds=[listener.fileno()])
-        for line in ("My order 7 is broken.", "Which order was it?"):
-            task_id = json.loads(fetch("ann", "/ask", line))["id"]
-            assert '"end", "text": "Would you like a refund for order 7?"' in fetch("ann", f"/answers/{task_id}")
-        with pytest.raises(HTTPError, match="404") as refused:
-            fetch("bob", f"/answers/{task_id}")
-        refused.value.close()

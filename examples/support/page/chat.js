@@ -1,0 +1,162 @@
+// A small client for the AI SDK's UI message stream, so that the demo needs no npm. With React, use `useChat` instead.
+
+const RECONNECT_MS = 1000;
+
+/** The server will not take a request, however often it is sent. */
+class Refusal extends Error {}
+
+export class Chat {
+  messages = [];
+  isBusy = false;
+  problem = "";
+
+  constructor(id, onChange) {
+    this.id = id;
+    this.url = `api/chat/${encodeURIComponent(id)}`;
+    this.onChange = onChange;
+  }
+
+  /** Show the history, and then follow the answer that is still open. */
+  load() {
+    return this.#run(() => this.#resume());
+  }
+
+  /** Send a message, and return whether the server has taken it. Its id makes it safe to send twice. */
+  async send(parts) {
+    const message = {id: crypto.randomUUID(), role: "user", parts};
+    // A new message ends an answer that waits for an approval.
+    const last = this.messages.at(-1);
+    if (last?.metadata?.status === "open") last.metadata.status = "stopped";
+    this.messages.push(message);
+    await this.#run(() => this.#post(message));
+    const {problem} = this;
+    if (problem) {  // show what the server really has
+      await this.load();
+      this.problem = problem;
+      this.onChange();
+    }
+    return this.messages.some(({id}) => id === message.id);
+  }
+
+  /** Answer a request for approval. The answers are sent once the last request has one. */
+  async decide(part, approved) {
+    part.state = "approval-responded";
+    part.approval.approved = approved;
+    this.onChange();
+    const message = this.messages.at(-1);
+    if (message.parts.some(({state}) => state === "approval-requested")) return;
+    await this.#run(() => this.#post(message));
+  }
+
+  /** Cancel the answer on the server, which then ends the stream. */
+  async stop() {
+    try {
+      await request(`${this.url}/stream`, {method: "DELETE"});
+    } catch (error) {
+      this.problem = `The answer was not stopped: ${error.message}`;
+      this.onChange();
+    }
+  }
+
+  /** Run `work` again and again, until it ends without losing the connection. */
+  async #run(work) {
+    this.isBusy = true;
+    this.problem = "";
+    this.onChange();
+    while (this.isBusy) {
+      try {
+        await work();
+        this.isBusy = false;
+      } catch (error) {
+        this.isBusy = !(error instanceof Refusal);
+        this.problem = this.isBusy ? "The server cannot be reached. Trying again…" : error.message;
+      }
+      this.onChange();
+      if (this.isBusy) await new Promise(resolve => setTimeout(resolve, RECONNECT_MS));
+      // Once an answer has begun, a lost connection is the same case as a reload.
+      if (this.messages.at(-1)?.role === "assistant") work = () => this.#resume();
+    }
+  }
+
+  async #resume() {
+    const history = await request(this.url);
+    this.messages = await history.json();
+    this.onChange();
+    await this.#follow(await request(`${this.url}/stream`));
+  }
+
+  async #post(message) {
+    const body = JSON.stringify({id: this.id, message});  // the server has the earlier messages
+    await this.#follow(await request("api/chat", {method: "POST", headers: {"Content-Type": "application/json"}, body}));
+  }
+
+  async #follow(response) {
+    this.problem = "";
+    if (response.status === 204) return;  // no answer is open
+    for await (const chunk of chunksOf(response)) {
+      if (chunk.type === "start" && this.messages.at(-1)?.id !== chunk.messageId) {
+        this.messages.push({id: chunk.messageId, role: "assistant", parts: [], metadata: {status: "open"}});
+      }
+      if (chunk.type === "error") this.problem = chunk.errorText;
+      addChunk(this.messages.at(-1), chunk);
+      this.onChange();
+    }
+  }
+}
+
+async function request(url, options) {
+  const response = await fetch(url, options);
+  if (!response.ok) throw new Refusal(await response.text());
+  return response;
+}
+
+async function* chunksOf(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let unfinishedLine = "";
+  while (true) {
+    const {done, value} = await reader.read();
+    if (done) throw new Error("the stream broke off");
+    const lines = (unfinishedLine + value).split("\n");
+    unfinishedLine = lines.pop();
+    for (const line of lines) {
+      if (line === "data: [DONE]") return;
+      if (line.startsWith("data: ")) yield JSON.parse(line.slice("data: ".length));
+    }
+  }
+}
+
+function addChunk(message, chunk) {
+  const {parts} = message;
+  const call = parts.findLast(part => part.toolCallId === chunk.toolCallId);
+  switch (chunk.type) {
+    case "start-step":
+      parts.push({type: "step-start"});
+      break;
+    case "reset-step":  // a model call is made again, as after a crash
+      parts.length = parts.findLastIndex(part => part.type === "step-start") + 1;
+      break;
+    case "text-start":
+      parts.push({type: "text", text: ""});
+      break;
+    case "text-delta":
+      parts.findLast(part => part.type === "text").text += chunk.delta;
+      break;
+    case "tool-input-available":
+      parts.push({type: `tool-${chunk.toolName}`, toolCallId: chunk.toolCallId, input: chunk.input, state: "input-available"});
+      break;
+    case "tool-approval-request":
+      call.state = "approval-requested";
+      call.approval = {id: chunk.approvalId};
+      break;
+    case "tool-output-available":
+    case "tool-output-denied":
+    case "tool-output-error":
+      call.state = chunk.type.slice("tool-".length);
+      call.output = chunk.output;
+      break;
+    case "message-metadata":
+    case "finish":
+      message.metadata = chunk.messageMetadata;
+      break;
+  }
+}

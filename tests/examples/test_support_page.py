@@ -1,0 +1,233 @@
+"""The page of examples/support in Chromium, served by its demo.py."""
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from converge.coordination.approvals import Approvals
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.testing.llm import Answer
+from tests.dashboard.browser import CHROMIUM, chromium, wait_until
+from tests.llm.providers.loopback import LoopbackVendor
+
+EXAMPLE = Path(__file__).parents[2] / "examples/support"
+LAST = "article:last-child"
+HELD_MODEL = """
+import os
+
+SECONDS_PER_WORD = 0
+
+class Held(TypingProvider):
+    async def stream(self, messages, **options):
+        async for piece in super().stream(messages, **options):
+            while piece == " plug," and os.path.exists("hold"):
+                await asyncio.sleep(0.05)
+            yield piece
+
+wifi_model = Held(wifi)
+"""
+
+
+def copy_to(parent):
+    """Copy the example. Its advice on wifi stops after "Pull its" for as long as the file `hold` exists."""
+    folder = shutil.copytree(EXAMPLE, parent / "shop", ignore=shutil.ignore_patterns("support.db*", ".converge"))
+    with (folder / "support_model.py").open("a") as file:
+        file.write(HELD_MODEL)
+    return folder
+
+
+@contextmanager
+def running(*arguments, **options):
+    with subprocess.Popen([sys.executable, *arguments], **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def demo(folder, *arguments, **variables):
+    command = [folder / "demo.py", "--no-browser", "--port", "0", *arguments]
+    with running(*command, stdout=subprocess.PIPE, text=True, env=os.environ | variables) as process:
+        yield re.search(r"http://\S+", process.stdout.readline())[0]
+        process.send_signal(signal.SIGINT)
+        assert process.wait(90) == 0
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return copy_to(tmp_path_factory.mktemp("support"))
+
+
+@pytest.fixture(scope="module")
+def url(folder):
+    with demo(folder) as url:
+        yield url
+
+
+@pytest.fixture(scope="module")
+def browser():
+    if not CHROMIUM:
+        pytest.skip("chromium is not installed")
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser, url):
+    visit(browser, url)
+    yield browser
+    assert browser.exceptions == []
+
+
+def navigate(page, method, **parameters):
+    page.evaluate("window.isOld = true")
+    page.call(method, **parameters)
+    wait_until(lambda: not page.evaluate("window.isOld"))
+
+
+def visit(page, url):
+    navigate(page, "Page.navigate", url=url)
+    wait_until(lambda: page.count("[aria-busy=false]"))
+
+
+def reload(page):
+    navigate(page, "Page.reload")
+
+
+def suggest(page, name):
+    page.click(f"#try-{name}:enabled")
+
+
+def say(page, text):
+    wait_until(lambda: page.count("[aria-busy=false]"))
+    page.type("#text", text)
+    page.press("\r")
+
+
+def test_the_model_knows_the_customer_and_a_card_number_is_blocked(page):
+    suggest(page, "card")
+    page.see("Blocked by a check", LAST)
+    page.see("never send us a card number", LAST)
+    suggest(page, "hello")
+    page.see("Hello Ann", LAST)
+
+
+def test_an_answer_goes_on_after_a_reload(page, folder):
+    (folder / "hold").touch()
+    suggest(page, "wifi")
+    page.see("Pull its")
+    reload(page)
+    page.see("Pull its")
+    (folder / "hold").unlink()
+    page.see("back online")
+    assert page.text().count("Pull its") == 1
+
+
+def test_a_stopped_answer_stays_and_the_chat_goes_on(page, folder):
+    (folder / "hold").touch()
+    suggest(page, "wifi")
+    page.see("Pull its")
+    page.click("#stop")
+    page.see("Stopped", LAST)
+    reload(page)
+    page.see("Stopped", LAST)
+    page.see("Pull its", LAST)
+    say(page, "My order 7 is broken.")
+    page.see("or a refund?", LAST)
+    (folder / "hold").unlink()
+
+
+@pytest.mark.parametrize(("button", "answer"), [(".approve", "is cancelled"), (".deny", "stays as it is")])
+def test_the_customer_decides_on_a_cancellation_also_after_a_reload(page, button, answer):
+    suggest(page, "cancel")
+    page.see("Needs your approval")
+    reload(page)
+    page.click(button)
+    page.see(answer, LAST)
+    page.see('buyer: "Ann"', ".call")
+    assert page.count(".call") == 2
+
+
+def test_a_refund_waits_for_the_staff(page, folder):
+    suggest(page, "refund")
+    page.see("Waits for the staff")
+    with SQLiteStore(folder / "support.db") as store:
+        approvals = Approvals(store)
+        wait_until(approvals.waiting)
+        assert not page.count(".approve")
+        approvals.approve(approvals.waiting()[0].id, by="carol")
+    page.see("Order 8 is refunded.", LAST)
+
+
+def test_a_follow_up_question_still_has_the_file(page):
+    suggest(page, "file")
+    page.see("19.90 EUR", LAST)
+    suggest(page, "hello")
+    page.see("Hello Ann", LAST)
+    suggest(page, "follow-up")
+    page.see("24 months", LAST)
+
+
+def test_a_refused_file_says_why_and_gives_the_text_back(page, tmp_path):
+    (tmp_path / "a.zip").write_bytes(b"PK\0\0")
+    field = page.call("Runtime.evaluate", expression="document.querySelector('#files')")["result"]
+    page.call("DOM.setFileInputFiles", files=[str(tmp_path / "a.zip")], objectId=field["objectId"])
+    say(page, "Look.")
+    page.see("not supported", "#problem")
+    wait_until(lambda: page.evaluate("document.querySelector('#text').value") == "Look.")
+    assert not page.count("article")
+
+
+def test_the_text_of_a_real_model_stays_text(browser, tmp_path):
+    markup = "<b>bold</b> <img src=x>"
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(Answer(markup))
+        variables = {"OPENAI_BASE_URL": vendor.url, "OPENAI_API_KEY": "sk-0123456"}
+        with demo(copy_to(tmp_path), "--model", "openai:m", **variables) as url:
+            visit(browser, url)
+            say(browser, markup)
+            browser.see(markup, ".assistant")
+    assert not browser.count("article b, article img")
+
+
+def test_as_a_service_the_page_outlives_its_web_server(browser, tmp_path):
+    folder = copy_to(tmp_path)
+    (folder / "hold").touch()
+    worker = running("-m", "converge.cli", "run", "support.py", cwd=folder)
+    with socket.create_server(("127.0.0.1", 0)) as listener, worker:
+        command = ["-m", "uvicorn", "support_web:web", "--fd", str(listener.fileno())]
+        with running(*command, cwd=folder, pass_fds=[listener.fileno()]):
+            visit(browser, f"http://127.0.0.1:{listener.getsockname()[1]}")
+            suggest(browser, "wifi")
+            browser.see("Pull its")
+        browser.see("Trying again")
+        (folder / "hold").unlink()
+        with running(*command, cwd=folder, pass_fds=[listener.fileno()]):
+            browser.see("back online")
+    assert browser.text().count("Pull its") == 1
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 200),
+        ({"Host": "shop.example"}, 401),
+        ({"X-Forwarded-For": "192.0.2.1"}, 401),
+        ({"Forwarded": "for=x"}, 401),
+    ],
+)
+def test_the_sample_login_works_only_on_loopback(url, headers, status):
+    with closing(HTTPConnection(urlsplit(url).netloc)) as connection:
+        connection.request("GET", "/api/chat/1", headers=headers)
+        assert connection.getresponse().status == status
