@@ -1,6 +1,5 @@
 """The stream of an adapter's agent has calls with ids and results, and approvals that name their calls."""
 
-
 import agents
 import pydantic_ai
 import pytest

@@ -139,7 +139,7 @@ async def test_a_typed_result_is_the_structured_response_or_the_reply_as_json(ap
             await texts.returning(list[int]).ask("Read it.")
 
 
-async def test_a_session_is_a_thread_of_its_completed_tasks(app, store):
+async def test_a_session_is_a_thread_that_keeps_a_failed_request_too(app, store):
     def script(messages):
         if messages[-1].text == "fail":
             raise ValueError("no")
@@ -153,7 +153,7 @@ async def test_a_session_is_a_thread_of_its_completed_tasks(app, store):
         app.tasks.forget(first.id)
         with pytest.raises(TaskFailed, match="node model failed: ValueError: no"):
             await ann.ask("fail")
-        assert await asyncio.gather(ann.ask("b"), agent.options(session="bob").ask("c")) == ["a b", "c"]
+        assert await asyncio.gather(ann.ask("b"), agent.options(session="bob").ask("c")) == ["a fail b", "c"]
     sweeper = Sweeper(store, Retention(completed_tasks_sec=0, failed_tasks_sec=0, sessions_sec=0))
     for _ in range(10):
         sweeper.step()

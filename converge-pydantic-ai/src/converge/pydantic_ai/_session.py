@@ -3,35 +3,70 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from pydantic_ai import ModelMessage, ModelMessagesTypeAdapter, ModelRequest, ModelResponse, TextPart
+from pydantic_ai import (
+    BinaryContent,
+    ModelMessage,
+    ModelMessagesTypeAdapter,
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    UserPromptPart,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.extensions.llm import Attachment
 
 _KEY = "pydantic-ai"
 
 
-def history_of(turns: list[Any]) -> list[ModelMessage]:
-    """Return the messages of stored `turns`."""
+def with_files(prompt: str | Sequence[Any], files: Sequence[Attachment]) -> str | Sequence[Any]:
+    """Return a user's `prompt`, followed by `files`."""
+    if not files:
+        return prompt
+    parts = [prompt] if isinstance(prompt, str) else prompt
+    return [*parts, *(BinaryContent(file.data, media_type=file.media_type) for file in files)]
+
+
+def history_of(turns: Sequence[tuple[str, str, Sequence[Any], Sequence[Attachment]]]) -> list[ModelMessage]:
+    """Return the messages of earlier `turns`."""
     history: list[ModelMessage] = []
-    for question, answer, *more in turns:
-        if more and _KEY in more[0]:
-            history += ModelMessagesTypeAdapter.validate_json(more[0][_KEY])
+    for question, answer, extras, files in turns:
+        if extras and _KEY in extras[0]:
+            messages = ModelMessagesTypeAdapter.validate_json(extras[0][_KEY])
         else:
-            history += [ModelRequest.user_text_prompt(question), ModelResponse([TextPart(answer)])]
+            messages = [ModelRequest.user_text_prompt(question), ModelResponse([TextPart(answer)])]
+        if (prompt := _first_prompt(messages)) is not None:
+            prompt.content = with_files(prompt.content, files)
+        history += messages
     return history
 
 
-def turn_of(question: str, answer: str, messages: list[ModelMessage]) -> list[Any]:
-    """Return a run as a turn. Each later run has a system prompt and instructions of its own."""
+def _first_prompt(messages: list[ModelMessage]) -> UserPromptPart | None:
+    return next((part for part in messages[0].parts if isinstance(part, UserPromptPart)), None)
+
+
+def drop_files(messages: list[ModelMessage]) -> None:
+    """Remove the files of the request from the `messages` of a run that has ended."""
+    prompt = _first_prompt(messages) if messages else None
+    if prompt is not None and not isinstance(prompt.content, str):
+        prompt.content = [part for part in prompt.content if not isinstance(part, BinaryContent)]
+
+
+def stored_messages(messages: list[ModelMessage]) -> dict[str, str]:
+    """Return what a turn keeps beyond its texts. Each later run has a system prompt and instructions of its own."""
     if len(messages) <= 2:
-        return [question, answer]
+        return {}
     kept = [
         replace(each, instructions=None, parts=[part for part in each.parts if part.part_kind != "system-prompt"])
         if isinstance(each, ModelRequest)
         else each
         for each in messages
     ]
-    return [question, answer, {_KEY: ModelMessagesTypeAdapter.dump_json(kept).decode()}]
+    return {_KEY: ModelMessagesTypeAdapter.dump_json(kept).decode()}
 
 
 def shorten(messages: list[ModelMessage], run_id: str | None) -> bool:

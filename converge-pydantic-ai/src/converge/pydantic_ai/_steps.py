@@ -62,6 +62,8 @@ class Steps(DurableOperationBackend[None]):
         self.run_id = run_id
         self.streams = streams
         self.cuts = 0  # streams in a row that had no ending
+        self.on_request: Callable[[], None] = lambda: None
+        """Called before each model call, once the hooks of the agent have let it pass."""
         self._guard = guard
         self._journal = current_journal()
         self._counts: Counter[str] = Counter()
@@ -110,6 +112,7 @@ class Steps(DurableOperationBackend[None]):
         kind = operation.operation_id
         if isinstance(kind, ModelRequestId):
             self.tools.shown.refuse_paused()
+            self.on_request()
             stored = await self._model(operation, kind, params)
         elif isinstance(kind, ToolsetCallToolId):
             stored = await self.tools.call(params, partial(_perform, operation))

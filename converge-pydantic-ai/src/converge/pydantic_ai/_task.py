@@ -10,17 +10,18 @@ from dataclasses import dataclass, replace
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
-from pydantic_ai import BinaryContent, ModelResponse, ModelRetry, RunContext, StructuredDict, ToolCallPart, ToolOutput
+from pydantic_ai import ModelResponse, ModelRetry, RunContext, StructuredDict, ToolCallPart, ToolOutput
 from pydantic_ai.capabilities import AbstractCapability, ReinjectSystemPrompt
 from pydantic_ai.durable_exec import is_non_retryable
+from pydantic_ai.exceptions import ContentFilterError
 
 from converge.app import GiveUp, answer_validator, current_journal
 from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
-from converge.extensions.llm import Guard, latest_turns, result_validator, task_message
+from converge.extensions.llm import Guard, result_validator
 from converge.pydantic_ai._durable import Durability, DurableAgent
 from converge.pydantic_ai._reading import has_validators, outputs, result_type
-from converge.pydantic_ai._session import history_of, turn_of
+from converge.pydantic_ai._session import drop_files, history_of, stored_messages, with_files
 from converge.pydantic_ai._steps import Steps
 
 if TYPE_CHECKING:
@@ -39,18 +40,19 @@ async def run_task(
     agent: DurableAgent[Any, Any], task: Task, options: PydanticAIOptions, deps: object, deps_owner: str | None
 ) -> Plain:
     """Return the result of `task`. Raises `GiveUp` for what Pydantic AI says that no retry can change."""
-    journal, request = current_journal(), task_message(task, hidden=options.hidden)
-    files = [BinaryContent(each.data, media_type=each.media_type) for each in request.attachments]
-    stored: Any = await journal.load_session() or []
-    turns = latest_turns(stored, options.memory)
+    guard = Guard(emits=True)
+    conversation = guard._conversation(task, options.memory, options.hidden)
+    stored = await conversation.load() or []
+    turns = await conversation.begin(stored, keeps_text=not has_validators(agent))
     capabilities: list[Any] = [*options.run.get("capabilities", ()), *([ReinjectSystemPrompt()] if turns else [])]
     read_answer = answer_validator(task)
     schema = _schema_to_report(agent, task, is_answer=read_answer is not None)
     if read_answer is not None and not has_validators(agent):
         capabilities.append(_AnswerInText(read_answer))
     try:
-        with Guard(emits=True) as guard:
+        with guard:
             steps = Steps(guard, streams=options.stream, deps_owner=deps_owner)
+            steps.on_request = conversation.admit
             durability = Durability(steps, options.run.get("model"), agent.output_type if schema is None else None)
             arguments: dict[str, Any] = options.run | {
                 "output_type": None if schema is None else _output_type(schema, read_answer),
@@ -58,9 +60,12 @@ async def run_task(
                 "capabilities": [*capabilities, durability],
                 "infer_name": False,
             }
-            prompt: Any = [request.content, *files] if files else request.content
+            prompt = with_files(conversation.request.content, conversation.request.attachments)
             run = await agent.wrapped.run(prompt, deps=deps, **arguments)
     except Exception as error:
+        # A class of model raises `NotImplementedError` for a kind of file that its vendor does not take.
+        if guard._is_refused or isinstance(error, ContentFilterError | NotImplementedError):
+            conversation.withhold("refused")
         if is_non_retryable(error):
             raise GiveUp(f"{type(error).__name__}: {error}") from error
         raise
@@ -71,8 +76,11 @@ async def run_task(
         raise GiveUp(f"the output of the agent is no {task.evaluator}: {error}") from None
     answer = result if isinstance(result, str) else json.dumps(to_json(result), ensure_ascii=False)
     if "session" in task.constraints:
-        turn = turn_of(request.content, answer, run.new_messages())
-        await journal.save_session(latest_turns([*turns, turn], options.memory))
+        messages = run.new_messages()
+        if options.memory.files:  # they are stored beside the history
+            drop_files(messages)
+        kept = await conversation.finish(turns, answer, stored_messages(messages))
+        await current_journal().save_session(kept)
     return result
 
 

@@ -74,6 +74,11 @@ class Turn:
         if (session := self._session) is not None and not session.has_own_turn:
             self._mark(TURN_MARK, {"session": session.name, "after": session.saved_by, "said": said})
 
+    def push_marks(self) -> None:
+        """Begin to store the marks, where no call of the journal may come before the turn is stopped."""
+        if self._session is not None and not self._replay.is_dry:
+            self._writer.push()
+
     # -- tool calls
 
     def call_id(self, key: str, name: str) -> str:
@@ -97,7 +102,7 @@ class Turn:
             kept = _if_small("arguments", arguments) or {"arguments": _LEFT_OUT}
             self._mark(CALL_MARK + call_id, {"call": {"name": name, "status": "running", **kept}})
             if current_replay.get() is None:  # a graph calls its tools within a step, so no commit comes first
-                self._writer.push()
+                self.push_marks()
         return call_id
 
     def enter_call(self, call_id: str) -> None:
@@ -123,9 +128,8 @@ class Turn:
             self._emit_extra({"type": RESULT, "id": call_id, **kept}, once=call_id)
         self._emit({"type": "tool_result", "name": name, "status": status}, call_id, status)
         self._mark_call(call_id, {"status": status, **kept})
-        may_be_last_commit = bool(self._open) or current_replay.get() is None
-        if self._session is not None and may_be_last_commit:  # the turn may be stopped in what still runs
-            self._writer.push()
+        if self._open or current_replay.get() is None:  # another call, or the step of a graph, still runs
+            self.push_marks()
 
     def begin_approval(self, approval_id: str, name: str) -> None:
         """Show a request that is stored, and waits for a person."""

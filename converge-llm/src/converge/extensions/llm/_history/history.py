@@ -49,17 +49,21 @@ class History:
         self._unfinished = msgspec.convert(session.unfinished, list[Unfinished])
         return session.state
 
-    def begin(self, task: Task) -> ChatMessage:
-        """Return the request for `task`, whose checks have passed. From now on, the session keeps this turn."""
-        request = task_message(task, hidden=self._hidden)
+    def begin(self, task: Task, request: ChatMessage | None = None, *, keeps_text: bool = True) -> ChatMessage:
+        """Return the request for `task`, whose checks have passed. From now on, the session keeps this turn.
+
+        An agent that words its `request` itself gives it. For `keeps_text`, see `Said`.
+        """
+        request = request or task_message(task, hidden=self._hidden)
         self._given = exchanges_of(given_messages(task))
         if self._has_session and self._window._room.exchanges and self._window.bytes:
-            self._said = Said(without_middle(request.content, self._window.bytes), len(request.attachments))
+            text = without_middle(request.content, self._window.bytes)
+            self._said = Said(text, len(request.attachments), keeps_text=keeps_text)
             self._turn.mark(msgspec.to_builtins(self._said))
         return request
 
-    def withhold(self, objection: Objection) -> None:
-        """If this turn fails, leave only the calls that it has made to later turns."""
+    def withhold(self, objection: Objection | None) -> None:
+        """If this turn fails, leave only the calls that it has made to later turns. None takes that back."""
         if self._said is not None:
             self._said.objection = objection
             self._turn.mark(msgspec.to_builtins(self._said))

@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.extensions.llm.chat import Attachment
 
-Objection: TypeAlias = Literal["refused", "blocked"]
-"""Why no model may see a turn again: a vendor has refused it, or a specialist's check has blocked it."""
+Objection: TypeAlias = Literal["refused", "blocked", "unchecked"]
+"""Why no model may see a turn again: a vendor has refused it, a check has blocked it, or its request has not
+passed the guardrails of its framework."""
 
 _STOPPED: Final = "[This answer was stopped.]"
 _FAILED: Final = "[This answer was not completed.]"
@@ -37,6 +38,8 @@ class Said(msgspec.Struct):
     request: str
     file_count: int
     objection: Objection | None = None
+    keeps_text: bool = True
+    """False if its text is streamed before a guardrail has seen it."""
 
 
 class Unfinished(msgspec.Struct):
@@ -65,12 +68,15 @@ def read_exchanges(
         ending = _STOPPED if turn.is_cancelled else _FAILED
         if turn.said.objection is None and not is_stuck(turns):
             calls = [_shown_call(call, keeps_result=keeps_results) for call in turn.calls]
-            answer = "\n\n".join([*_streamed_texts(tasks, turn.task), ending])
+            texts = _streamed_texts(tasks, turn.task) if turn.said.keeps_text else []
+            answer = "\n\n".join([*texts, ending])
             history.append(Exchange(with_calls(turn.said.request, calls), answer, files=_files(tasks, turn, hidden)))
         elif turn.calls:
             # The model has made calls, so the vendor has accepted the request, but perhaps not the results.
-            request = _WITHHELD if turn.said.objection == "blocked" else turn.said.request
+            request = _WITHHELD if turn.said.objection in ("blocked", "unchecked") else turn.said.request
             calls = [_shown_call(call, keeps_result=False) for call in turn.calls]
+            if turn.said.objection == "unchecked":  # the arguments may quote the request
+                calls = [call | {"with": "(not kept)"} for call in calls]
             history.append(Exchange(with_calls(request, calls), ending))
     return history
 

@@ -1,0 +1,187 @@
+"""The history of an adapter's agent holds what was said and done, and nothing that was refused or blocked."""
+
+import asyncio
+from base64 import b64encode
+
+import agents
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import PIIMiddleware
+
+from converge.app import TaskFailed
+from converge.coordination._journal import JournalLog
+from tests.agent_contract.desk import FRAMEWORKS, Desk, refund, ship
+from tests.agent_contract.test_grants import chat as chat_model
+from tests.llm.agent.chatting import PDF, outcome
+from tests.mcp.conftest import eventually
+
+every_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
+with_memory = pytest.mark.parametrize("framework", ["pydantic-ai", "openai-agents"])
+
+
+@pytest.fixture
+def desk():
+    with Desk() as desk:
+        yield desk
+
+
+def session_with(desk, agent, **options):
+    return desk.app.add("clerk", agent, **options).options(session="s")
+
+
+async def stop(desk, handle, *statuses):
+    """Stop a turn once all its calls are in its stream, and stored with these statuses."""
+
+    def is_stored():
+        log = JournalLog(desk.app.tasks.store, handle.id)
+        log.read()
+        return sorted(mark["call"]["status"] for mark in log.marks.values() if "call" in mark) == sorted(statuses)
+
+    calls = 0
+    async for _, item in handle.stream():
+        calls += item["type"] == "tool_call"
+        if calls == len(statuses):
+            break
+    await eventually(is_stored)
+    handle.cancel()
+    await outcome(handle)
+
+
+def counts(desk, *parts):
+    return [str(desk.prompt).count(part) for part in parts]
+
+
+def copies_of(desk, *files):
+    return counts(desk, *(b64encode(file).decode() for file in files))
+
+
+@every_framework
+@pytest.mark.parametrize(
+    ("text", "status", "told"),
+    [("refund:7+ship:7", "running", "unknown"), ("refund:7 close:7", "waiting", "never approved")],
+)
+async def test_a_stopped_turn_stays_once_with_its_text_and_its_calls(desk, framework, text, status, told):
+    chat = session_with(desk, desk.build(framework), hidden=["token"])
+    async with desk.app:
+        await chat.ask("hello")
+        await stop(desk, chat.submit(text, token="secret"), "done", status)
+        for question in ("well?", "and?"):
+            await chat.ask(question)
+            assert counts(desk, "hello", text, "receipt-7", told, "was stopped", "secret") == [1, 1, 1, 1, 1, 0]
+            assert "One moment." in desk.prompt[3]["content"]
+
+
+@every_framework
+async def test_a_turn_that_is_stopped_after_a_replay_stays(desk, framework):
+    chat = session_with(desk, desk.build(framework, asks=["ship"]))
+    async with desk.app:
+        handle = chat.submit("refund:7 ship:7")
+        approval = await anext(item async for _, item in handle.stream(all=True) if item["type"] == "approval")
+        await desk.answer(handle, approval)
+        await stop(desk, handle, "done", "running")
+        await chat.ask("well?")
+    assert counts(desk, "refund:7", "receipt-7", "unknown") == [1, 1, 1]
+
+
+@every_framework
+async def test_a_failed_turn_stays_except_what_the_vendor_has_refused(desk, framework):
+    chat = session_with(desk, desk.build(framework))
+    async with desk.app:
+        with pytest.raises(TaskFailed, match="budget"):
+            await chat.options(budget={"requests": 1}).ask("refund:1")
+        for text in ("rejected poison", "filtered poison", "refund:2 rejected"):
+            with pytest.raises(TaskFailed):
+                await chat.ask(text)
+            await chat.ask("well?")
+    assert counts(desk, "receipt-1", "poison", "refund:2", "receipt-2", "not completed") == [1, 0, 1, 0, 2]
+
+
+@every_framework
+async def test_a_given_history_becomes_earlier_messages(desk, framework):
+    history = [{"role": "user", "content": "I am Ann."}, {"role": "assistant", "content": "Hello."}]
+    clerk = desk.app.add("clerk", desk.build(framework))
+    async with desk.app:
+        await clerk.options(history=history).ask("Who?")
+    assert desk.prompt == [*history, {"role": "user", "content": "Who?"}]
+
+
+@with_memory
+@pytest.mark.parametrize("text", ["read", "refund:7", "ship:7"])
+async def test_the_latest_files_stay_once(desk, framework, text, caplog):
+    chat = session_with(desk, desk.build(framework), memory={"files": len(PDF)})
+    other = PDF.replace(b"900", b"800")
+    async with desk.app:
+        handle = chat.submit(text, lease=PDF)
+        await (stop(desk, handle, "running") if text == "ship:7" else handle)
+        for question in ("well?", "and?"):
+            await chat.ask(question)
+            assert copies_of(desk, PDF) == [1]
+        assert "memory.files" not in caplog.text
+        await chat.ask("compare", lease=other)
+        await chat.ask("so?")
+    assert copies_of(desk, PDF, other) == [0, 1]
+    assert "memory.files" in caplog.text
+
+
+@with_memory
+@pytest.mark.parametrize(("padding", "copies"), [(0, 1), (400_000, 0)])
+async def test_by_default_a_file_stays_with_its_tool_calls_or_gets_a_warning(desk, framework, padding, copies, caplog):
+    chat = session_with(desk, desk.build(framework))
+    lease = PDF + bytes(padding)
+    async with desk.app:
+        await chat.ask("refund:7", lease=lease)
+        await chat.ask("well?")
+    assert copies_of(desk, lease) == [copies]
+    assert caplog.text.count("memory.files") == 1 - copies
+
+
+@with_memory
+async def test_a_history_is_cut_in_blocks(desk, framework):
+    chat = session_with(desk, desk.build(framework), memory={"messages": 2, "block": 2})
+    lengths = []
+    async with desk.app:
+        for _ in range(5):
+            await chat.ask("well?")
+            lengths.append(len(desk.prompt))
+    assert lengths == [1, 3, 5, 3, 5]
+
+
+async def screen(_context, _agent, given):
+    if "undecided" in str(given):
+        await asyncio.Event().wait()
+    return agents.GuardrailFunctionOutput(None, tripwire_triggered="poison" in str(given))
+
+
+async def test_a_request_stays_only_once_it_has_passed_the_input_guardrails(desk):
+    clerk = desk.app.add("clerk", desk.build("openai-agents").clone(input_guardrails=[agents.InputGuardrail(screen)]))
+    chat = clerk.options(session="s")
+    async with desk.app:
+        with pytest.raises(TaskFailed, match="Tripwire"):
+            await clerk.options(history=[{"role": "user", "content": "poison"}]).ask("well?")
+        with pytest.raises(TaskFailed, match="Tripwire"):
+            await chat.ask("poison")
+        await stop(desk, chat.submit("ship:4711 undecided"), "running")
+        await stop(desk, chat.submit("ship:7 harmless"), "running")
+        await chat.ask("well?")
+    assert counts(desk, "poison", "undecided", "4711", "harmless", "unknown") == [0, 0, 0, 1, 2]
+
+
+async def test_no_text_stays_that_an_output_guardrail_has_not_passed(desk):
+    verdicts = [False, True]
+    check = agents.OutputGuardrail(lambda *_: agents.GuardrailFunctionOutput(None, verdicts.pop()), name="check")
+    chat = session_with(desk, desk.build("openai-agents").clone(output_guardrails=[check]))
+    async with desk.app:
+        with pytest.raises(TaskFailed, match="Tripwire"):
+            await chat.ask("refund:7 poison")
+        await stop(desk, chat.submit("ship:7"), "running")
+        await chat.ask("well?")
+    assert counts(desk, "poison", "Fine.", "One moment.", "refund", "ship:7") == [0, 0, 0, 1, 1]
+
+
+async def test_a_stopped_turn_does_not_bring_back_what_a_graph_has_redacted(desk):
+    receipts = PIIMiddleware("receipt", detector=r"receipt-\d", apply_to_tool_results=True)
+    chat = session_with(desk, create_agent(chat_model(desk), [refund, ship], middleware=[receipts]))
+    async with desk.app:
+        await stop(desk, chat.submit("refund:7 ship:7"), "done", "running")
+        await chat.ask("well?")
+    assert counts(desk, "receipt-7", "refund") == [0, 1]
