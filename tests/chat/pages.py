@@ -150,7 +150,9 @@ class Page:
             return until_pause(events_in(response))[0]["messageId"]
 
     def decide(self, message, approved=True):
-        message = decided(message, approved)
+        return self.send_decisions(decided(message, approved))
+
+    def send_decisions(self, message):
         return assemble(events_in(self.post(message)), message)
 
     def history(self):
@@ -183,6 +185,7 @@ def serving(shop):
         ThreadPoolExecutor() as pool,
         httpx.Client(timeout=60, trust_env=False) as client,
     ):
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each response takes 40 ms
         running = pool.submit(asyncio.run, serve())
         try:
             wait_until(lambda: server.started or running.done())

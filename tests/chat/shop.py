@@ -1,6 +1,7 @@
 """A shop whose model obeys the words in the user's message. Other processes load it, so it imports no pytest."""
 
 import asyncio
+import os
 import re
 
 from converge.app import App, current_call, emit, tool
@@ -20,6 +21,8 @@ def obey(messages):
     if calls and not later:
         return Reply("Let me check.", tuple(ToolCall(name + order, name, {"order": order}) for name, order in calls))
     text = "Done." if later else f"Reply {len(questions)}."
+    if "PID" in question.content:  # another worker then writes another text
+        text = f"Worker {os.getpid()}."
     return f"{text} Wait for it." if "PAUSE" in question.content else text
 
 

@@ -2,7 +2,7 @@
 
 # From the wire to the store:
 #   _api                          builds the ASGI app
-#   _ai_sdk, _ag_ui, _openai      one protocol each; `_http` has what they share
+#   _ai_sdk, _ag_ui, _openai      one protocol each; they share `_http`, `_login` and `_sse`
 #   _thread, _transcript          a conversation, and its stored copy; `_archiver` completes that copy
 #   _turn                         the task of one message
 #   _question, _answer, _changes  what was said, and what of it a client lacks; no I/O

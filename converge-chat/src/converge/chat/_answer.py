@@ -98,6 +98,7 @@ class Answer(BaseModel):
             case {"type": "approval", "id": str(approval_id), "call": str(call_id)}:
                 if (call := self._find(call_id)) is not None:
                     call.approvals.append(approval_id)
+                    call.status = "open"  # an earlier attempt at the call may have failed
 
     def complete(self, result: Plain) -> None:
         """End with the task's result, which is shown unless the agent has streamed its last reply."""

@@ -9,7 +9,8 @@ from starlette.applications import Starlette
 from converge.chat._ag_ui.routes import AgUiRoutes
 from converge.chat._ai_sdk.routes import AiSdkRoutes
 from converge.chat._archiver import Archiver
-from converge.chat._http import Http, Login
+from converge.chat._http import Http
+from converge.chat._login import Login, UserFunction
 from converge.chat._openai.routes import OpenAiRoutes
 from converge.chat._question import FILES_INPUT
 from converge.chat._settings import ChatAgent, Settings
@@ -26,7 +27,7 @@ def chat_api(
     app: App,
     agent: ChatAgent,
     *,
-    user: Login,
+    user: UserFunction,
     may_approve: Collection[str] = (),
     tool_results: bool = False,
     max_text_bytes: int = 64 * 2**10,
@@ -65,7 +66,7 @@ def chat_api(
         max_text_bytes=max_text_bytes,
         max_file_bytes=max_file_bytes,
     )
-    http = Http(user, max_body_bytes)
+    http = Http(Login(user, agent.hidden), max_body_bytes)
     archiver = Archiver()
     routes = AiSdkRoutes(settings, http, archiver).routes()
     routes += AgUiRoutes(settings, http, archiver).routes()

@@ -47,7 +47,7 @@ class NewCall:
 
 @dataclass
 class Outcome:
-    """A call has ended. A handoff ends a second time if its specialist fails."""
+    """A call has ended. It ends a second time if it is retried, or if it is a handoff whose specialist fails."""
 
     call: Call
     is_correction: bool
@@ -75,7 +75,7 @@ class ClientCopy:
                 yield from self._update_last(step)
             for call in step.calls:
                 known = self._statuses.get(call.id, call.status)
-                if known != call.status:
+                if call.status not in (known, "open"):
                     self._statuses[call.id] = call.status
                     yield Outcome(call, is_correction=known != "open")
 

@@ -1,38 +1,29 @@
-"""What the protocols share: the login, JSON bodies, errors and server-sent events."""
+"""How all protocols take a request: only from a user, as JSON of a limited size, and with clear errors."""
 
 from __future__ import annotations
 
 import asyncio
 import codecs
-import inspect
-import json
 import logging
 import re
-from contextlib import aclosing, suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
-from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from converge.chat._refusal import Refusal
-from converge.chat._user import ChatUser
 from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
-    from starlette.types import Receive, Scope, Send
+    from converge.chat._login import Login
+    from converge.chat._user import ChatUser
 
-    from converge.chat._turn import Turn
-
-Login: TypeAlias = "Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]"
 _Model = TypeVar("_Model", bound=BaseModel)
-DONE: Final = "data: [DONE]\n\n"
-_KEEP_ALIVE: Final = ": keep-alive\n\n"
 _OBJECT: Final = TypeAdapter(dict[str, Any])
 _MAX_VALUES: Final = 250_000
 _MAX_IGNORED: Final = 50  # clients choose these names, and must not fill a header, the log or the memory
@@ -62,7 +53,7 @@ class Http:
 
         async def endpoint(request: Request) -> Response:
             try:
-                response = await handle(request, await self._user_of(request))
+                response = await handle(request, await self._login.user_of(request))
             except Refusal as refusal:
                 response = refuse(refusal)
             except ClientDisconnect:
@@ -105,22 +96,6 @@ class Http:
                 self._logged_fields.add(name)
                 _log.warning("ignoring %r in a chat client's request; only the agent's own settings count", name)
 
-    async def _user_of(self, request: Request) -> ChatUser:
-        found: object
-        if inspect.iscoroutinefunction(self._login):
-            found = self._login(request)
-        else:  # it may block. This pool is not that of the store's calls, so open answers go on meanwhile.
-            found = await run_in_threadpool(self._login, request)
-        if inspect.isawaitable(found):
-            found = await found
-        if found is None or found == "":
-            raise Refusal("you are not logged in; log in and try again", HTTPStatus.UNAUTHORIZED)
-        if isinstance(found, str):
-            return ChatUser(found)
-        if not isinstance(found, ChatUser):
-            raise TypeError(f"chat_api: user must return a str, a ChatUser or None, not {type(found).__name__}")
-        return found
-
 
 def _parse(body: bytearray, model: type[_Model]) -> _Model:
     # Parsed values take far more memory than their text, so they are limited too. A file in base64 has no commas.
@@ -148,56 +123,3 @@ def validated(model: type[_Model], value: object, where: str) -> _Model:
             where += f".{step}"
     problem = "Input should be an object" if mistake["type"] == "model_type" else mistake["msg"]
     raise Refusal(f"{where}: {problem:.300}; correct the request")
-
-
-class EventWriter(Protocol):
-    """Turns one turn into the server-sent events of a protocol."""
-
-    def start(self) -> str:
-        """Return the first events."""
-
-    def update(self) -> str:
-        """Return the events for what has changed in the answer, if anything."""
-
-    def finish(self) -> str:
-        """Return the last events, when the answer has ended or the user is asked."""
-
-    def fail(self) -> str:
-        """Return the last events after a failure."""
-
-
-class EventStream(StreamingResponse):
-    """The response that follows a turn. However it ends, it calls `on_close`; the task itself goes on."""
-
-    def __init__(self, turn: Turn, writer: EventWriter, on_close: Callable[[], Awaitable[None]] | None = None) -> None:
-        self._events = _events(turn, writer)
-        self._on_close = on_close
-        headers = {"x-accel-buffering": "no"}  # or nginx holds the tokens back
-        super().__init__(self._events, media_type="text/event-stream", headers=headers)
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            with suppress(ClientDisconnect):  # as at each reload
-                await super().__call__(scope, receive, send)
-        finally:
-            await self._events.aclose()
-            if self._on_close is not None:
-                await self._on_close()
-
-
-async def _events(turn: Turn, writer: EventWriter) -> AsyncGenerator[str, None]:
-    yield writer.start()
-    try:
-        async with aclosing(turn.follow()) as reads:
-            async for _ in reads:
-                yield writer.update() or _KEEP_ALIVE
-    except Exception:  # noqa: BLE001  # the status is sent, so only an event can tell the client
-        _log.exception("could not read the answer of task %s", turn.answer.id)
-        yield writer.fail()
-    else:
-        yield writer.fail() if turn.answer.status == "failed" else writer.finish()
-
-
-def as_events(chunks: Iterable[object]) -> str:
-    """Return a server-sent event for each of these JSON values."""
-    return "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)

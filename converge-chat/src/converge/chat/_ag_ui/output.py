@@ -33,17 +33,26 @@ class ApprovalPayload(BaseModel, extra="forbid"):
 
 def idle_run(run: ag.RunAgentInput, history: list[Exchange]) -> str:
     """Return the events of a run that has only the thread's messages to tell."""
-    started = ag.RunStartedEvent(thread_id=run.thread_id, run_id=run.run_id)
     finished = ag.RunFinishedEvent(thread_id=run.thread_id, run_id=run.run_id)
-    return _encode([started, _snapshot(history), finished])
+    return _encode([*_first_events(run, _snapshot(history)), finished])
+
+
+def _first_events(run: ag.RunAgentInput, snapshot: ag.MessagesSnapshotEvent) -> Iterator[ag.BaseEvent]:
+    yield ag.RunStartedEvent(thread_id=run.thread_id, run_id=run.run_id)
+    # `@ag-ui/client` leaves the messages that it has in their places, and appends the others. So a client that lacks
+    # earlier ones, as a second tab does, has to be emptied first.
+    places = {message.id: place for place, message in enumerate(snapshot.messages)}
+    kept = [places[message.id] for message in run.messages if message.id in places]
+    if kept != [*range(len(kept))]:
+        yield ag.MessagesSnapshotEvent(messages=[])
+    yield snapshot
 
 
 class RunWriter:
     """The `EventWriter` of one run. Events can only add, so a snapshot replaces whatever the client has wrong."""
 
     def __init__(self, run: ag.RunAgentInput, history: list[Exchange], turn: Turn) -> None:
-        self._thread_id = run.thread_id
-        self._run_id = run.run_id
+        self._run = run
         self._history = history
         self._turn = turn
         self._answer = turn.answer
@@ -51,8 +60,7 @@ class RunWriter:
         self._text_id: str | None = None  # of the message that is open
 
     def start(self) -> str:
-        started = ag.RunStartedEvent(thread_id=self._thread_id, run_id=self._run_id)
-        return _encode([started, self._start_over()])
+        return _encode(_first_events(self._run, self._start_over()))
 
     def update(self) -> str:
         events: list[ag.BaseEvent] = []
@@ -71,13 +79,13 @@ class RunWriter:
             outcome = ag.RunFinishedInterruptOutcome(interrupts=interrupts)
         elif self._answer.status == "stopped":
             outcome = ag.RunFinishedCancelledOutcome()
-        finished = ag.RunFinishedEvent(thread_id=self._thread_id, run_id=self._run_id, outcome=outcome)
+        finished = ag.RunFinishedEvent(thread_id=self._run.thread_id, run_id=self._run.run_id, outcome=outcome)
         return _encode([*self._end_text(), finished])
 
     def fail(self) -> str:
         return _encode([*self._end_text(), ag.RunErrorEvent(message=FAILURE_TEXT)])
 
-    def _start_over(self) -> ag.BaseEvent:
+    def _start_over(self) -> ag.MessagesSnapshotEvent:
         """Return a snapshot of all but a text that may still grow, and go on from there."""
         steps = self._answer.steps
         may_grow = self._answer.is_open and steps and not steps[-1].calls
@@ -123,7 +131,7 @@ def _interrupt(approval_id: str, call: Call) -> ag.Interrupt:
     )
 
 
-def _snapshot(history: list[Exchange], current: Answer | None = None) -> ag.BaseEvent:
+def _snapshot(history: list[Exchange], current: Answer | None = None) -> ag.MessagesSnapshotEvent:
     """Return all messages, with `current` in place of the answer that has its id."""
     messages: list[ag.Message] = []
     for message_id, question, answer in history:

@@ -9,9 +9,10 @@ from ag_ui import core as ag
 from starlette.responses import Response
 
 from converge.chat._ag_ui.output import ApprovalPayload, RunWriter, idle_run
-from converge.chat._http import EventStream, Http, validated
+from converge.chat._http import Http, validated
 from converge.chat._question import File, Question
 from converge.chat._refusal import Refusal
+from converge.chat._sse import EventStream
 from converge.chat._thread import Exchange, Thread
 from converge.chat._turn import Decision, Turn
 

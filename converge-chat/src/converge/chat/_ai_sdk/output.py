@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from converge.chat._changes import Change, ClientCopy, NewCall, NewStep, Outcome, Reset, Text
-from converge.chat._http import DONE, as_events
 from converge.chat._refusal import FAILURE_TEXT
+from converge.chat._sse import DONE, as_events
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

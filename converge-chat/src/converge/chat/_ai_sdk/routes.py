@@ -11,9 +11,10 @@ from starlette.responses import JSONResponse, Response
 
 from converge.chat._ai_sdk.output import ChunkWriter, ui_messages
 from converge.chat._changes import ClientCopy
-from converge.chat._http import EventStream, Http, validated
+from converge.chat._http import Http, validated
 from converge.chat._question import File, Question
 from converge.chat._refusal import Refusal
+from converge.chat._sse import EventStream
 from converge.chat._thread import Thread
 from converge.chat._turn import MAX_REASON_CHARS, Decision, Turn
 

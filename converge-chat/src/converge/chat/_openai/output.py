@@ -7,8 +7,8 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from converge.chat._changes import ClientCopy, NewStep, Reset, Text
-from converge.chat._http import DONE, as_events
 from converge.chat._refusal import FAILURE_TEXT, Refusal
+from converge.chat._sse import DONE, as_events
 
 if TYPE_CHECKING:
     from converge.chat._turn import Turn

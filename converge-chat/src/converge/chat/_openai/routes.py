@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from starlette.responses import JSONResponse, Response
 
-from converge.chat._http import EventStream, Http
 from converge.chat._openai.output import CompletionWriter, error_body
 from converge.chat._openai.request import CompletionRequest
 from converge.chat._question import digest
 from converge.chat._refusal import Refusal
+from converge.chat._sse import EventStream
 from converge.chat._turn import Turn, submit
 from converge.core.errors import StoreError
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.routing import Route
 
+    from converge.chat._http import Http
     from converge.chat._settings import Settings
     from converge.chat._user import ChatUser
 

@@ -1,0 +1,75 @@
+"""Responses that follow a turn with server-sent events."""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Final, Protocol
+
+from starlette.requests import ClientDisconnect
+from starlette.responses import StreamingResponse
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+
+    from starlette.types import Receive, Scope, Send
+
+    from converge.chat._turn import Turn
+
+DONE: Final = "data: [DONE]\n\n"
+_KEEP_ALIVE: Final = ": keep-alive\n\n"
+_log = logging.getLogger("converge.chat")
+
+
+class EventWriter(Protocol):
+    """Turns one turn into the server-sent events of a protocol."""
+
+    def start(self) -> str:
+        """Return the first events."""
+
+    def update(self) -> str:
+        """Return the events for what has changed in the answer, if anything."""
+
+    def finish(self) -> str:
+        """Return the last events, when the answer has ended or the user is asked."""
+
+    def fail(self) -> str:
+        """Return the last events after a failure."""
+
+
+class EventStream(StreamingResponse):
+    """The response that follows a turn. However it ends, it calls `on_close`; the task itself goes on."""
+
+    def __init__(self, turn: Turn, writer: EventWriter, on_close: Callable[[], Awaitable[None]] | None = None) -> None:
+        self._events = _events(turn, writer)
+        self._on_close = on_close
+        headers = {"x-accel-buffering": "no"}  # or nginx holds the tokens back
+        super().__init__(self._events, media_type="text/event-stream", headers=headers)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            with suppress(ClientDisconnect):  # as at each reload
+                await super().__call__(scope, receive, send)
+        finally:
+            await self._events.aclose()
+            if self._on_close is not None:
+                await self._on_close()
+
+
+async def _events(turn: Turn, writer: EventWriter) -> AsyncGenerator[str, None]:
+    yield writer.start()
+    try:
+        async with aclosing(turn.follow()) as reads:
+            async for _ in reads:
+                yield writer.update() or _KEEP_ALIVE
+    except Exception:  # noqa: BLE001  # the status is sent, so only an event can tell the client
+        _log.exception("could not read the answer of task %s", turn.answer.id)
+        yield writer.fail()
+    else:
+        yield writer.fail() if turn.answer.status == "failed" else writer.finish()
+
+
+def as_events(chunks: Iterable[object]) -> str:
+    """Return a server-sent event for each of these JSON values."""
+    return "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)
