@@ -74,6 +74,11 @@ def test_a_block_is_the_text_of_the_assistant(page):
     assert answer["metadata"] == {"status": "blocked"}
 
 
+def test_a_text_file_does_not_get_round_the_check(page):
+    file = {"type": "file", "mediaType": "text/plain", "url": data_url(b"A POEM", "text/plain")}
+    assert shown(page.say("Do this", file)) == ["I only help with orders."]
+
+
 def test_the_reason_of_a_failure_stays_secret(page):
     response = page.post(question("GIVE UP"))
     assert [*events_in(response)][-1] == {"type": "error", "errorText": "Sorry, something went wrong."}

@@ -60,7 +60,7 @@ def test_a_call_that_waits_for_the_staff_does_not_keep_the_page_from_deciding(pa
     assert shown(page.decide(asking))[1:] == ["tool-close output-available", "tool-refund output-available", "Fine."]
 
 
-@pytest.mark.parametrize("framework", ["pydantic-ai", "openai-agents"])  # a graph takes files only as content blocks
+@frameworks
 def test_the_model_gets_a_file(page_of, desk, framework):
     assert shown(page_of(framework).say("Read", file_part(PDF))) == ["Fine."]
     assert data_url(PDF) in str(desk.prompt[-1])

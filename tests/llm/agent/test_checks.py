@@ -106,6 +106,16 @@ def test_each_text_of_the_user_in_a_given_history_is_checked(hands_over):
     assert "4111" not in last_words(model)
 
 
+def test_given_texts_beyond_the_memory_reach_neither_the_check_nor_the_model():
+    checked = []
+    app, agent, model = desk(check_question=checked.append, memory={"messages": 2})
+    history = [{"role": "user", "content": f"text {number}"} for number in range(500)]
+    run(app, lambda: agent.options(history=history).ask("well?"))
+
+    assert checked == ["well?", "text 498", "text 499"]
+    assert last_prompt(model)[0].content == "text 498\n\ntext 499"
+
+
 @pytest.mark.parametrize("option", ["check_question", "check_answer"])
 @pytest.mark.parametrize(
     ("check", "reason"),

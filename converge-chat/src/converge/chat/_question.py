@@ -97,9 +97,18 @@ class Question:
         """Return what tells a repeated message from an edited one."""
         return digest(self.text, *(file.data for file in self.files))
 
+    def objective(self) -> str:
+        """Return the text with the text files, or a user could get round `check_question` by attaching a question."""
+        texts = [self.text] if self.text else []
+        for file in self.files:
+            if file.media_type == _TEXT:
+                texts.append(f"The attached file {file.name}:\n{file.data.decode('utf-8-sig')}")
+        return "\n\n".join(texts)
+
     def inputs(self) -> dict[str, object]:
         """Return the inputs of its task."""
-        files = [{"name": file.name, "data": file.data} for file in self.files]
+        attached = [file for file in self.files if file.media_type != _TEXT]
+        files = [{"name": file.name, "data": file.data} for file in attached]
         return {FILES_INPUT: files} if files else {}
 
     def check(self, *, max_text_bytes: int, max_file_bytes: int) -> None:

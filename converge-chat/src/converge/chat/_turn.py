@@ -45,7 +45,7 @@ def submit(settings: Settings, user: ChatUser, question: Question, **options: ob
     """Store the task for a question, and return its answer, which is still empty. It blocks."""
     agent = settings.agent.options(user=user.id, **user.grant, **options)
     try:
-        handle = agent.submit(question.text, **question.inputs(), **user.inputs)
+        handle = agent.submit(question.objective(), **question.inputs(), **user.inputs)
     except TaskConflict:
         problem = "another message was sent with this id or key; give each message its own"
         raise Refusal(problem, HTTPStatus.CONFLICT) from None

@@ -21,7 +21,7 @@ class Chat:
     """Makes the input of one task. Call `conversation.load` first."""
 
     def __init__(self, graph: Graph, task: Task, hidden: Collection[str]) -> None:
-        self.conversation = Guard._conversation(task, MemoryWindow(), hidden)
+        self.conversation = Guard()._conversation(task, MemoryWindow(), hidden)
         self._graph = graph
         self._task = task
         self._hidden = hidden

@@ -100,16 +100,22 @@ class Hooks:
             texts.append((await _step("instructions", str(number), call))["text"])
         return "\n\n".join(filter(None, texts))
 
-    async def checked_task(self, task: Task) -> Task:
+    async def checked_task(self, task: Task, ceiling: Room) -> Task:
         """Return `task` with its question, and the user's texts in a given history, as the check leaves them."""
         if self.check_question is None:
             return task
         check = partial(_checked, "check_question", self.check_question, task)
         question = await check(task.objective, "1")
         inputs: dict[str, Any] = {**task.inputs}
-        if messages := given_messages(task):
+        given = given_messages(task)
+        # A check may ask a model, so a client must not get one for each of a thousand texts that no prompt has.
+        dropped = max(len(given) - 2 * ceiling.exchanges, 0)
+        messages = given[dropped:]
+        if dropped:
+            _log.warning("task %s: %d given messages are left out; raise memory.messages", task.id, dropped)
+        if given:
             inputs[HISTORY_INPUT] = messages
-        for number, message in enumerate(messages, 1):
+        for number, message in enumerate(messages, dropped + 1):
             if message["role"] == "user":
                 message["content"] = await check(message["content"], f"history {number}")
         return evolve(task, objective=question, inputs=inputs)
