@@ -100,9 +100,8 @@ class Question:
     def objective(self) -> str:
         """Return the text with the text files, or a user could get round `check_question` by attaching a question."""
         texts = [self.text] if self.text else []
-        for file in self.files:
-            if file.media_type == _TEXT:
-                texts.append(f"The attached file {file.name}:\n{file.data.decode('utf-8-sig')}")
+        text_files = [file for file in self.files if file.media_type == _TEXT]
+        texts += [f"The attached file {file.name}:\n{file.data.decode('utf-8-sig')}" for file in text_files]
         return "\n\n".join(texts)
 
     def inputs(self) -> dict[str, object]:

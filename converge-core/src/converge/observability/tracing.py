@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, Type
 
 from attrs import define, field, frozen
 
+from converge.core._blocked import BLOCKED
 from converge.core._hidden_now import hidden_now
-from converge.core._store.tags import BLOCKED
 from converge.observability import _opentelemetry
 
 if TYPE_CHECKING:

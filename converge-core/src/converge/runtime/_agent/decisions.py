@@ -12,9 +12,9 @@ from attrs import evolve
 from converge.coordination._tasks.hidden import HiddenInputs
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import Claim, FailedAttempt, FailMove
+from converge.core._blocked import BLOCKED
 from converge.core._grants.chain import Grants
 from converge.core._hidden_now import hidden_now, hiding
-from converge.core._store.tags import BLOCKED
 from converge.core._task_text import shorten_ids
 from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
