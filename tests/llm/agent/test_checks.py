@@ -336,3 +336,20 @@ def test_a_config_names_functions_in_its_folder(tmp_path, monkeypatch):
 
     assert run(app, lambda: agent.ask("Hello.")) == "FINE."
     assert model.asked[0].messages[0].content.endswith("Today.")
+
+
+@pytest.mark.parametrize(
+    ("options", "may_give_up"),
+    [
+        ({"user": "ann", "session": "s"}, False),
+        ({"user": "ann", "history": []}, False),
+        ({"user": "ann"}, True),
+        ({"session": "s"}, True),
+    ],
+)
+def test_in_the_chat_of_a_user_the_model_is_not_told_to_fail_the_task(options, may_give_up):
+    app = App()
+    model = ScriptedProvider(lambda messages: messages[0].content)
+    agent = app.add("desk", LLMAgent, model, "Be kind.")
+    instructions = app.run(agent.options(**options).ask("Book a taxi."))
+    assert ("cannot" in instructions) == may_give_up

@@ -47,7 +47,7 @@ class AppAgent(Registered):
         self._options: CallOptions = {}
         self._constraints: dict[str, Plain] = {}
         self._session: str | None = None
-        self._history: list[Plain] = []
+        self._history: list[Plain] | None = None
         self._has_sessions = True
         self._is_model = True  # as far as is known
         self._mistaken: set[str] = set()  # the keywords that it has warned of; its copies share the set
@@ -197,7 +197,7 @@ class TypedAgent(Generic[R_co]):
                 raise TypeError(f"{agent.name}: a model sees the objective, so give the hidden input as {name}=…")
         if inputs:
             agent._warn_of_options(inputs)
-        if agent._history:
+        if agent._history is not None:
             inputs[HISTORY_INPUT] = agent._history
         task = Task(
             objective=as_plain(objective, "the objective"),
