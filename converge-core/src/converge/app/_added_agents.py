@@ -13,6 +13,7 @@ from converge.app._given_history import HISTORY_INPUT, checked_history
 from converge.app._handle import Handle, LookedUp
 from converge.app._options import AgentOptions, CallOptions, attempt_constraints, checked, with_options
 from converge.app._replaying import current_replay
+from converge.app._schedulable import Schedulable
 from converge.application._registry import Registered
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC, TASK_DEFAULTS
 from converge.core._exact_form import plain_part
@@ -37,7 +38,7 @@ _OPTION_NAMES = frozenset({"session", *AgentOptions.__annotations__})
 _log = logging.getLogger(__name__)
 
 
-class AppAgent(Registered):
+class AppAgent(Registered, Schedulable[...]):
     """An agent added with `App.add`, to which tasks can be submitted."""
 
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
@@ -147,6 +148,11 @@ class AppAgent(Registered):
         changed._capability = f"seat:{seat}"
         return changed
 
+    def _new_task(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Task:
+        if len(args) != 1:
+            raise TypeError(f"{self.name} takes one objective, and its inputs by keyword; it got {len(args)} arguments")
+        return self._untyped()._task(args[0], kwargs)
+
     def _untyped(self) -> TypedAgent[Any]:
         return TypedAgent(self, None, plain_part)
 
@@ -191,6 +197,10 @@ class TypedAgent(Generic[R_co]):
 
     def submit(self, objective: Plain, /, **inputs: object) -> Handle[R_co]:
         """Submit a task."""
+        task = with_options(self._task(objective, inputs), self._agent._options)
+        return self._agent._client.start(task, self._convert)
+
+    def _task(self, objective: object, inputs: dict[str, object]) -> Task:
         agent = self._agent
         for name in agent.hidden if isinstance(objective, dict) else ():
             if name in cast("dict[str, Plain]", objective):
@@ -209,7 +219,7 @@ class TypedAgent(Generic[R_co]):
         )
         if agent._session is not None:
             task.constraints["session"] = agent._session
-        return agent._client.start(with_options(task, agent._options), self._convert)
+        return task
 
     def ask(self, objective: Plain, /, **inputs: object) -> Coroutine[Any, Any, R_co]:
         """Submit a task and wait for its result."""

@@ -16,7 +16,7 @@ from converge._features.durable.defaults import earlier_forms
 from converge._features.durable.identity import Request
 from converge._features.durable.journal import DEPTH_IN_PAGE, compensation_of
 from converge.app._endings import GiveUp
-from converge.app._handle import Handle, TaskFailed
+from converge.app._handle import Handle, TaskFailed, latest_retry
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
 from converge.app._replaying import outside_replay
@@ -177,10 +177,24 @@ class Subtask(Handle[R_co]):
         elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
             await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])
         ended, due = await self._end()
+        while self._has_key and ended.state is not TaskState.COMPLETED and await self._follow_retry():
+            ended, due = await self._end()
         if ended.state is TaskState.CANCELLED and is_in_the_way and parent_of(ended.constraints) != parent:
             replay.record(self._call, again=True)  # the cleanup runs it as its own subtask
             return await self._outcome()
         return {"due": due} | self._outcome_of(ended)
+
+    async def _follow_retry(self) -> bool:
+        """Attach to the latest retry of a task with a key, and return whether it has one."""
+        replay = self._replay
+        tasks = replay.writer.tasks
+        retry = await replay.writer.on_store(latest_retry, tasks, self._task.id)
+        if retry is None:
+            return False
+        await replay.writer.on_store(tasks._dependents.want, replay.attempt.task.id, retry.id)
+        self._task = retry
+        replay.record(self._call, task=retry.id)
+        return True
 
     async def _end(self) -> tuple[Task, float]:
         """Return the task when it has ended, and the Unix time of that."""

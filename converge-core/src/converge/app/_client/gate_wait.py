@@ -32,7 +32,8 @@ class GateWait:
         self._job = job
         self._feature = feature
         self._caller = caller
-        self._task_id = current_call().task_id
+        attempt = Attempt.current()  # the body of a retried workflow sees the id of the first task
+        self._task_id = current_call().task_id if attempt is None else attempt.held.id
 
     @classmethod
     def of_submission(cls, tasks: Sequence[Task], caller: Caller) -> GateWait | None:
