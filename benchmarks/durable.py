@@ -3,6 +3,8 @@
     python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
 
 step       1,000 steps in a row that take 200 bytes and wait for 1 ms, timed inside the task, in turn with DBOS
+workflow   processor time of 300 workflows at once, of three such steps each, in turn with DBOS. One process submits
+           them, runs them and reads their results; its time and the database's are added
 resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
 restarted  from the claim of a parked task to its next step, after 1,000 restarts or none; 25 times in each round
 sleeping   memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
@@ -22,7 +24,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from _rig import Entrant, memory, postgres
+from _rig import Entrant, memory, minus, postgres
 from figures import Figure, compare, header, report, summary
 
 if TYPE_CHECKING:
@@ -45,6 +47,30 @@ def step(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     start(ours)
     with Entrant("dbos_steps", ours.server) as dbos:
         yield compare("ms a step / DBOS", 0.8, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
+
+
+def workflow(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+    def cost(entrant: Entrant) -> float:
+        command = entrant.command("workflows", size)
+        readings = []
+        with subprocess.Popen(
+            command, env=entrant.env, cwd=entrant.folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        ) as process:
+            for line in process.stdout or ():
+                if line == "paused\n":
+                    readings.append(entrant.reading([process.pid]))
+                    print(file=process.stdin, flush=True)
+        if process.returncode:
+            raise RuntimeError(f"{entrant.name} exited with code {process.returncode}")
+        before, after = readings
+        used = minus(after, before)
+        if used["calls"] != 3 * size:
+            raise RuntimeError(f"{entrant.name}: {size} workflows, {used['calls']} steps")
+        return 1000 * (used["cpu"] + used["server"]) / size
+
+    with Entrant("dbos_steps", ours.server) as dbos:
+        title = "processor ms a workflow of 3 steps / DBOS"
+        yield compare(title, 0.3, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
 
 
 def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
@@ -126,6 +152,7 @@ def check(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
 def main() -> int:
     parts = {
         "step": (step, 1000, 200),
+        "workflow": (workflow, 300, 50),
         "resume": (resume, 10_000, 1000),
         "restarted": (restarted, 1000, 100),
         "sleeping": (sleeping, 100_000, 2000),

@@ -13,7 +13,7 @@ import random
 import struct
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Self
 
@@ -55,6 +55,14 @@ async def trips(n: int, call: Callable[[], object]) -> Trips:
         (started,) = struct.unpack("d", os.pread(_marks, 8, os.fstat(_marks).st_size - 8))
         seen.append((started - began, ended - began))
     return seen
+
+
+async def metered(n: int, run: Callable[[int], Awaitable[None]]) -> None:
+    """Warm up, and await `run(n)` between two pauses in which the rig reads the clocks of all processes."""
+    for count in 10, n:
+        await run(count)
+        print("paused", flush=True)
+        sys.stdin.readline()
 
 
 def peak_mb() -> float:

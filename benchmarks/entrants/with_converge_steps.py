@@ -6,7 +6,7 @@ import time
 from datetime import timedelta
 from typing import cast
 
-from _common import PAYLOAD, STEP_WAIT_SEC, Timed, mark
+from _common import PAYLOAD, STEP_WAIT_SEC, Timed, mark, metered
 
 from converge.app import App, emit, receive, restart, sleep
 from converge.core.task import TaskState
@@ -53,6 +53,11 @@ async def sleeper(text: str) -> None:
     await sleep("a day", timedelta(days=1))
 
 
+@app.workflow
+async def three_steps(text: str) -> int:
+    return sum([await step(number, text) for number in range(3)])
+
+
 def setup() -> None:
     app.tasks.get_task("none")
 
@@ -60,6 +65,14 @@ def setup() -> None:
 def steps(n: int) -> dict[str, float]:
     chain.submit(20, waits=False).result()
     return chain.submit(n, waits=False).result()
+
+
+async def workflows(n: int) -> None:
+    async def run(count: int) -> None:
+        assert await asyncio.gather(*three_steps.submit_many([PAYLOAD] * count)) == [3] * count
+
+    async with app.workers():
+        await metered(n, run)
 
 
 def resume(n: int) -> float:

@@ -1,9 +1,9 @@
-"""DBOS workflows with all defaults, for durable.py. The faster of its plain and async steps counts."""
+"""DBOS workflows with all defaults, for durable.py. In a chain, the faster of its plain and async steps counts."""
 
 import asyncio
 import time
 
-from _common import PAYLOAD, STEP_WAIT_SEC, STORE, Timed, mark
+from _common import PAYLOAD, STEP_WAIT_SEC, STORE, Timed, mark, metered
 from dbos import DBOS
 
 
@@ -37,13 +37,32 @@ async def async_chain(n: int) -> dict[str, float]:
     return {**timed}
 
 
+@DBOS.workflow()
+async def three_steps(text: str) -> int:
+    return sum([await async_step(number, text) for number in range(3)])
+
+
 def setup() -> None:
     steps(0)
 
 
-def steps(n: int) -> dict[str, float]:
+def launch() -> None:
     DBOS(config={"name": "race", "system_database_url": STORE, "log_level": "WARNING", "application_version": "1"})
     DBOS.launch()
+
+
+def workflows(n: int) -> None:
+    async def run(count: int) -> None:
+        # Called directly, which spares DBOS the cost of a queue.
+        assert await asyncio.gather(*(three_steps(PAYLOAD) for _ in range(count))) == [3] * count
+
+    launch()
+    asyncio.run(metered(n, run))
+    DBOS.destroy()
+
+
+def steps(n: int) -> dict[str, float]:
+    launch()
     chain(20)
     both = chain(n), asyncio.run(async_chain(n))
     DBOS.destroy()
