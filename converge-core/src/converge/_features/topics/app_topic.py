@@ -8,12 +8,12 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, overload
 
+from converge._features.topics.publication import Publication
 from converge._features.topics.subscriptions import Subscription, subscriptions_in
 from converge.app._callables import Callee
 from converge.app._functions import TaskFunction
 from converge.app._replaying import current_replay, recorded
 from converge.application._registry import Program, Registered
-from converge.coordination.errors import TaskConflict
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_in_thread, call_user_code
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.decisions import Decision
     from converge.core.identity import Identity
-    from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.runtime.context import AgentContext
 
@@ -103,7 +102,12 @@ class AppTopic(Generic[_E]):
         return function
 
     async def publish(self, event: _E, /) -> None:
-        """Send `event` to the subscribers. Raises `TypeError` for one of another type, and the transport's errors."""
+        """Send `event` to the subscribers. If this raises an error, no subscriber gets the event.
+
+        Raises `TypeError` for an event of another type, `ValueError` or `Undeliverable` for one that is too large, and
+        the errors of the store and the transport. Once a subscriber may have the event, it waits for a store that is
+        down, and logs the transport's errors. A call that is cancelled may have published the event.
+        """
         try:
             payload = {"event": self._type.to_plain(event)}
         except TypeError as error:
@@ -117,27 +121,18 @@ class AppTopic(Generic[_E]):
             if is_step:  # one that was in flight runs again, and must not make a second task
                 message = message.evolve(id=current_call().once_key)
             tasks = agent.context.tasks or self._client.app_store.tasks
-            await agent.context.node.caller(tasks)(self._submit, tasks, message.id, payload["event"], agent.id)
-            await agent.context.network.send(message)
+            await Publication(agent, tasks, message, self._read_subscriptions, is_step=is_step).deliver()
 
         await recorded(f"publish to {self.name}", plain_part(payload["event"]), send, event)
 
-    def _submit(self, tasks: TaskManager, event_id: str, event: Plain, sender: str) -> None:
-        """Submit a task for each subscription in the store, and for those of this app that have not started yet."""
+    def _read_subscriptions(self, tasks: TaskManager) -> list[Subscription]:
+        """Return the subscriptions in the store, and those of this app that have not started yet."""
         source, until, stored = self._cached
         if source is not tasks or time.monotonic() >= until:
             until, stored = time.monotonic() + _CACHE_SEC, subscriptions_in(versioned(tasks.store), self.name)
             if getattr(tasks.store, "networked", False):  # then an event costs no statement: benchmarks/nats_topics.py
                 self._cached = tasks, until, stored
-        subscriptions = {*self._own.values(), *stored}
-        if new := [each.task(event_id, event) for each in sorted(subscriptions)]:
-            for task in new:
-                task.submitted_by = sender
-            try:
-                tasks.submit_many(new)
-            except TaskConflict:  # a step runs again, and a deploy has added a field to its event
-                known = {each.id for each in tasks.get_tasks(task.id for task in new)}
-                tasks.submit_many(task for task in new if task.id not in known)
+        return sorted({*self._own.values(), *stored})
 
 
 class _Tasks(Registered):

@@ -88,6 +88,14 @@ class Transport(ABC):
         Raises `Undeliverable` if the message is known to reach none of its addressees, is too large, or has a payload
         that is not plain data. A topic without subscribers or a broadcast without an audience is only counted. Raises
         `TransportClosed` if the transport is not started.
+
+        If the message may have arrived in spite of an error, raise `Undeliverable` from an `OutcomeUnknown`.
+        """
+
+    def check_sendable(self, message: Message) -> None:  # noqa: B027  # optional
+        """Raise what `send` is certain to raise because `message` is too large or the transport is closed. No I/O.
+
+        A topic calls this before any subscriber gets an event. The default refuses nothing.
         """
 
     async def send_many(self, messages: Sequence[Message]) -> list[Exception | None]:

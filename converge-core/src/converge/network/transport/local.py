@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
@@ -11,7 +12,7 @@ from attrs import frozen
 
 from converge.core.message import DEFAULT_FRAME_BYTES
 from converge.network.errors import TransportClosed, Undeliverable
-from converge.network.transport.base import Mailbox, NotTaken, Transport
+from converge.network.transport.base import Mailbox, NotTaken, Transport, frame_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -32,6 +33,7 @@ _REASONS: dict[NotTaken, str] = {
 _Mailbox: TypeAlias = "Mailbox[Callable[[], Message]]"
 """An agent's queue, of functions that each return a fresh copy of a message."""
 
+_REPORT_SEC = 60.0  # between the warnings of one sender about dropped copies
 _log = logging.getLogger(__name__)
 
 
@@ -123,6 +125,7 @@ class LocalTransport(Transport):
         self._registry = default_registry if registry is None else registry
         self._maxsize = maxsize
         self._mailbox: _Mailbox | None = None
+        self._report_at = 0.0
 
     @property
     def waiting(self) -> int:
@@ -144,6 +147,11 @@ class LocalTransport(Transport):
             self._registry.unregister(self.agent_id, mailbox)
             if dropped := mailbox.close():
                 self.counters["dropped_at_stop"] += dropped
+
+    def check_sendable(self, message: Message) -> None:
+        """Raise if the transport is closed or `message` is too large; see `Transport.check_sendable`."""
+        self._own_mailbox()
+        frame_of(message)
 
     async def send(self, message: Message) -> None:
         """Put `message` into the mailboxes it is for; see `Transport.send` and the class."""
@@ -175,6 +183,11 @@ class LocalTransport(Transport):
             raise Undeliverable(
                 None, f"none of the {len(mailboxes)} agents it is for could take it ({', '.join(sorted(reasons))})"
             )
+        if message.topics and time.monotonic() >= self._report_at:
+            self._report_at = time.monotonic() + _REPORT_SEC
+            mailbox, reason = next(iter(refused.items()))
+            advice = _REASONS[reason].format(maxsize=mailbox.maxsize)
+            _log.warning("a subscriber misses messages to %s: %s", ", ".join(map(str, message.topics)), advice)
 
     def _recipients(self, message: Message) -> list[_Mailbox]:
         """Return the mailboxes `message` is for. Raises `Undeliverable` when its one recipient has none."""

@@ -172,6 +172,11 @@ class StoreTransport(Transport):
         if self._mailboxes is not None:
             await self._mailboxes.keep_box(self)
 
+    def check_sendable(self, message: Message) -> None:
+        """Raise if the transport is closed or `message` is too large; see `Transport.check_sendable`."""
+        self._opened_mailboxes()
+        frame_of(message)
+
     async def send(self, message: Message) -> None:
         """Store `message` in the mailboxes it is for; see `Transport.send` and the class."""
         await self._catch_up_for([message])

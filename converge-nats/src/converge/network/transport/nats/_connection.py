@@ -39,6 +39,10 @@ class Refused(ConnectionError):
         self.code = code
 
 
+class TooLarge(ConnectionError):
+    """A request exceeds the server's `max_payload`, and was not sent."""
+
+
 class Connection:
     """One client of nats-py. Raises only `ConnectionError`. Calls `on_change` once it has reconnected or is lost."""
 
@@ -122,7 +126,7 @@ class Connection:
             try:
                 reply = await self._client.request(subject, data, _REQUEST_SEC, headers=headers)
             except errors.MaxPayloadError:
-                raise ConnectionError(f"NATS takes no message of {len(data)} bytes; raise its max_payload") from None
+                raise TooLarge(f"NATS takes no message of {len(data)} bytes; raise its max_payload") from None
             except (errors.Error, OSError) as error:
                 failure = self._last_error or error
             else:

@@ -89,7 +89,10 @@ class Link:
         """Log that a mailbox had no room for its copy of a message, at most once between two sweeps."""
         if box not in self._reported:
             self._reported.add(box)
-            if await self.streams.entry(REPLACED, box) is None:
+            is_replaced = False
+            with suppress(ConnectionError):  # other mailboxes may have the message, so its send must not fail here
+                is_replaced = await self.streams.entry(REPLACED, box) is not None
+            if not is_replaced:
                 _log.warning("the mailbox of %s is full, and it misses messages; start it, or raise maxsize", box[:8])
 
     async def _maintain(self) -> None:

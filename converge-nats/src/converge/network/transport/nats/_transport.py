@@ -6,10 +6,12 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, ClassVar, Self, cast
 
+from converge.core.errors import OutcomeUnknown
 from converge.core.message import Message
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.replay_window import ReplayWindow
 from converge.network.transport.base import Transport, frame_of
+from converge.network.transport.nats._connection import Refused, TooLarge
 from converge.network.transport.nats._inheritance import Inheritance
 from converge.network.transport.nats._link import Link, cancel
 from converge.network.transport.nats._options import NatsOptions
@@ -109,6 +111,11 @@ class NatsTransport(Transport):
             for former in [*self._inheritances]:
                 await self._link.streams.join(REPLACED, former)
 
+    def check_sendable(self, message: Message) -> None:
+        """Raise if the transport is closed or `message` is too large; see `Transport.check_sendable`."""
+        self._started_reader()
+        frame_of(message)
+
     async def send(self, message: Message) -> None:
         self._started_reader()
         frame = frame_of(message)
@@ -136,15 +143,27 @@ class NatsTransport(Transport):
         if not audience:
             self.counters["no_subscriber" if message.topics else "no_audience"] += 1
             return None
-        full = []
-        for start in range(0, len(audience), _COPIES_AT_ONCE):
-            boxes = audience[start : start + _COPIES_AT_ONCE]
-            stored = await asyncio.gather(*(streams.post(box, self._box, frame) for box in boxes))
-            full += [box for box, is_stored in zip(boxes, stored, strict=True) if not is_stored]
+        full = await self._post_copies(audience, frame)
         for box in full:
             self.counters["dropped_mailbox_full"] += 1
             await self._link.report_full(box)
         return f"the mailboxes of all {len(full)} agents it is for are full" if full == audience else None
+
+    async def _post_copies(self, audience: list[str], frame: bytes) -> list[str]:
+        """Store a copy in each mailbox, and return the full ones. An error is `OutcomeUnknown` if any may have one."""
+        results: list[bool | BaseException] = []
+        for start in range(0, len(audience), _COPIES_AT_ONCE):
+            boxes = audience[start : start + _COPIES_AT_ONCE]
+            posts = [self._link.streams.post(box, self._box, frame) for box in boxes]
+            results += await asyncio.gather(*posts, return_exceptions=True)
+            error = next((result for result in results[start:] if isinstance(result, BaseException)), None)
+            if error is None:
+                continue
+            are_all_refused = all(result is False or isinstance(result, Refused | TooLarge) for result in results)
+            if isinstance(error, ConnectionError) and not are_all_refused:
+                raise OutcomeUnknown(str(error)) from error
+            raise error
+        return [box for box, is_stored in zip(audience, results, strict=True) if not is_stored]
 
     async def receive(self, timeout: float | None = None) -> Message:
         item = await self._started_reader().get(timeout)
