@@ -170,7 +170,8 @@ class Publication:
     def _find_stored(self) -> set[str]:
         """Return the ids of the event's tasks that are in the store."""
         self._build_tasks()
-        return {task.id for task in self._manager.get_tasks(task.id for task in self._tasks)}
+        stored = self._manager.get_tasks(task.id for task in self._tasks)
+        return {task.id for task in stored}
 
     def _may_be_stored(self, error: Exception) -> bool:
         """Return whether one of the tasks may exist, now or later, although `_submit` has raised `error`."""
