@@ -19,7 +19,6 @@ from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC, TASK_DEFAULTS
 from converge.core._exact_form import plain_part
 from converge.core._tool_schema import with_integers
 from converge.core._typed_values import ValueType, as_plain
-from converge.core.plain import check_text
 from converge.core.task import Task
 from converge.core.tools import current_call, value_schema
 
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
 R_co = TypeVar("R_co", covariant=True)
 _T = TypeVar("_T")
 _ENTRY_KEYS = ("count", "pools", "capabilities", "approvals", "executor", "limits", "identity")
-_OPTION_NAMES = frozenset({"session", *AgentOptions.__annotations__})
+_OPTION_NAMES = frozenset(AgentOptions.__annotations__)
 _log = logging.getLogger(__name__)
 
 
@@ -47,7 +46,6 @@ class AppAgent(Registered, Schedulable[...]):
         """The inputs that it keeps from its model, as `App.add` was told."""
         self._options: CallOptions = {}
         self._constraints: dict[str, Plain] = {}
-        self._session: str | None = None
         self._history: list[Plain] | None = None
         self._has_sessions = True
         self._is_model = True  # as far as is known
@@ -57,7 +55,6 @@ class AppAgent(Registered, Schedulable[...]):
     def options(
         self,
         *,
-        session: str | None = None,
         history: Sequence[Mapping[str, str]] | None = None,
         **options: Unpack[AgentOptions],
     ) -> Self:
@@ -68,17 +65,16 @@ class AppAgent(Registered, Schedulable[...]):
         "assistant", and a text as `content`.
         `retries`, `timeout` and `budget` are those of `App.task`, and replace what `App.add` was given.
         """
+        if options.get("session") is None:
+            options.pop("session", None)  # None keeps the session of an earlier call
         changed = copy.copy(self)
         changed._options = self._options | checked(self.name, options, AgentOptions)
         changed._constraints = self._constraints | attempt_constraints(self.name, options)
-        if session is not None:
-            check_text(session, f"{self.name}: the session")
-            if not self._has_sessions:
-                raise TypeError(f"{self.name} has no sessions; make its class a subclass of Worker")
-            changed._session = session
+        if "session" in options and not self._has_sessions:
+            raise TypeError(f"{self.name} has no sessions; make its class a subclass of Worker")
         if history is not None:
             changed._history = checked_history(self.name, history)
-        if changed._history and changed._session is not None:
+        if changed._history and "session" in changed._options:
             raise ValueError(f"{self.name}: a session has a history of its own; give either session or history")
         return changed
 
@@ -184,12 +180,11 @@ class TypedAgent(Generic[R_co]):
     def options(
         self,
         *,
-        session: str | None = None,
         history: Sequence[Mapping[str, str]] | None = None,
         **options: Unpack[AgentOptions],
     ) -> TypedAgent[R_co]:
         """Return this agent with options for its tasks."""
-        return TypedAgent(self._agent.options(session=session, history=history, **options), self._schema, self._convert)
+        return TypedAgent(self._agent.options(history=history, **options), self._schema, self._convert)
 
     def handle(self, task_id: str) -> Handle[R_co]:
         """Return the handle of a task that was submitted elsewhere."""
@@ -209,7 +204,7 @@ class TypedAgent(Generic[R_co]):
             agent._warn_of_options(inputs)
         if agent._history is not None:
             inputs[HISTORY_INPUT] = agent._history
-        task = Task(
+        return Task(
             objective=as_plain(objective, "the objective"),
             inputs={name: as_plain(value, f"the input {name!r}") for name, value in inputs.items()},
             outputs=self._schema,
@@ -217,9 +212,6 @@ class TypedAgent(Generic[R_co]):
             required_capabilities=[agent._capability],
             pool_id=agent._pool_id,
         )
-        if agent._session is not None:
-            task.constraints["session"] = agent._session
-        return task
 
     def ask(self, objective: Plain, /, **inputs: object) -> Coroutine[Any, Any, R_co]:
         """Submit a task and wait for its result."""

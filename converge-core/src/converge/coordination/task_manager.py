@@ -13,6 +13,8 @@ import math
 import threading
 from collections import Counter
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from copy import copy
+from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 from weakref import WeakValueDictionary
@@ -25,6 +27,7 @@ from converge.coordination._tasks.controls import Controls
 from converge.coordination._tasks.dependents import Dependents
 from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.forgetting import Forgetting
+from converge.coordination._tasks.if_busy import IfBusy
 from converge.coordination._tasks.kinds import oldest_by_kind, with_zeros
 from converge.coordination._tasks.maintenance import TaskMaintenance
 from converge.coordination._tasks.moves import (
@@ -43,6 +46,7 @@ from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
 from converge.coordination._tasks.ready import ANYTHING, AgentFilter, Filter
 from converge.coordination._tasks.record import ASSIGNED, OPEN, Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.retries import Retries, RetryOptions
+from converge.coordination._tasks.rules import IF_BUSY
 from converge.coordination._tasks.runs import Runs
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.terms import Terms
@@ -128,6 +132,7 @@ class TaskManager:
         self._family = Family(self._tasks)
         runs = Runs(self._tasks)
         self._retries = Retries(self._tasks, runs, self._planner, self._dependents, self._commit, self._clock)
+        self._if_busy = IfBusy(self._tasks, self._dependents, self._commit)
         self._forgetting = Forgetting(self._tasks, self._family, runs, self._dependents, self._clock)
         self._progress = ProgressCounter(self._tasks)
         self._grants = GrantLedger(self._tasks)
@@ -152,7 +157,10 @@ class TaskManager:
     # -- submitting and reading
 
     def submit(self, task: Task) -> str:
-        """Store `task` and return its id. See `submit_many`."""
+        """Store `task` and return its id. See `submit_many`.
+
+        If its constraint `if_busy` lets it join another task, it is not stored, and takes the id of that task.
+        """
         return cast("str", self._move(SubmitMove(task, get_current_traceparent())))
 
     def submit_many(self, tasks: Iterable[Task]) -> list[str]:
@@ -164,9 +172,15 @@ class TaskManager:
         ids at the same time, or a store without commits fails half-way, may some of the tasks have been stored.
 
         A task without a `traceparent` gets that of the current span (`converge.observability.tracing`).
+        Tasks with the constraint `if_busy` take commits of their own.
         """
         tasks = [*tasks]
         new = self._planner.new_records(tasks, get_current_traceparent())
+        if any([IF_BUSY in task.constraints for task in tasks]):  # noqa: C419  # faster
+            by_id = {task.id: task for task in tasks}
+            for task_id in new:
+                self.submit(by_id[task_id])
+            return [task.id for task in tasks]
         stored = self._apply([*map(self._planner.submission, new.values())], tasks, as_one=True)
         self._finish(stored)
         for result in stored:
@@ -808,6 +822,8 @@ class TaskManager:
             starts[place] = len(changes)
             changes += own
             if isinstance(move, SubmitMove):
+                if IF_BUSY in move.task.constraints:
+                    return self._carry_out_in_order(moves)
                 submitted.append(move.task)
             elif isinstance(move, (ClaimMove, Exchange)):
                 lock = self._claiming  # or a second thread of the agent could take over what the first is claiming
@@ -821,6 +837,38 @@ class TaskManager:
                 results[place] = self._planner.result_of(move, changed[start])
         self._finish(changed)
         return results
+
+    def _carry_out_in_order(self, moves: Sequence[Move | Exchange]) -> list[MoveResult]:
+        """Like `_carry_out`, so that each submission with `if_busy` sees the tasks of the moves before it."""
+        results: list[MoveResult] = []
+        for has_if_busy, group in groupby(moves, _has_if_busy):
+            if has_if_busy:
+                results += [self._submit_if_busy(cast("SubmitMove", move)) for move in group]
+            else:
+                results += self._carry_out([*group])
+        return results
+
+    def _submit_if_busy(self, move: SubmitMove) -> MoveResult:
+        task = move.task
+        own_id = task.id
+
+        def store(record: TaskRecord) -> TaskRecord | None:
+            # With a copy, as the caller must not see the state of a task that is withdrawn.
+            changed = self._apply([self._planner.submission(record)], [copy(task)])
+            self._finish(changed)
+            raised(changed[0])
+            found = self._tasks.read(own_id)  # only the stored record has the token that names its place
+            return None if found is None else found[0]
+
+        try:
+            new = self._planner.new_records([task], move.traceparent, move.submitted_by)[own_id]
+            task.id = self._if_busy.submit(new, store)
+            self._keep_up_to_date(task)
+        except Exception as error:  # noqa: BLE001  # it is the result of this move alone
+            task.id = own_id  # for a repeat of the move
+            return error
+        self._on_follower()
+        return task.id
 
     def _apply(
         self, changes: Sequence[Change], submitted: Sequence[Task], *, as_one: bool = False
@@ -1025,6 +1073,10 @@ class TaskManager:
     def _count(self, name: str, number: int = 1) -> None:
         with self._lock:
             self.counters[name] += number
+
+
+def _has_if_busy(move: Move | Exchange) -> bool:
+    return isinstance(move, SubmitMove) and IF_BUSY in move.task.constraints
 
 
 def _wanted(pool_ids: Collection[str] | None, capabilities: Collection[str] | None) -> Filter:

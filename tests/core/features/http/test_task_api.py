@@ -293,9 +293,9 @@ async def test_inputs_are_refused_only_if_every_running_worker_would(url: str, t
         assert await status_of(body) == 202
     for body in ("{}", '{"a": 1, "b": 1}', '{"a": null}', '{"c": 1}', '"a question"'):
         assert await status_of(body) == 400
-    assert await status_of('{"a": 1}', "?session=ann") == 400
+    assert await status_of('{"a": 1}', "?session=ann") == 202
     assert await status_of('{"c": 1}', Idempotency_Key="before") == 202
-    assert len(tasks.list_tasks()) == 4
+    assert len(tasks.list_tasks()) == 5
     offer(tasks, Capability("add"))  # it does not say what it takes
     assert await status_of('{"c": 1}') == 202
 

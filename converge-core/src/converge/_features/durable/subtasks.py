@@ -21,6 +21,9 @@ from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
 from converge.app._replaying import outside_replay
 from converge.coordination._journal import IF_CANCELLED
+from converge.coordination._tasks.if_busy import was_replaced
+from converge.coordination._tasks.moves import AbandonMove, CancelMove
+from converge.coordination._tasks.rules import IF_BUSY
 from converge.core._exact_form import plain_inputs
 from converge.core._grants.chain import GRANTS, inherit_grants
 from converge.core._lineage import Parent, digest, parent_of
@@ -54,11 +57,15 @@ class Subtask(Handle[R_co]):
         compensation = None if typed is None else compensation_of(typed, task.inputs, replay)
         if compensation is not None and key is not None:
             raise GiveUp(f"{name} has a compensation, so it cannot have a key: other tasks could share its work")
+        self._if_busy = task.constraints.get(IF_BUSY)
+        joins = self._if_busy == "join"
+        if compensation is not None and joins:
+            raise GiveUp(f'{name} has a compensation, so it cannot have if_busy="join": others could share its work')
         earlier = partial(_earlier, task, typed)
         request = Request("task", name, request_of(task), key, earlier, None, named, compensation, undos)
         call = self._call = replay.identify(request)
         inherit_grants(task, current_call()._grants)  # now, so that the body gets the error for another user
-        self._has_undo = named is not None and key is None
+        self._has_undo = named is not None and key is None and not joins
         self._is_resumed = call.slot in replay.entries
         if key is None:
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
@@ -69,13 +76,21 @@ class Subtask(Handle[R_co]):
         self._is_protected = "protected" in task.constraints
         self._may_differ = key is not None or call.earlier_arguments is not None  # from the task that is stored
         self._is_unwanted = False  # its wait was cancelled before it was recorded
-        self._first_id = task.id
+        self._first_id = None if joins else task.id
         self._start = None if replay.has_ended(call) else replay.start(self._attach())
 
     @property
     def id(self) -> str:
         """The id of the task, which is the same in each attempt of its parent."""
+        if self._first_id is None:  # a replay knows it earlier than the first attempt, and must not act on that
+            raise RuntimeError(
+                f"it is not known yet which task of {self._call.name} this call joins; "
+                "write `await handle.stored()` first"
+            )
         return self._first_id
+
+    def __repr__(self) -> str:
+        return f"<Handle of a call that joins {self._call.name}>" if self._first_id is None else super().__repr__()
 
     @property
     def _latest_id(self) -> str:
@@ -84,23 +99,35 @@ class Subtask(Handle[R_co]):
 
     async def stored(self) -> Self:
         """Wait until the task is in the store, and return this handle."""
+        await self._attached()
+        self._learn_id()
+        return self
+
+    def _learn_id(self) -> None:
+        if self._first_id is None:
+            entry = self._replay.entries[self._call.slot]
+            self._first_id = str(entry.get("joined", entry["task"]))
+
+    async def _attached(self) -> None:
         if self._start is not None and not self._start.done():
             with self._replay.looking(self._call, object()) if self._is_resumed else nullcontext():
                 await self._replay.suspend(asyncio.wait([self._start]))
         if self._replay.is_ending or (self._start is not None and self._start.cancelled()):
             raise asyncio.CancelledError
-        return self
 
     def cancel(self) -> None:
         """Cancel the task, unless this is a `finally` that runs because the parent stops or is parked."""
-        if not self._replay.is_ending and self._start is not None:
-            self._replay.start(self._cancel())
+        self._start_cancel(CancelMove)
 
-    async def _cancel(self) -> None:
-        await self.stored()
+    def _start_cancel(self, kind: type[CancelMove]) -> None:
+        if not self._replay.is_ending and self._start is not None:
+            self._replay.start(self._cancel(kind))
+
+    async def _cancel(self, kind: type[CancelMove]) -> None:
+        await self._attached()
         writer = self._replay.writer
         await writer.flush()
-        await writer.on_store(writer.tasks.cancel_task, self._task.id, "its parent no longer needs it")
+        await writer.on_store(writer.tasks._move, kind(None, self._task.id, "its parent no longer needs it"))
 
     async def _attach(self) -> None:
         replay, writer = self._replay, self._replay.writer
@@ -120,26 +147,39 @@ class Subtask(Handle[R_co]):
             await writer.flush()
         elif replay.cleanup and not (replay.cleanup.allows(self._call) or replay.is_in_way_of_cleanup(self._call)):
             return
-        elif entry.get("again") or entry["task"] != self._task.id or self._may_differ:
+        elif self._needs_lookup(entry):
             found = await writer.on_store(self._find, entry["task"], entry.get("again"))
             if found is not None:
                 self._task = found
                 if found.idempotency_key is not None and not (self._is_protected or "detached" in constraints):
                     await writer.on_store(writer.tasks._dependents.want, replay.attempt.task.id, found.id)
+            elif "joined" in entry:
+                self._task.id = entry["task"]
             if entry.get("again"):
                 replay.record(self._call, task=self._task.id, again=False)
             if found is not None or entry.get("stored"):
                 return
         self._client.submit(self._task)  # does nothing if it exists
         await self._client.submitter.stored(self._client.submitter.take_write(self._task))
-        if self._task.idempotency_key is not None:  # it may be another's task, which retention does not keep for us
+        # Retention may delete the task of a key, which may be another's. A replacement must not be repeated.
+        if self._task.idempotency_key is not None or self._if_busy == "replace":
             replay.record(self._call, stored=True)
+        elif self._if_busy == "join":
+            replay.record(self._call, stored=True, task=self._task.id, joined=self._task.id)
+            await writer.flush()  # before the body sees the id
+
+    def _needs_lookup(self, entry: Entry) -> bool:
+        """Return whether submitting the task again would be the wrong way to attach to it."""
+        if entry.get("again") or entry.get("stored"):
+            return True
+        return self._may_differ or entry["task"] != self._task.id
 
     def _find(self, task_id: str, again: object) -> Task | None:
         tasks = self._replay.writer.tasks
         if again and (latest := tasks._tasks.latest_copy(task_id)) is not None:
             task_id = latest.id
-            if latest.has_failed and not (latest.is_dead and again == IF_CANCELLED):
+            stays_ended = was_replaced(latest.error) or (latest.is_dead and again == IF_CANCELLED)
+            if latest.has_failed and not stays_ended:
                 parent: Plain = [self._replay.attempt.task.id, None]
                 rules = {"parent": parent, "detached": bool(self._task.constraints.get("detached"))}
                 task_id = tasks.requeue(task_id, constraints=rules, by=self._replay.attempt.task.assigned_to)
@@ -151,8 +191,12 @@ class Subtask(Handle[R_co]):
         except asyncio.CancelledError:
             self._is_unwanted = self._call.slot not in self._replay.entries
             if not self._is_shared:
-                self.cancel()
+                self._start_cancel(AbandonMove)
             raise
+        except TaskFailed:
+            self._learn_id()
+            raise
+        self._learn_id()
         self._task.state = TaskState.COMPLETED
         return self._convert(result)
 
@@ -165,7 +209,7 @@ class Subtask(Handle[R_co]):
 
     async def _outcome(self) -> Entry:
         replay, is_protected, self._is_unwanted = self._replay, is_shielded(), False
-        await self.stored()
+        await self._attached()
         await replay.admit(self._call)
         is_in_the_way = self._is_resumed and replay.is_in_way_of_cleanup(self._call)
         # With `again`, an earlier attempt cancelled it, and this one wants it.
@@ -179,7 +223,8 @@ class Subtask(Handle[R_co]):
         ended, due = await self._end()
         while self._has_key and ended.state is not TaskState.COMPLETED and await self._follow_retry():
             ended, due = await self._end()
-        if ended.state is TaskState.CANCELLED and is_in_the_way and parent_of(ended.constraints) != parent:
+        was_cancelled = ended.state is TaskState.CANCELLED and not was_replaced(ended.error)
+        if was_cancelled and is_in_the_way and parent_of(ended.constraints) != parent:
             replay.record(self._call, again=True)  # the cleanup runs it as its own subtask
             return await self._outcome()
         return {"due": due} | self._outcome_of(ended)
@@ -224,12 +269,14 @@ class Subtask(Handle[R_co]):
 
 
 def _earlier(task: Task, typed: TypedFunction | None) -> Iterator[Plain]:
-    """Yield the requests that a call may have been before a deploy added defaults to it, or a user."""
+    """Yield the requests that a call may have been before a deploy added defaults to it, a user or a session."""
     forms = [task]
-    if GRANTS in task.constraints:
-        without_grant = {name: value for name, value in task.constraints.items() if name != GRANTS}
-        forms.append(evolve(task, constraints=without_grant))
-        yield request_of(forms[-1])
+    addable = [GRANTS] if typed is None else [GRANTS, "session"]  # an agent's answer depends on its session
+    for added in addable:
+        for form in [form for form in forms if added in form.constraints]:
+            without = {name: value for name, value in form.constraints.items() if name != added}
+            forms.append(evolve(task, constraints=without))
+            yield request_of(forms[-1])
     for inputs in () if typed is None else earlier_forms(typed, task.inputs):
         for form in forms:
             yield request_of(evolve(form, inputs=inputs))

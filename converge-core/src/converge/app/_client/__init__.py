@@ -97,7 +97,7 @@ class Client:
         if lasting_subtasks.get() is not None:  # the next attempt awaits it, and a cancel of its parent reaches it
             return
         if not self.keeps_tasks or agent is not None:  # work that is done again submits its tasks again
-            self.submitter.cancel(task, write, "cancelled, as nobody waits for it any more")
+            self.submitter.cancel(task, write, "cancelled, as nobody waits for it any more", abandons=True)
 
     def declare_steps(self, agent: Agent) -> None:
         """Tell the runtime of a durable worker about the app's steps, for `[approvals]` and compensations."""

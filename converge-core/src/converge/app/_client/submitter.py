@@ -48,7 +48,7 @@ class Submitter:
         self.background = BackgroundLoop()
         self._background_route = Route(None, self.background.start, self._carry_out, may_block=True)
         self.writes = PendingWrites(lambda: bool(caller.runs.agents), self._background_route)
-        self._untaken: dict[str, Write] = {}  # by task id, until `take_write`
+        self._untaken: dict[int, Write] = {}  # until `take_write`; by the object, as a join changes its task id
         self._exit_pid: int | None = None  # a forked child inherits the exit handler, and must not act on it
 
     def submit(self, task: Task) -> None:
@@ -81,18 +81,22 @@ class Submitter:
 
     def take_write(self, task: Task) -> Write | None:
         """Return the background write of a task that was just submitted, if any, for its handle to keep."""
-        return self._untaken.pop(task.id, None)
+        return self._untaken.pop(id(task), None) if self._untaken else None
 
-    def cancel(self, task: Task, write: Write | None, reason: str | None = None) -> None:
-        """Cancel a task after its `write`. In an event loop this happens in the background."""
-        from converge.coordination.task_manager import CancelMove  # the processes of functions import this module
+    def cancel(self, task: Task, write: Write | None, reason: str | None = None, *, abandons: bool = False) -> None:
+        """Cancel a task after its `write`. In an event loop this happens in the background.
+
+        If the caller only `abandons` the task, it goes on for those who have joined it.
+        """
+        from converge.coordination._tasks.moves import AbandonMove, CancelMove  # not in the processes of functions
 
         is_being_written = write is not None and not write.has_ended
+        kind = AbandonMove if abandons else CancelMove
+        move = kind(self._caller.sender(), task.id, reason)
         if self._would_block() or is_being_written:
-            move = CancelMove(self._caller.sender(), task.id, reason)
             self.writes.add([Write(task, move, running_loop(), is_submission=False)], self._route(), after=write)
         else:
-            self._caller.tasks().cancel_task(task.id, reason, agent_id=self._caller.sender())
+            self._caller.tasks()._move(move)
 
     async def stored(self, write: Write | None) -> None:
         """Wait for a write, however long it takes. Raises `NotStored`."""
@@ -187,7 +191,7 @@ class Submitter:
             if bypasses_batcher:  # then only the attempt can keep its result behind these writes
                 attempt.writes_elsewhere += (partial(self.writes.confirm, writes),)
         for write in writes:
-            self._untaken[write.task.id] = write
+            self._untaken[id(write.task)] = write
 
     def _route(self) -> Route:
         """Return the way through the batcher of the job's agent, or else through the background loop."""

@@ -76,6 +76,12 @@ class CancelMove(NamedTuple):
     reason: str | None = None
 
 
+class AbandonMove(CancelMove):
+    """The cancel of a submitter that no longer waits. It leaves a task alone that others have joined."""
+
+    __slots__ = ()
+
+
 class Exchange(NamedTuple):
     """The reports and claims of one worker, as a single move. Its result is `Exchanged`."""
 

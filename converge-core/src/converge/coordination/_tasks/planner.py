@@ -6,7 +6,9 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING
 
+from converge.coordination._tasks.joiners import is_joined
 from converge.coordination._tasks.moves import (
+    AbandonMove,
     CancelMove,
     ClaimMove,
     Exchange,
@@ -63,6 +65,8 @@ class MovePlanner:
         if isinstance(move, CancelMove):
             text = "cancelled" if move.agent_id is None else f"cancelled by {move.agent_id}"
             text = text if move.reason is None else f"{text}: {move.reason}"
+            if isinstance(move, AbandonMove):
+                return Change(move.task_id, self._abandon, (text, move.agent_id))
             return Change(move.task_id, partial(TaskRecord.end, by=move.agent_id), (TaskState.CANCELLED, text))
         agent_id, task_id = move.agent_id, move.task_id
         attempt = self.attempt(agent_id, task_id, move.claim)
@@ -163,6 +167,11 @@ class MovePlanner:
         if record.rules.gated_feature is not None:
             self._tasks.gate.admit(record.rules.gated_feature)
         return new_change((record.id, self._check_same, (record,), record))
+
+    def _abandon(self, record: TaskRecord, reason: str, by: str | None, now: float) -> TaskRecord:
+        if is_joined(self._tasks.store, record):
+            return record
+        return record.end(TaskState.CANCELLED, reason, now, by=by)
 
     def _check_same(self, known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
         """Return `known`. Raises `TaskConflict` when `record` is a different task."""

@@ -27,7 +27,8 @@ submitted again under the same id shares none with the earlier one.
 
 `failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
 `retry:<digest>` says what a retry had done that was deleted before its original.
-`task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first.
+`task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first,
+and the workflows that have joined a task.
 `task-wake:<random>`, in the lane `wake-ups`, asks any process to make a parked task ready. A task's journal, events and
 stream are under the prefixes of `owned`.
 """
@@ -139,7 +140,7 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
             sides[parent_edge_key(token)] = edge(parent.id, action, task["id"], task["submitted_at"])
     if "session" in rules:
         lane = session_name(task.get("required_capabilities", []), rules["session"])
-        sides[TURN + token] = {"task": task["id"], LANE: [lane, 0]}
+        sides[TURN + token] = {"task": task["id"], LANE: [lane, -1 if task.get("keeps_turn") else 0]}
         sides[session_link_key(token)] = session_link(task, rules["session"])
     if GRANTS in rules and (user := user_of(rules[GRANTS])) is not None:
         sides[user_link_key(token)] = {"task": task["id"], LANE: [user_lane(user), milliseconds(task["submitted_at"])]}

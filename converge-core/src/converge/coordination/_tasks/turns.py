@@ -1,0 +1,58 @@
+"""The queue of a session: the lane in which each of its tasks has a place, from the commit that submits it."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core._store.task_layout import TURN, session_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.store import LaneEntry
+
+WAITS_FOR_TURN: Final = "task {}, the turn before it in its session"
+"""Why a task is parked. `attempts_begun` finds these words in its history, where workers of 0.4 write them too."""
+_WAITS_FOR_TURN: Final = re.compile(WAITS_FOR_TURN.format(".+"), re.DOTALL)
+_MAX_READ: Final = 128
+
+
+def turn_key(record: TaskRecord) -> str:
+    """Return the key of a stored task's place."""
+    return f"{TURN}{record.token}"
+
+
+def places_around(tasks: TaskStore, record: TaskRecord) -> tuple[list[LaneEntry], Iterator[LaneEntry]]:
+    """Return the places before that of a task, and those after it. If it has none, all are before it."""
+    places = tasks.entries(session_name(record.required_capabilities, record.constraints["session"]))
+    own = turn_key(record)
+    before = []
+    for place in places:
+        if place.key == own:
+            break
+        before.append(place)
+    return before, places
+
+
+def tasks_at(tasks: TaskStore, places: Sequence[LaneEntry]) -> Iterator[TaskRecord]:
+    """Yield the tasks in these places. Most callers need only the first, so it reads more with each round."""
+    count = 1
+    while places:
+        keys = [place.key for place in places[:count]]
+        turns: dict[str, Any] = tasks.store.get_many(keys)
+        task_ids = {key: turns[key][0]["task"] for key in keys if key in turns}
+        found = tasks.read_many(task_ids.values())
+        for key, task_id in task_ids.items():
+            if task_id in found and turn_key(found[task_id][0]) == key:  # else its submission was not stored
+                yield found[task_id][0]
+        places = places[count:]
+        count = min(2 * count, _MAX_READ)
+
+
+def attempts_begun(record: TaskRecord) -> int:
+    """Return how many claims of a task may have run its code: all but those that only found the session busy."""
+    reasons = [event.reason or "" for event in record.events() if event.event == "waiting"]
+    return record.attempt - sum(_WAITS_FOR_TURN.fullmatch(reason) is not None for reason in reasons)
