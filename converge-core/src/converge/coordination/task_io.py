@@ -2,6 +2,7 @@
 
 from converge._features.streams.events import send_event
 from converge._features.streams.notes import TaskNotes, awaited_events
+from converge._features.streams.questions import ask_task
 from converge._features.streams.reader import TaskStream
 from converge.coordination._attachments import attach, attachment_key
 from converge.coordination._session_notes import SessionNotes
@@ -11,6 +12,7 @@ __all__ = [
     "SessionNotes",
     "TaskNotes",
     "TaskStream",
+    "ask_task",
     "attach",
     "attachment_key",
     "awaited_events",

@@ -23,6 +23,12 @@ WAITS = {
     "timeout": 'try:\n    async with asyncio.timeout(2):\n        await receive("{label} " + {at})\n'
     "except TimeoutError:\n{0}",
 }
+TALKS = {
+    "deal": 'results["{label}"] = await deal(f"partner {{order}} {label} " + {at})',
+    "state": 'results["state"] = "{label} " + {at}\nawait set_state(results["state"])',
+    "answer": 'results["asked {label} " + {at}] = str(await answer("{label} " + {at}, lambda word: word.upper()))',
+    "naps": 'await asyncio.gather(nap("{label}", 2), nap("{label}", 1))',
+}
 BRANCHES = "async def {label}_left():\n{0}\nasync def {label}_right():\n{1}\n"
 STRUCTURES = {
     "loop": "for lap in range(2):\n{0}",
@@ -37,12 +43,31 @@ ONLY_IN_EDITS = {
     "changed": 'if changed("{label}"):\n{0}',
     "raise": 'raise NameError("a typo")',
 }
-TEMPLATES = CALLS | WAITS | STRUCTURES | ONLY_IN_EDITS
+TEMPLATES = CALLS | WAITS | TALKS | STRUCTURES | ONLY_IN_EDITS
 
 HEAD = """\
 import asyncio
-from converge.app import App, TaskFailed, changed, receive, restart, sleep
+from converge.app import App, TaskFailed, answer, changed, current_call, receive, restart, set_state, sleep
 app = App(store)
+"""
+TALKING = """
+@app.workflow
+async def partner() -> str:
+    return await receive("offer", str)
+
+@app.step
+async def close(partner_id: str, own_id: str, terms: str) -> None:
+    world.close_deal(partner_id)
+
+async def deal(partner_id):
+    handle = partner.handle(partner_id)
+    await handle.send("offer", partner_id)
+    terms = f"{await handle} {handle.status().value}"
+    await close(partner_id, current_call().task_id, terms)
+    return terms
+
+async def nap(name, seconds):
+    await sleep(name, seconds)
 """
 FUNCTION = """
 @app.{kind}({options})
@@ -99,25 +124,27 @@ class Program:
     retries: int
     restarts: int
     decorator: str  # up to its options
+    talks: bool
     retired: list[Statement] = field(default_factory=list)  # an edit has removed them, but left their functions
 
     def statements(self):
         return [*walk(self.body)]
 
-    def events(self, kind):
-        """Return the names of the events that the statements of this kind wait for, in the order of the program."""
+    def events(self, *kinds):
+        """Return the names of the events that the statements of these kinds wait for, in the order of the program."""
         return [
             f"{statement.label} {turn}.{lap}"
             for turn in range(self.restarts + 1)
             for statement in walk(self.body)
-            if statement.kind == kind
+            if statement.kind in kinds
             for lap in range(2 if statement.is_in_loop else 1)
         ]
 
     def source(self):
         definitions = map(_definitions_of, walk([*self.body, *self.retired]))
         options = {"decorator": self.decorator, "retries": self.retries, "restarts": self.restarts}
-        return "".join([HEAD, *definitions, WORKFLOW.format(body=_block_source(self.body), **options)])
+        head = HEAD + TALKING if self.talks else HEAD
+        return "".join([head, *definitions, WORKFLOW.format(body=_block_source(self.body), **options)])
 
 
 def walk(block):
@@ -178,7 +205,8 @@ HARMLESS = {"rename with name=", "add behind changed()", "extract a helper"}
 class Author:
     """Writes a program, and edits it. `functions` are the kinds of function to choose from."""
 
-    def __init__(self, random: Random, functions):
+    def __init__(self, random: Random, functions, *, talks):
+        self._talks = talks
         self._random, self._functions = random, functions
         self._labels = (f"s{number}" for number in itertools.count(1))
         self._compensated = []  # the labels of the calls whose results differ after a compensation
@@ -187,10 +215,17 @@ class Author:
         random = self._random
         body = self._block(random.randint(3, 5), depth=2, is_in_loop=False, is_concurrent=False)
         body.insert(random.randint(1, len(body) - 1), Statement("receive", next(self._labels)))
-        return Program(body, retries=random.choice([0, 2]), restarts=int(random.random() < 0.25), decorator=decorator)
+        return Program(
+            body,
+            retries=random.choice([0, 2]),
+            restarts=int(random.random() < 0.25),
+            decorator=decorator,
+            talks=self._talks,
+        )
 
     def _block(self, length, depth, **place):
         kinds = ["call"] * 7 + ["batch", "receive", "receive", "sleep"]
+        kinds += [*TALKS, "deal", "state"] * 2 if self._talks else []
         kinds += ["declined", "timeout", "finally", *STRUCTURES] if depth else []
         kinds = [kind for kind in kinds if kind != "loop" or not place["is_in_loop"]]
         return [self._statement(self._random.choice(kinds), depth, **place) for _ in range(length)]

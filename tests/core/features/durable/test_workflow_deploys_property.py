@@ -9,6 +9,9 @@ are deployed in turn until all orders have ended, amid crashes, cancels, deadlin
 4. `check_workflows` names exactly the tasks that wait for other code once they are woken.
 5. If a task does not complete, each call that it began is compensated, newest first. If it does, none is.
 6. A harmless edit fits every task, and any edit fits a task that has not come to it.
+7. A task that completes shows the state that it has set last, and has replied to each question that it took.
+
+Some programs also deal with other tasks, which retention deletes while the orders go on.
 
 A failure shows the seed, the edit, the old program and all that has happened.
 """
@@ -31,6 +34,7 @@ from converge.app import check_workflows
 from converge.coordination._journal import read_calls
 from converge.coordination.errors import InvalidTransition
 from converge.core._store.task_layout import wake_up
+from converge.core.task import Task
 from converge.core.tools import current_call, tool
 from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.memory import MemoryStore
@@ -97,6 +101,7 @@ class World:
     def __init__(self, seed, statements, orders):
         self.statements, self.orders = statements, orders
         self.effects, self.story = [], []
+        self.closed_deals = set()  # the ids of the partners that an order is done with
         self.process, self.has_crashed = 0, False
         self._seed, self._keys = seed, defaultdict(list)
 
@@ -113,6 +118,10 @@ class World:
 
     async def compensate(self, label, order, at, result):
         await self._take_time(await self._begin((order, label, at), result, is_compensation=True))
+
+    def close_deal(self, partner_id):
+        if not self.has_crashed:
+            self.closed_deals.add(partner_id)
 
     async def _begin(self, what, value, *, is_compensation):
         if self.has_crashed:
@@ -156,10 +165,12 @@ class World:
 class Scenario(Shop):
     """The deploys of one seed. It collects the `faults`, and counts what it has `met`."""
 
-    def __init__(self, folder, seed, *, new_store=SharedMemoryStore, decorator=WORKFLOW, functions=FUNCTIONS):
+    def __init__(
+        self, folder, seed, *, new_store=SharedMemoryStore, decorator=WORKFLOW, functions=FUNCTIONS, talks=False
+    ):
         super().__init__(folder)
         self.seed, self.random, self.new_store = seed, Random(seed), new_store
-        author = Author(self.random, functions)
+        author = Author(self.random, functions, talks=talks)
         self.old = author.program(decorator)
         self.edit = author.edit(self.old, EDITS[seed % len(EDITS)])
         self.statements = {each.label: each for each in (*self.edit.program.statements(), *self.old.statements())}
@@ -177,6 +188,7 @@ class Scenario(Shop):
             self.deploy(program.source())
             if number == OLD:
                 await self.submit_orders()
+            self.met["deleted partners"] += sum(map(self.tasks.forget, self.world.closed_deals))
             if number >= ROLLBACK:
                 await self.send_events(all_of_them=True)
             before, since = {task.id for task in self.all_tasks()}, len(self.world.effects)
@@ -200,6 +212,7 @@ class Scenario(Shop):
             self.faults.append("neither program ends these tasks: " + "; ".join(self.open_tasks()))
         for order in self.orders:
             self.judge_ending(order)
+            await self.judge_talk(order)
         self.judge_keys()
         calls = (effect for effect in self.world.effects if not effect.is_compensation)
         self.met.update(f"{self.statements[call.what[1]].function.kind} calls" for call in calls)
@@ -225,6 +238,8 @@ class Scenario(Shop):
             handle = await self.module.job.options(deadline=deadline).submit(order.number).stored()
             order.task_ids.append(handle.id)
             self.tell(f"order {order.number} is {short(handle.id)}, deadline {deadline}, fails {dict(order.failures)}")
+            for name in self.old.events("deal"):
+                self.tasks.submit(Task(f"partner {order.number} {name}", "partner", required_capabilities=["partner"]))
             for name in self.old.events("timeout"):  # now or never, so that the path does not depend on timing
                 if random.random() < 0.5:
                     await handle.send(name)
@@ -233,11 +248,18 @@ class Scenario(Shop):
         """Let each order go further: send it the first few of the events that it lacks."""
         open_ids = {task.id for task in self.all_tasks() if task.is_open}
         for order in self.orders:
-            lacking = [name for name in self.old.events("receive") if name not in order.events]
+            lacking = [name for name in self.old.events("receive", "answer") if name not in order.events]
             for name in lacking[: len(lacking) if all_of_them else self.random.randint(0, len(lacking))]:
                 for task_id in open_ids & {order.task_ids[-1], f"{order.task_ids[-1]}~cleanup"}:
-                    await self.module.job.handle(task_id).send(name)
+                    await self.send_or_ask(self.module.job.handle(task_id), name)
                     order.events.add(name)
+
+    async def send_or_ask(self, handle, name):
+        if name not in self.old.events("answer"):
+            await handle.send(name)
+            return
+        with pytest.raises(TimeoutError):  # no worker runs
+            await handle.ask(name, "word", key=name, timeout=0)
 
     async def check_and_wake(self, number, *, is_repeated=False):
         """Run `check_workflows`, and then all tasks as far as they get. Return the ids of those that do not fit."""
@@ -345,7 +367,7 @@ class Scenario(Shop):
     # -- what the store and the world show
 
     def all_tasks(self):
-        return [*StoreView(self.store).select(Selector())]
+        return [task for task in StoreView(self.store).select(Selector()) if not task.id.startswith("partner")]
 
     def task(self, task_id):
         return StoreView(self.store).task(task_id)
@@ -367,7 +389,8 @@ class Scenario(Shop):
         task = self.task(order.task_ids[-1])
         if task.state != "completed":
             return task.state
-        return task.to_task().result, {effect.receipt for effect in self.effects_of(order)}
+        result = task.to_task().result | {"state": None}  # which branch sets it last is up to chance too
+        return result, {effect.receipt for effect in self.effects_of(order)}
 
     def tell(self, text):
         self.world.story.append(f"-- {text}")
@@ -449,6 +472,19 @@ class Scenario(Shop):
             if effects.index(first) < effects.index(second) and not self.may_be_older(second, first):
                 self.faults.append(f"5: compensated oldest first: {first}; {second}")
 
+    async def judge_talk(self, order):
+        """Rule 7."""
+        result = self.task(order.task_ids[-1]).to_task().result or {}
+        handle = self.module.job.handle(order.task_ids[0])
+        if "state" in result:
+            self.met["states"] += 1
+            if handle.state() != result["state"]:
+                self.faults.append(f"7: order {order.number} shows {handle.state()}, not {result['state']}")
+        for name in self.old.events("answer"):
+            if f"asked {name}" in result:
+                self.met["replies"] += 1
+                assert await handle.ask(name, "word", key=name, timeout=0) == "WORD", self.report()
+
     def may_be_older(self, call, other):
         """Return whether the workflow may have made `call` first, although the world has seen it after the `other`."""
         statement = self.statements[call.what[1]]
@@ -505,6 +541,11 @@ def test_no_deploy_causes_a_wrong_effect(folder):
     assert wanted <= met.keys()
 
 
+def test_nor_in_workflows_that_talk(folder):
+    met = judge(folder, range(2_000, 2_000 + len(EDITS)), talks=True)
+    assert {"deleted partners", "states", "replies", "misfits", "crashes", "requeues"} <= met.keys()
+
+
 def test_the_rules_catch_a_task_that_guesses(folder):
     scenario = play(folder, 0, decorator=DURABLE)
     assert any(fault.startswith("1: two keys") for fault in scenario.faults), scenario.report()
@@ -512,8 +553,9 @@ def test_the_rules_catch_a_task_that_guesses(folder):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(10, 400, 30))
-def test_more_seeds(folder, first):
-    judge(folder, range(first, first + 30))
+@pytest.mark.parametrize("talks", [False, True])
+def test_more_seeds(folder, first, talks):
+    judge(folder, range(first, first + 30), talks=talks)
 
 
 @pytest.mark.soak
@@ -536,5 +578,5 @@ def test_on_postgresql_in_real_time(folder):
             return stores.enter_context(PostgresStore(server.url, schema=next(schemas)))
 
         for seed in range(len(EDITS)):
-            judge(folder, [seed], run=asyncio.run, new_store=new_store)
+            judge(folder, [seed], run=asyncio.run, new_store=new_store, talks=seed % 2 == 1)
             stores.close()

@@ -2,7 +2,9 @@
 
 - What users call: `steps` with their `tries`, `journal` (also `sleep`, `receive`, `changed`, `restart`), `subtasks`,
   `waits` and `decisions`. `recording` has what the rest of an app calls, and `turn` what an agent shows of its work.
+- Other tasks and callers: `others`; `talking` has `set_state` and `answer`, and `state` stores the former.
 - One attempt: `running` plans it, `run` drives the body, `replay` answers its calls, and `writer` stores them.
+  `quiet` keeps a replay out of the log.
 - Which call is which: `identity` and `defaults`; where it stands in the code, `source` and `syntax`.
 - Concurrency: `body`, `branches`, `timers`, `loop_events` and `idleness`; `facts`, `order` and `held` keep the order.
 - After a deploy: `fit` tries the new code, for a worker or for `check`; `misfit` says what differs; `changes`.

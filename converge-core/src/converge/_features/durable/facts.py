@@ -17,6 +17,8 @@ MADE: Final = "place"
 """The body has made a call."""
 SEEN: Final = "seen"
 """The body has seen or caused the end of a call, a timeout has fired, or a branch has ended."""
+TURN: Final = "seen_between"
+"""Stands for `SEEN` in the marks of `others`. 0.4 does not know those facts, and would wait for them to recur."""
 
 
 class Fact(NamedTuple):
@@ -54,7 +56,8 @@ class Facts:
             for what in (MADE, SEEN)
             if entry.get(what)
         )
-        self._facts = sorted(found, key=lambda fact: fact[:3])
+        turns = (Fact(entry[TURN], slot, SEEN, entry) for slot, entry in entries.items() if entry.get(TURN))
+        self._facts = sorted([*found, *turns], key=lambda fact: fact[:3])
         self._index = {(fact.slot, fact.what): at for at, fact in enumerate(self._facts)}
         self._is_over = [False] * len(self._facts)
         self._next = 0
@@ -98,6 +101,12 @@ class Facts:
             place = [*before, head.place[len(before)] - 1, 1] if is_inside else [*before, 1]
         self._latest = place
         return place
+
+    def new_turn(self) -> list[int]:
+        """Like `new_place` after the replay, for a `TURN`. It comes before the next place that 0.4 would give."""
+        before = max(self._latest, self._facts[-1].place if self._facts else [0])
+        self._latest = [*before, 1] if len(before) == 1 else [*before[:-1], before[-1] + 1]
+        return self._latest
 
     def is_ahead(self, slot: str, what: str) -> bool:
         """Return whether this fact is recorded and still to come."""

@@ -45,6 +45,19 @@ class Failures:
         """How many calls have failed or were cancelled, and how many timeouts have fired."""
         return len(self._raised)
 
+    @property
+    def calls(self) -> int:
+        """How many calls the body has begun."""
+        return len(self._begun)
+
+    def binding_calls(self) -> int:
+        """Return how many calls the body had begun with the last one that a retry has to make again."""
+        for count in range(len(self._begun), 0, -1):
+            entry = self._entries.get(self._begun[count - 1].call.slot, {})
+            if entry.get("place") and not entry.get("loose"):
+                return count
+        return 0
+
     def stacks(self) -> list[Stack]:
         """Return where the body has begun its calls."""
         return [*{each.call.site.id: each.call.site.stack for each in self._begun if each.call.site}.values()]

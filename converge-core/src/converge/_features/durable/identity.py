@@ -72,10 +72,14 @@ class Call(NamedTuple):
 class Calls:
     """Identifies the calls of one attempt, given the `recorded` ones."""
 
+    _shares_sleeps = True
+    """Whether several branches may sleep under one name, as those of a helper under `gather` do."""
+
     def __init__(self, recorded: Mapping[str, Entry], facts: Facts) -> None:
         self._recorded, self._facts = {**recorded}, facts
         self._counts: Counter[str] = Counter()  # the highest occurrence of each digest
         self._total = 0
+        self._sleeps: set[str] = set()  # the slots that are taken
         self._branches: dict[str, object] = {}
         self._loose: defaultdict[str, set[str]] = defaultdict(set)  # by name: digests that may recur anywhere, or never
         for slot, entry in recorded.items():
@@ -87,7 +91,8 @@ class Calls:
         kind, name, key = request.kind, request.name, request.key
         what = _digest_of(request)
         is_one_task = kind == "task" and key is not None
-        if self._branches.setdefault(what, branch) is not branch and not is_one_task:
+        may_be_shared = is_one_task or (kind == "sleep" and self._shares_sleeps)
+        if self._branches.setdefault(what, branch) is not branch and not may_be_shared:
             how = _HOW_TO_TELL_APART.get(kind, "give each a name of its own").format(name=name)
             same = "arguments" if key is None else "key"
             raise GiveUp(
@@ -116,6 +121,8 @@ class Calls:
 
     def _find(self, what: str, request: Request, branch: Branch, site: Site | None) -> tuple[str, Plain]:
         """Return the slot of a call, and its recorded arguments if a deploy has since added fields with defaults."""
+        if request.kind == "sleep":
+            return self._take_sleep(what, branch), None
         expected = self._loose.get(request.name, set())
         next_slot = self._facts.next_in_branch(branch.name)
         if next_slot is not None and self._recorded[next_slot]["name"] == request.name:
@@ -125,6 +132,14 @@ class Calls:
                 if (earlier := digest(request.kind, request.name, None, arguments)) in expected:
                     return self.next_slot(earlier), arguments
         return self.next_slot(what), None
+
+    def _take_sleep(self, what: str, branch: Branch) -> str:
+        """Return the slot of a sleep. A branch gets the one that it had, in whichever order the branches come."""
+        slot = self._facts.next_in_branch(branch.name)
+        while slot is None or digest_in(slot) != what or slot in self._sleeps:
+            slot = self.next_slot(what)
+        self._sleeps.add(slot)
+        return slot
 
 
 def _digest_of(request: Request) -> str:

@@ -319,7 +319,9 @@ class Journal:
         if screen is None or not outer._grants:
             return None
         with self._replay.working():
-            return await screen(evolve(outer, once_key=self._replay.once_key(call)))
+            return await screen(
+                evolve(outer, task_id=self._replay.attempt.task.id, once_key=self._replay.once_key(call))
+            )
 
     async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Entry:
         replay = self._replay
@@ -355,7 +357,8 @@ class Journal:
     async def _try(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Plain:
         replay, outer = self._replay, current_call()
         own_key = f"{outer.idempotency_key}:{call.slot}"
-        own = evolve(outer, tool=call.name, idempotency_key=own_key, once_key=replay.once_key(call))
+        task_id = replay.attempt.task.id  # a step belongs to the copy that runs it
+        own = evolve(outer, task_id=task_id, tool=call.name, idempotency_key=own_key, once_key=replay.once_key(call))
         with replay.working(), calling(own):
             if call.slot not in replay.entries:  # first, so that a replay with other arguments is noticed
                 replay.record(call)

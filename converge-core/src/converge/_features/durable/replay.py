@@ -18,8 +18,10 @@ from converge._features.durable.identity import Call, Calls, Request
 from converge._features.durable.loop_events import LoopEvents
 from converge._features.durable.misfit import Misfit
 from converge._features.durable.order import Order
+from converge._features.durable.others import OtherTasks
 from converge._features.durable.running_steps import RunningSteps
 from converge._features.durable.source import site_of
+from converge._features.durable.state import StateWriter
 from converge._features.durable.timers import Timers
 from converge._features.durable.undos import Begun
 from converge.app._background import running_loop
@@ -63,6 +65,10 @@ class Replay:
         self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)
         self._changes = Changes(self.marks, self.facts, self.body)
         self.loop_events = LoopEvents(self)
+        self.others = OtherTasks(self)
+        self.state = StateWriter(self)
+        self.shown_id = writer.log.shown_id() if self.is_strict else attempt.task.id
+        """What the body gets as `current_call().task_id`. Its calls may have that among their arguments."""
         self._calls, self.order = self._calls_and_order(Held())
         self.running = RunningSteps(self.body.working)
         self._loop, self._owner = asyncio.get_running_loop(), this_task()
@@ -80,6 +86,7 @@ class Replay:
         self.last_site: Site | None = None
         """That of the latest step to begin."""
         self.is_closing = False
+        self.is_parking = False
         self.shares_commits = False
         """Whether the body is within `Journal._sharing_commits`."""
 
@@ -103,6 +110,18 @@ class Replay:
         """Whether the attempt is being wound up, so that a cancellation is no decision of the body."""
         return self.is_closing or self._owner.cancelling() > 0
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the body runs code that it has run before, or `finally` blocks that it will run again."""
+        if self.body.owner is None:  # an asyncio task of a library may outlive the attempt, and keep its context
+            return False
+        return self.is_dry or self.is_parking or self.facts.head is not None
+
+    @property
+    def is_recording(self) -> bool:
+        """Whether the calling code is the body in its course: not a thread of it, and not being wound up."""
+        return running_loop() is self._loop and not self.is_ending and not self.main.done()
+
     def fail(self, error: Exception) -> Exception:
         """End the attempt with `error`, even if the body catches it, and return it."""
         self.error, self.is_closing = self.error or error, True
@@ -120,7 +139,8 @@ class Replay:
         """Break the cycles, so that a parked task is freed at once, instead of by the next full garbage collection."""
         self.body.owner = self.journal = None
         self.body.branches.clear()
-        del self.loop_events
+        del self.loop_events, self.others, self.state
+        self.facts.on_end = None
         self.main, self.failures = self._loop.create_future(), Failures({})
 
     # -- calls
@@ -196,6 +216,8 @@ class Replay:
                 body.changed.set()
                 await self.suspend(is_wanted.wait())
             self.record(call, again=True)
+        if not self.is_ending and self.state.is_writing:
+            await self.state.stored()
         if self.attempt.context.is_draining or self.put_back is not None:
             await self.suspend(self._loop.create_future())  # until the end of the attempt cancels it
         self._check_caller()
@@ -227,6 +249,8 @@ class Replay:
             fields |= self._site_fields(call)
             if call.undoes:
                 fields["undoes"] = True
+            if self.shown_id != self.attempt.task.id:
+                fields["shown_id"] = self.shown_id
             if self._is_added(call):
                 fields["added"] = True
             self.new_calls.add(call.slot)

@@ -6,8 +6,8 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from contextlib import nullcontext, suppress
-from contextvars import copy_context
+from contextlib import suppress
+from contextvars import Context, copy_context
 from typing import TYPE_CHECKING
 
 from attrs import evolve
@@ -19,6 +19,7 @@ from converge._features.durable.idleness import branches_of, gather_of
 from converge._features.durable.loop_events import follow_branches
 from converge._features.durable.misfit import Misfit
 from converge._features.durable.order import CANCEL
+from converge._features.durable.quiet import filter_handlers
 from converge._features.durable.recording import Recording
 from converge._features.durable.timers import follow_timers
 from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
@@ -78,6 +79,8 @@ class Run:
         try:
             await self._watch()
             self._check_end()
+            replay.state.catch_up()  # a retry may end before its recorded facts do
+            await replay.state.stored()
             if replay.cleanup is not None:
                 self._end_cleanup(replay.cleanup)
                 return replay.cleanup.gap
@@ -109,8 +112,9 @@ class Run:
             task = evolve(task, inputs=log.restarted["inputs"], constraints=rules)
         follow_branches(self._loop)
         follow_timers(self._loop)
-        with calling(evolve(current_call(), once_key=replay.once_key())) if log.restarted else nullcontext():
-            context = copy_context()
+        if replay.is_repeating:
+            filter_handlers()
+        context = self._context_of_body()
         context.run(current_replay.set, replay)
         body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
         replay.main = main = asyncio.Task(body, context=context)
@@ -119,6 +123,15 @@ class Run:
         main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]  # its type is unknown
         if replay.cleanup is not None:
             replay.order.cancel_at_end(replay.loop_events.cancel_body)
+
+    def _context_of_body(self) -> Context:
+        replay = self._replay
+        if not self._writer.log.restarted and replay.shown_id == self._attempt.task.id:
+            return copy_context()
+        own = evolve(current_call(), once_key=replay.once_key())
+        shown = evolve(own, task_id=replay.shown_id)
+        with calling(own, innermost=lambda: shown):  # log lines keep the id of the copy
+            return copy_context()
 
     async def _clean_up(self, work: Callable[[Task], object], task: Task) -> None:
         """Run the body, and then cancel the branches that it has left, as they may have their own cleanup."""
@@ -182,7 +195,8 @@ class Run:
         left = min(each.until for each in waits) - time.time()
         if quiet_sec < linger or left < SHORT_SLEEP_SEC + linger or not replay.body.is_idle():
             return
-        replay.is_closing = True
+        replay.is_closing = replay.is_parking = True
+        filter_handlers()
         for action, subtasks in _wake_ups(replay.body).items():
             pairs = [(subtask, self._attempt.task.id) for subtask in subtasks]
             await writer.on_store(writer.tasks._dependents.add, action, pairs)
@@ -232,7 +246,7 @@ class Run:
                 "types": types_of(error),
                 "final": isinstance(error, GiveUp),
             }
-        self._record(changes)
+        self._record_for_retry(changes)
         raise error
 
     async def _begin_after(self, undone: Entry) -> None:
@@ -268,11 +282,12 @@ class Run:
                 changes = failures.after_error(error)  # a retry in other code may not meet that failure again
             else:
                 changes = failures.after_cleanup(cleanup.reactions)
-        self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}})
+        changes |= {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}}
+        self._record_for_retry(changes)
 
     def _fail_cleanup(self, cleanup: Cleanup, error: BaseException, failed: list[str]) -> None:
         """Raise the error of a cleanup, whose retry makes the `failed` calls again."""
-        self._record({slot: {"again": True} for slot in failed if self._replay.has_failed(slot)})
+        self._record_for_retry({slot: {"again": True} for slot in failed if self._replay.has_failed(slot)})
         raise error
 
     def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:
@@ -295,6 +310,10 @@ class Run:
     def _record(self, changes: Mapping[str, Entry]) -> None:
         for slot, fields in changes.items():
             self._writer.add(slot, fields)
+
+    def _record_for_retry(self, changes: Mapping[str, Entry]) -> None:
+        self._record(changes)
+        self._record(self._replay.others.changes_for_retry(self._replay.failures.binding_calls()))
 
     async def _close(self) -> None:
         replay, body, main = self._replay, self._replay.body, self._replay.main

@@ -16,6 +16,7 @@ from converge._features.approvals.approvals import Approvals
 from converge._features.approvals.record import ApprovalState, why_refused
 from converge._features.durable.body import Wait
 from converge._features.streams.events import read_event
+from converge._features.streams.questions import question_in
 from converge.core._lineage import digest
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ class Events:
         """Wait for the next event that is of this `kind`. One that was sent in time counts, however late it is read."""
         replay, name, writer = self._replay, call.name, self._replay.writer
         until, skipped = await _begin(replay, call, timeout), ""
+        question = question_in(name)
+        awaited = f"event {name!r}" if question is None else f"question {question!r}"
 
         async def has_news() -> bool:
             found = await writer.on_store(read_event, writer.tasks.store, writer.id, name, self._next[name])
@@ -66,11 +69,12 @@ class Events:
             if index != self._next[name]:  # another branch has taken it
                 continue
             if found is None and not is_late:
-                _log_first_wait(replay, name)
-                await replay.wait_or_look(call, Wait(f"the event {name!r}{skipped}", until), _poll(has_news))
+                if question is None:
+                    _log_first_wait(replay, name)
+                await replay.wait_or_look(call, Wait(f"the {awaited}{skipped}", until), _poll(has_news))
                 continue
             if found is None or found[1] > until:
-                return {"error": f"timed out after {timeout} s: no event {name!r} was sent{skipped}", "due": until}
+                return {"error": f"timed out after {timeout} s: no {awaited} was sent{skipped}", "due": until}
             self._next[name] += 1
             value = kind.with_digits(found[0], found[2])
             try:

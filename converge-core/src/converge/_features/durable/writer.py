@@ -131,6 +131,11 @@ class JournalWriter:
         self.note(slot, fields)
         self.push()
 
+    def add_before_effects(self, slot: str, fields: Entry) -> None:
+        """Like `add`, and the next step does not begin before the fields are stored."""
+        self._written_at = -math.inf
+        self.add(slot, fields)
+
     def note(self, slot: str, fields: Entry) -> None:
         """Like `add`, without a write of its own: the fields are stored no later than whatever is added next."""
         self.log.merge([(slot, fields)])
@@ -158,8 +163,7 @@ class JournalWriter:
 
     def _tell_store(self, mark: str) -> None:
         if (slot := mark + self._task.id) not in self.log.marks and "cleans_up" not in self._task.constraints:
-            self._written_at = -math.inf  # so that the next step waits for it
-            self.add(slot, {})
+            self.add_before_effects(slot, {})
 
     async def restart(self, inputs: dict[str, Plain], compensations: list[Plain]) -> None:
         """After `close`, replace the journal by one that has only these inputs and compensations."""

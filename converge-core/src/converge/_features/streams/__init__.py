@@ -1,9 +1,10 @@
 """What passes while a task runs: the items that it emits, and the events that it is sent.
 
-- `handles` has `emit`, and what `Handle.stream` and `Handle.send` do.
+- `handles` has `emit`, and what `Handle.stream`, `send` and `ask` do.
 - `writer` collects emitted items in batches, `pages` stores them, and `reader` follows them.
 - `merging` gives a reader the items of specialists too, and on request the extras of a page.
 - `events` stores events, and `notes` what a server remembers beside them.
+- `questions` are events with a reply, and `state` is what a workflow shows beside them.
 - `checks` reads these records for `store check`.
 
 The task store deletes these records with their task. Hooks: records.

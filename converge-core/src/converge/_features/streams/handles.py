@@ -6,10 +6,12 @@ import asyncio
 import math
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._background import has_green_threads, running_loop
-from converge.app._replaying import is_dry_run, replay_id
+from converge.app._replaying import is_dry_run, recording_replay, replay_id
+from converge.coordination.errors import UnknownTask
+from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.plain import pack, unpack_own
@@ -17,10 +19,12 @@ from converge.core.task import Task, TaskState
 from converge.runtime._work.job import NO_TASK, Attempt, RemoteJob, current_job
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 
+    from converge._features.streams.questions import Reply
     from converge._features.streams.reader import TaskStream
     from converge.app._client import Client
+    from converge.app._handle import Handle
     from converge.core.plain import Plain
 
 _UNCLAIMED_SEC = 5.0
@@ -83,48 +87,88 @@ def emit(item: object) -> Awaitable[None]:
     return _Done()
 
 
-def send(
-    client: Client,
-    task_id: str,
-    name: str,
-    value: object,
-    key: str | None,
-    *,
-    ready: Callable[[], Awaitable[object]],
-) -> Awaitable[None]:
-    """Send an event after `ready`: now or, in an event loop, when the result is awaited."""
+def exact_value(value: object, what: str) -> Plain:
+    """Return `value` as plain data, from which the reader's type hint restores it. Raises `TypeError`."""
+    plain = as_plain(value, what)
+    with suppress(TypeError):  # only the reader's hint can restore what is not data, such as a lock
+        return ValueType(object, any_class=True).to_plain(value)
+    return plain
+
+
+def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awaitable[None]:
+    """Send an event once its task is stored: now or, in an event loop, when the result is awaited."""
     from converge._features.streams.events import check_event, store_event  # as above
 
-    plain = as_plain(value, f"the event {name!r}")
+    what = f"the event {name!r}"
+    plain = as_plain(value, what)
     check_event(name, plain, key)
-    if is_dry_run():
+    stored = exact_value(value, what)
+    replay = recording_replay()
+    if replay is None and is_dry_run():
         return _Done()
-    key = key or replay_id("send", [task_id, name, plain])
-    with suppress(TypeError):  # only the receiver's hint can restore what is not data, such as a lock
-        plain = ValueType(object, any_class=True).to_plain(value)
+    effect_id = None
+    if key is None:
+        key = effect_id = replay_id("send", [handle.id, name, plain])
+    elif running_loop() is not None:
+        effect_id = replay_id("send with key", [handle.id, name, plain, key])
 
     def write() -> None:
-        store_event(client.caller.tasks(), task_id, name, plain, key)
+        store_event(handle._client.caller.tasks(), handle.id, name, stored, key)
 
     async def send_when_ready() -> None:
-        await ready()
+        await handle._confirm()
         await call_in_thread("converge-send", write)
 
+    if replay is not None and effect_id is not None:
+        return replay.others.tell(effect_id, send_when_ready)
     if running_loop() is not None:
         return send_when_ready()
-    _block_until(ready)
+    _block_until(handle._confirm)
     write()
     return _Done()
+
+
+async def ask(handle: Handle[Any], name: str, values: Sequence[object], key: str | None, seconds: float) -> Reply:
+    """Put a question to a workflow once its task is stored."""
+    from converge._features.streams import questions  # as above
+
+    arguments = [exact_value(value, f"an argument of {name!r}") for value in values]
+    effect_id = replay_id("ask", [handle.id, name, [*map(plain_part, arguments)], key])
+    question = questions.new_question(name, arguments, effect_id if key is None else key)
+
+    async def ask_when_ready() -> Any:  # noqa: ANN401  # a `Reply`, which is plain data
+        await handle._confirm()
+        return await questions.ask(handle._client.caller.tasks(), handle.id, name, question, seconds)
+
+    def is_final(reply: Plain) -> bool:
+        return cast("Reply", reply)["status"] != "failed"
+
+    replay = recording_replay()
+    if replay is None or effect_id is None:
+        return cast("Reply", await ask_when_ready())
+    return cast("Reply", await replay.others.ask(effect_id, ask_when_ready, is_final))
+
+
+def state(client: Client, task_id: str, *, may_be_missing: bool) -> Plain:
+    """Return the stored state of a task's latest copy. Raises `UnknownTask`, unless the task `may_be_missing` yet."""
+    from converge._features.streams.state import read_state  # as above
+
+    tasks = client.caller.tasks()
+    latest = tasks._tasks.latest_copy(task_id)
+    if latest is None and not may_be_missing:
+        raise UnknownTask(task_id)
+    return None if latest is None else read_state(tasks.store, latest)
 
 
 class Stream:
     """The items of a task as (position, item), until it ends. Use `async for` in a coroutine, and `for` elsewhere."""
 
-    def __init__(
-        self, client: Client, task_id: str, after: int, ready: Callable[[], Awaitable[object]], **options: bool
-    ) -> None:
+    def __init__(self, handle: Handle[Any], after: int, **options: bool) -> None:
         self._options = options  # of `TaskStream`
-        self._client, self._task_id, self._after, self._ready = client, task_id, after, ready
+        self._handle = handle  # one that joins a session knows its id only once it is stored
+        self._client = handle._client
+        self._ready = handle._confirm
+        self._after = after
         self._warn_at = time.monotonic() + _UNCLAIMED_SEC
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
@@ -151,7 +195,7 @@ class Stream:
     def _open(self) -> TaskStream:
         from converge._features.streams.reader import TaskStream  # as above
 
-        return TaskStream(self._client.caller.tasks(), self._task_id, after=self._after, **self._options)
+        return TaskStream(self._client.caller.tasks(), self._handle.id, after=self._after, **self._options)
 
     def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:
         """Wait for news. The threads of a process share a poll in its background loop, if it can have one."""
@@ -169,21 +213,19 @@ class Stream:
 
     def _check_workers(self) -> None:
         if self._client.caller.lacks_workers():
-            self._client.app_store.require_ended(Task(self._task_id))  # raises instead of waiting forever
+            self._client.app_store.require_ended(Task(self._handle.id))  # raises instead of waiting forever
         if time.monotonic() >= self._warn_at:
             self._warn_at = math.inf
-            task = self._client.caller.tasks().get_task(self._task_id)
+            task = self._client.caller.tasks().get_task(self._handle.id)
             if task is not None and task.state is TaskState.PENDING and Attempt.current() is None:
                 self._client.waits.hints.warn_if_unclaimable(None, task)
 
 
-def stream(
-    client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]], **options: bool
-) -> Stream:
+def stream(handle: Handle[Any], after: int | str | None, **options: bool) -> Stream:
     """Return the stream of a task after a position. Raises `ValueError` for an invalid one."""
     from converge._features.streams.pages import position_of  # as above
 
-    return Stream(client, task_id, position_of(after), ready, **options)
+    return Stream(handle, position_of(after), **options)
 
 
 def _block_until(ready: Callable[[], Awaitable[object]]) -> None:

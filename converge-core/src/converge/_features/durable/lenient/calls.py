@@ -30,6 +30,8 @@ _BySite = dict[object, dict[str, None]]  # slots by the id of their site; an Ord
 class LenientCalls(Calls):
     """Identifies the calls of one attempt, and knows which of the `recorded` ones it has not reached yet."""
 
+    _shares_sleeps = False
+
     def __init__(self, recorded: Mapping[str, Entry], sites: Sites, facts: Facts) -> None:
         super().__init__(recorded, facts)
         self._sites = sites

@@ -1,0 +1,124 @@
+"""What a workflow tells its callers: `set_state` and `answer`."""
+
+from __future__ import annotations
+
+import inspect
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from converge._features.durable.journal import current_journal, receive
+from converge._features.streams.handles import _Done, exact_value
+from converge._features.streams.pages import checked_size
+from converge._features.streams.questions import Question, Reply, event_for, store_reply
+from converge.app._endings import Retry, reason_of
+from converge.app._typed_function import TypedFunction
+from converge.core._exact_form import plain_part
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from datetime import timedelta
+
+    from converge._features.durable.replay import Replay
+    from converge.core.plain import Plain
+
+_MAX_REASON_LENGTH = 10_000
+
+
+def set_state(value: object) -> Awaitable[None]:
+    """In a workflow, replace what `Handle.state` returns. `value` is plain data or typed, such as a dataclass.
+
+    The value is stored before the workflow's next step, wait or reply, and before its end. A deploy may add or remove
+    this call anywhere. Raises `TypeError` for a value that cannot be stored, and `ValueError` for one over 256 KiB.
+    """
+    replay = current_journal()._replay
+    replay._check_caller(is_new_call=True)
+    stored = exact_value(value, "the state")
+    checked_size(stored, "the state")
+    replay.state.replace(stored)
+    return _Done()
+
+
+def answer(
+    name: str, function: Callable[..., object], *, timeout: float | timedelta | None = None
+) -> Coroutine[Any, Any, bool]:
+    """In a workflow, wait without a worker for the next `Handle.ask(name, …)`, and reply with `function(…)`.
+
+    The function is part of the workflow's body: it may change variables and, as a coroutine, await steps. Its type
+    hints check the arguments and the reply. It refuses a question by raising `ValueError`.
+
+    Returns True, or False if the question was refused or had invalid arguments. Raises any other error of the function,
+    and `TimeoutError` if nobody asks within `timeout` (seconds or a timedelta).
+    """
+    replay = current_journal()._replay
+    typed = TypedFunction(function)
+    return _answer(replay, name, typed, event_for(name), timeout)
+
+
+async def _answer(
+    replay: Replay, name: str, typed: TypedFunction, event: str, duration: float | timedelta | None
+) -> bool:
+    question = await receive(event, Question, timeout=duration)
+    send = partial(_send_reply, replay, name, question["key"])
+    try:
+        call = _bound_call(typed, question)
+    except TypeError as error:
+        send(Reply(status="invalid", value=_storable_text(f"invalid arguments for {name!r}: {error}")))
+        return False
+    try:
+        reply = await _reply_of(typed, call)
+    except Retry:  # a later attempt answers
+        raise
+    except Exception as error:
+        reason = f"the answer to {name!r} failed: {reason_of(error)}. A retry of the workflow may still apply it"
+        send(Reply(status="failed", value=_storable_text(reason)))
+        raise
+    send(reply)
+    return reply["status"] == "answered"
+
+
+def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object]:
+    """Return the function with the arguments of a question. Raises `TypeError` if they do not fit."""
+    given = question["arguments"]
+    digits = question["digits"] or {}
+
+    def restored(parameter: str, data: Plain, place: str) -> object:
+        kind = typed._type_of(parameter, {})
+        try:
+            return kind.from_plain(kind.with_digits(data, digits.get(place)))
+        except TypeError as error:
+            raise TypeError(f"{parameter}: {error}") from None
+
+    if isinstance(given, dict):
+        typed._signature.bind(**given)
+        return partial(typed.function, **{name: restored(name, data, name) for name, data in given.items()})
+    typed._signature.bind(*given)
+    named = enumerate(zip(typed._positional, given, strict=False))
+    arguments = [restored(name, data, str(place)) for place, (name, data) in named]
+    if typed._rest is not None:
+        arguments += typed._type_of(typed._rest, {}).from_plain([*map(plain_part, given[len(arguments) :])])
+    return partial(typed.function, *arguments)
+
+
+async def _reply_of(typed: TypedFunction, call: Callable[[], object]) -> Reply:
+    try:
+        result = call()
+        if inspect.isawaitable(result):
+            result = await result
+    except ValueError as refusal:
+        return Reply(status="refused", value=_storable_text(str(refusal)))
+    has_hint = typed._signature.return_annotation is not inspect.Signature.empty  # a lambda has none
+    stored = typed.to_result(result) if has_hint else exact_value(result, "the reply")
+    checked_size(stored, "the reply")
+    return Reply(status="answered", value=stored)
+
+
+def _send_reply(replay: Replay, name: str, key: str, reply: Reply) -> None:
+    """Store the reply beside the body, which may end or cancel this branch because of the question."""
+    replay._check_caller()
+    writer = replay.writer
+    store = partial(writer.on_store, store_reply, writer.tasks._tasks.store, writer.id, name, key, reply)
+    replay.others.start_once("reply", [name, key, reply["status"]], store)
+
+
+def _storable_text(text: str) -> str:
+    return text[:_MAX_REASON_LENGTH].encode(errors="backslashreplace").decode()

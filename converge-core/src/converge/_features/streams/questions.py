@@ -1,0 +1,142 @@
+"""Questions to a running workflow, and its replies.
+
+A question is an event, under a name that keeps it apart from those of `send`. Its reply is a record among the events of
+the task, so every release deletes both with the task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
+from uuid import uuid4
+
+from converge._features.streams.events import MAX_NAME_LENGTH, check_event, store_event
+from converge.coordination.errors import InvalidTransition
+from converge.core._digits import split_digits
+from converge.core._exact_form import plain_part, refuse_exact
+from converge.core._lineage import digest, journal_id
+from converge.core._store.task_layout import EVENTS, owned
+from converge.core._user_code import call_in_thread
+from converge.core.errors import StoreUnavailable
+
+if TYPE_CHECKING:
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
+
+DEFAULT_TIMEOUT_SEC: Final = 60.0
+_SUFFIX: Final = " (question)"
+_FIRST_POLL_SEC: Final = 0.02
+_MAX_POLL_SEC: Final = 0.25
+
+
+class Question(TypedDict):
+    """The value of the event."""
+
+    key: str
+    arguments: Any
+    """A list, or a dict by the names of the parameters."""
+    digits: Any
+    """From `split_digits`."""
+
+
+class Reply(TypedDict):
+    """What a workflow has made of a question. `value` is the reply if the `status` is "answered", and else the reason.
+
+    The other statuses: "refused" by its function, "invalid" for that function's parameters, and "failed".
+    """
+
+    status: Literal["answered", "refused", "invalid", "failed"]
+    value: Any
+
+
+def event_for(name: str) -> str:
+    """Return the name of the event that carries the question `name`. Raises `ValueError` for an invalid name."""
+    longest = MAX_NAME_LENGTH - len(_SUFFIX)
+    if type(name) is not str or not 0 < len(name) <= longest:
+        raise ValueError(f"the name of a question must be a str of 1 to {longest} characters, not {name!r:.80}")
+    return name + _SUFFIX
+
+
+def question_in(event: str) -> str | None:
+    """Return the name of the question that an event of this name carries, if it carries one."""
+    return event.removesuffix(_SUFFIX) if event.endswith(_SUFFIX) else None
+
+
+def new_question(name: str, arguments: Plain, key: str | None) -> Question:
+    """Return a question. Raises `TypeError` or `ValueError` if it cannot be sent."""
+    arguments, digits = split_digits(arguments, f"the question {name!r:.80}")
+    question = Question(key=uuid4().hex if key is None else key, arguments=arguments, digits=digits)
+    check_event(event_for(name), question, key)
+    return question
+
+
+async def ask_task(
+    tasks: TaskManager,
+    task_id: str,
+    name: str,
+    arguments: Plain,
+    *,
+    key: str | None = None,
+    timeout: float = DEFAULT_TIMEOUT_SEC,  # its error tells how to get the reply later
+) -> Reply:
+    """Put the question `name` to a workflow, or to its latest retry, and return `{"status": …, "value": …}`.
+
+    `arguments` are JSON: a list, or an object by the names of the parameters. Calls with the same `name` and `key` ask
+    once. The `value` is the reply if the `status` is "answered", and the reason if it is "refused", "invalid" or
+    "failed".
+
+    Raises what `send_event` does, `InvalidTransition` if the task ends without a reply, and `TimeoutError` after
+    `timeout` seconds. The workflow may still answer after a timeout.
+    """
+    if isinstance(arguments, list):
+        refuse_exact({f"argument {number}": value for number, value in enumerate(arguments, 1)})
+    elif isinstance(arguments, dict):
+        refuse_exact(arguments)
+    else:
+        raise TypeError('the arguments must be a list, such as ["Rome"], or an object, such as {"city": "Rome"}')
+    if not 0 <= timeout <= math.inf:
+        raise ValueError(f"the timeout must be a number of seconds from 0, not {timeout!r}")
+    reply = await ask(tasks, task_id, name, new_question(name, arguments, key), timeout)
+    return Reply(status=reply["status"], value=plain_part(reply["value"]))
+
+
+async def ask(tasks: TaskManager, task_id: str, name: str, question: Question, seconds: float) -> Reply:
+    """Like `ask_task`, for values that may have an exact form."""
+    now = asyncio.get_running_loop().time
+    until = now() + seconds
+    key = question["key"]
+    await call_in_thread("converge-ask", store_event, tasks, task_id, event_for(name), cast("Plain", question), key)
+    pause = _FIRST_POLL_SEC
+    while True:
+        await asyncio.sleep(min(pause, until - now()))
+        reply = await call_in_thread("converge-ask", _read_reply, tasks, task_id, name, key)
+        if reply is not None:
+            return reply
+        if now() >= until:
+            raise TimeoutError(
+                f"timed out after {seconds:g} s: task {task_id} has not answered {name!r}, but still may. To get that "
+                f"reply, ask again with the key {key!r}; `converge why {task_id}` says what the task waits for"
+            )
+        pause = min(1.5 * pause, _MAX_POLL_SEC)
+
+
+def store_reply(store: VersionedStore, journal: str, name: str, key: str, reply: Reply) -> None:
+    """Store the reply to a question. That of a retry replaces a failure."""
+    store.put(_reply_key(journal, name, key), cast("Plain", reply))
+
+
+def _read_reply(tasks: TaskManager, task_id: str, name: str, key: str) -> Reply | None:
+    try:
+        task, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))  # first, since it replies before it ends
+        reply = tasks.store.get(_reply_key(journal_id(task.id, task.constraints), name, key))
+    except StoreUnavailable:  # the question is stored, so an error now would have the caller ask twice
+        return None
+    if reply is None and not task.is_open:
+        raise InvalidTransition(f"task {task.id} has ended ({task.state}) without answering {name!r}", task.id)
+    return cast("Reply | None", reply)
+
+
+def _reply_key(journal: str, name: str, key: str) -> str:
+    return f"{owned(EVENTS, journal)}reply-{digest(name, key)}"  # to 0.4, a further colon would be damage

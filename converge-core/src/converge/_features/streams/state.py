@@ -1,0 +1,40 @@
+"""The value that a workflow shows with `set_state`. It is stored and deleted with the events of its task."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.core._lineage import journal_id
+from converge.core._store.task_layout import EVENTS, owned
+from converge.core.store import Write
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.plain import Plain
+    from converge.core.store import Store, VersionedStore
+
+_STATE = "state"
+
+
+def store_state(store: VersionedStore, journal: str, value: Plain, holds_task: Callable[[], bool]) -> None:
+    """Replace the state, unless the writer no longer `holds_task`. Safe to repeat."""
+    prefix = owned(EVENTS, journal)
+    key = prefix + _STATE
+    while True:
+        version = store.versions_of([key]).get(key, 0)
+        if not holds_task():  # after the version is read, so that the write of a later attempt is a conflict
+            return
+        writes = [] if version else [Write(prefix + "0", {}, 0)]  # see `owned`
+        writes.append(Write(key, {"value": value}, version))
+        if store.compare_and_set_many(writes)[-1] is not None:
+            return
+
+
+def read_state(store: Store, task: TaskRecord) -> Plain:
+    """Return the state of a task, with its exact form if it has one; None if it has set none."""
+    match store.get(owned(EVENTS, journal_id(task.id, task.constraints)) + _STATE):
+        case {"value": value}:
+            return value
+    return None
