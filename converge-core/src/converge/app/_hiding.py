@@ -28,9 +28,12 @@ async def begin_hiding(attempt: Attempt) -> None:
     """Keep the hidden inputs of a task, and of the tasks above it, out of what `attempt` logs."""
     known = _known(attempt.context)
     hidden_now.set(None)  # a slot runs one job after the other
-    if attempt.agent.id in known.names or _above(attempt.held) is not None:
+    is_scheduled = attempt.held.evaluator.startswith("schedule ")
+    is_handed_over = is_scheduled or _above(attempt.held) is not None
+    if attempt.agent.id in known.names or is_handed_over:
         task = attempt.task
-        inherited = await _inherited(attempt.context, task, known)
+        # A tool may have set the schedule, in a task that is long gone.
+        inherited = _suspects(task, known) if is_scheduled else await _inherited(attempt.context, task, known)
         _hide(known, task, known.own_values(task).plus(inherited))
 
 

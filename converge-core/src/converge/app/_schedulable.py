@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING, Generic, ParamSpec
+
+from converge.app._options import attempt_constraints, with_options
+from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS
 
 if TYPE_CHECKING:
     from converge.app._client import Client
     from converge.app._options import CallOptions
+    from converge.app._schedule_handle import ScheduleHandle
     from converge.core.task import Task
+    from converge.inspection._schedules import ScheduleSummary
 
 P = ParamSpec("P")
 
@@ -18,6 +24,42 @@ class Schedulable(Generic[P]):
     name: str
     _client: Client
     _options: CallOptions
+
+    def schedule(self, name: str) -> ScheduleHandle[P]:
+        """Return the schedule `name`, to `set`, `pause`, `resume`, `backfill` or `delete` it. Does no I/O.
+
+        Each of its runs gets the `options` that were given before. Raises `TypeError` for one that suits one task only.
+        """
+        from converge.app._schedule_handle import ScheduleHandle  # most programs have no such schedule
+
+        options = self._options
+        if options.get("key") is not None:
+            raise TypeError(f"{self.name}: a schedule gives each of its times a key; leave that option out")
+        if isinstance(options.get("deadline"), datetime):
+            raise TypeError(f"{self.name}: each run of a schedule has its own deadline; give seconds or a timedelta")
+        if options.get("detached") is False:
+            raise TypeError(f"{self.name}: the runs of a schedule have no parent; leave detached=False out")
+        caller = self._client.caller
+        return ScheduleHandle(caller, self.name, name, user=options.get("user"), make_task=self._scheduled_task)
+
+    def schedules(self, *, after: str | None = None, limit: int | None = None) -> list[ScheduleSummary]:
+        """Return its stored schedules, sorted by name: all, or up to `limit` of those `after` a name.
+
+        Code that works for a user gets only the schedules of that user. It waits for the store.
+        """
+        from converge.app._schedule_handle import schedules_for  # as above
+
+        visible = schedules_for(self._client.caller, self.name, self._options.get("user"))
+        return [*visible.select(self.name, after=None if after is None else (self.name, after), limit=limit)]
+
+    def _scheduled_task(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Task:
+        """Return a task without the constraints that its worker brings, so that a deploy reaches the later runs."""
+        task = with_options(self._new_task(args, kwargs), self._options)
+        if task.required_capabilities == [self.name]:  # a worker brings none to a task for its seat
+            of_call = attempt_constraints(self.name, self._options)
+            for constraint in {*FUNCTION_CONSTRAINTS, "budget"} - of_call.keys():
+                task.constraints.pop(constraint, None)
+        return task
 
     def _new_task(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Task:
         """Return the task for these arguments of `submit`, before `with_options` applies `_options`."""

@@ -7,6 +7,7 @@
 | `grant-refusals:<task>`          | the latest refusals of a task's calls        | that task                         |
 | `grant-session:<user>:<session>` | the user's turns; see `_user_sessions`       | a history of that session         |
 
+A stored schedule keeps the revocation of its user, and the totals of its grants, as a task does.
 Users, accounts, tasks and sessions stand in keys as digests.
 """
 
@@ -19,16 +20,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, cast
 
 from converge.core._grants.chain import GRANTS
 from converge.core._lineage import digest
+from converge.core._store.schedule_layout import by_user, spenders_of
 from converge.core._store.task_layout import FIND, SESSION, TASK, history_lane, refusals_key, user_lane
+from converge.core._store.updates import UNREADABLE, read_some
+from converge.core.errors import ForeignRecord
 from converge.core.store import update
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from converge.coordination._tasks.store import TaskStore
     from converge.core._grants.chain import Charge, Grants, Use
     from converge.core.plain import Plain
-    from converge.core.store import Store
+    from converge.core.store import Store, VersionedStore
 
 REVOKED: Final = "grant-revoked:"
 TOTAL: Final = "grant-total:"
@@ -160,14 +164,20 @@ class GrantLedger:
         its total unused.
         """
         if isinstance(lane := record.get("tasks_in"), str):
-            return bool(self._store.lanes(FIND).read([lane], 1))
+            return bool(self._store.lanes(FIND).read([lane], 1) or self._tasks.lanes.names(by_user(lane), limit=1))
         if isinstance(session := record.get("session"), str):  # `forget_user` finds the history by this record
             return bool(self._store.lanes(SESSION).read([history_lane(session)], 1))
         holder = record.get("holder")
-        return isinstance(holder, str) and bool(self._store.versions_of([holder]))
+        if not isinstance(holder, str):
+            return False
+        return bool(self._store.versions_of([holder])) or self.has_schedule(holder)
+
+    def has_schedule(self, key: str) -> bool:
+        """Return whether a stored schedule spends from the budget `key`, or from the totals that `key` holds."""
+        return bool(self._tasks.lanes.read([spenders_of(key)], 1))
 
 
-def ending_of(grants: Grants, store: Store) -> str | None:
+def ending_of(grants: Grants, store: Store | Mapping[str, Plain]) -> str | None:
     """Return why the grants are no longer valid, or None. It only reads `store`."""
     if grants.has_expired(time.time()):
         return "the grant of this task has expired"
@@ -176,6 +186,19 @@ def ending_of(grants: Grants, store: Store) -> str | None:
         if revocation is not None and given_at <= revocation["at"]:
             return "the grant of this task has been revoked"
     return None
+
+
+def endings_of(chains: Sequence[Grants], store: VersionedStore) -> list[str | ForeignRecord | None]:
+    """Like `ending_of` for each, in one call of the store. A damaged revocation is an error for its user alone."""
+    keys = {REVOKED + digest(grants.user) for grants in chains if grants.user is not None}
+    revocations = {key: value for key, value, _ in read_some(store, sorted(keys))}
+    endings: list[str | ForeignRecord | None] = []
+    for grants in chains:
+        try:
+            endings.append(ending_of(grants, revocations))
+        except UNREADABLE:
+            endings.append(ForeignRecord(REVOKED + digest(grants.user), "it is no revocation"))
+    return endings
 
 
 def _revoked_at(now: float, lane: str, stored: Plain) -> Plain:

@@ -16,6 +16,7 @@ from converge.inspection._why import Level, Name, Reason, Time
 
 if TYPE_CHECKING:
     from converge.inspection._record_check import inherit_format, repair_records, unreadable_records
+    from converge.inspection._schedules import ScheduleSummary, StoredSchedules
 
 __all__ = [
     "ClientTasks",
@@ -23,9 +24,11 @@ __all__ = [
     "Name",
     "PoolSummary",
     "Reason",
+    "ScheduleSummary",
     "Selector",
     "Status",
     "StoreView",
+    "StoredSchedules",
     "TaskSubmitter",
     "TaskSummary",
     "Time",
@@ -38,4 +41,8 @@ __all__ = [
 
 if not TYPE_CHECKING:  # the checks load the class of every record
     _CHECKS = ("inherit_format", "repair_records", "unreadable_records")
-    __getattr__ = on_first_use(__name__, dict.fromkeys(_CHECKS, "converge.inspection._record_check"))
+    _ON_FIRST_USE = {
+        **dict.fromkeys(_CHECKS, "converge.inspection._record_check"),
+        **dict.fromkeys(("ScheduleSummary", "StoredSchedules"), "converge.inspection._schedules"),
+    }
+    __getattr__ = on_first_use(__name__, _ON_FIRST_USE)

@@ -1,4 +1,4 @@
-"""Erasing what the store has of one user: tasks, histories, totals, and the calls of unfinished votes."""
+"""Erasing what the store has of one user: schedules, tasks, histories, totals, and the calls of unfinished votes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Final
 from converge.coordination._user_sessions import sessions_prefix
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import first_id, parent_of
+from converge.core._store.schedule_layout import by_user, schedule_of
 from converge.core._store.task_layout import FIND, user_lane
+from converge.core._store.updates import read_some
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.store import TaskStore
 
 _POOL_CALL: Final = "pool-call:"
+_SCHEDULES_AT_ONCE: Final = 100
 _IS_OPEN: Final = "it is open, so the user's totals stay too; wait for its end or cancel it, and repeat"
 _IS_NEEDED: Final = "it belongs to the work of {}, which stays"
 _TURN_IS_OPEN: Final = "this turn is open, so the history of the session {!r} stays; repeat this when it has ended"
@@ -39,6 +42,7 @@ class UserErasure:
     def run(self, now: float) -> tuple[int, int, dict[str, str]]:
         """See `TaskManager.forget_user`. `now` is the Unix time."""
         self._tasks.format.migrate()
+        self._erase_schedules()  # first, so that no further task comes of them
         own = self._own_tasks()
         holders = self._holders(own)
         ended = [task.id for task in own if first_id(task.id) not in holders]
@@ -56,6 +60,18 @@ class UserErasure:
         for key, why in (others | self._left).items():
             left.setdefault(key, why)
         return count, histories, left
+
+    def _erase_schedules(self) -> None:
+        store = self._tasks.store
+        lanes = self._tasks.lanes
+        while names := lanes.names(by_user(user_lane(self._user)), limit=_SCHEDULES_AT_ONCE):
+            for link in lanes.read(names, 1):
+                for key, record, _ in read_some(store, [schedule_of(link.key)]):
+                    # A link that a crash has left may have the name of a schedule that is now another user's.
+                    if not isinstance(record, dict) or record.get("user", self._user) == self._user:
+                        store.delete(key)
+                same_token = link.key.rpartition(":")[0]
+                store.delete_many(reversed(store.list(f"{same_token}:")))
 
     def _own_tasks(self) -> list[TaskRecord]:
         links = self._forgetting.values(self._forgetting.listed(FIND, user_lane(self._user)))

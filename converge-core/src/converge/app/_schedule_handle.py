@@ -1,0 +1,185 @@
+"""What `report.schedule(name)` returns: one stored schedule, as the calling code may use it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, overload
+
+from converge.app._client.caller import in_event_loop, in_tool
+from converge.app._client.gate_wait import GateWait
+from converge.app._client.opened import NotOpen
+from converge.app._replaying import current_replay
+from converge.coordination._gate import OlderReleaseRuns
+from converge.core._budgets import inherit_budgets
+from converge.core._grants.chain import inherit_grants
+from converge.core._user_code import call_in_thread
+from converge.core.plain import check_text
+from converge.core.tools import current_call
+from converge.inspection._schedules import FEATURE, ScheduleRecord, StoredSchedules
+from converge.runtime._work.job import Attempt, RemoteJob
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from datetime import timedelta
+
+    from converge.app._client.caller import Caller
+    from converge.core.task import Task
+
+P = ParamSpec("P")
+_MAX_NAME_LENGTH = 200  # it is a part of a lane's name
+
+
+def schedules_for(caller: Caller, function: str, user: str | None) -> StoredSchedules:
+    """Return the schedules that the calling code may see. `user` is that of its options."""
+    if current_replay.get() is not None:
+        raise RuntimeError(
+            f"the body of a workflow cannot use the schedules of {function}, because each replay would do so again; "
+            "move this call into an @app.step"
+        )
+    if not in_tool():
+        return StoredSchedules(caller.tasks(), user=user)
+    is_apart = RemoteJob.current() is not None or not in_event_loop()
+    if is_apart and caller.lacks_workers():
+        raise NotOpen(
+            f"this runs in a process of its own, which does not see the schedules of {function} in the app's memory; "
+            "write `async def`, or use a store that processes share, such as CONVERGE_STORE=sqlite:converge.db"
+        )
+    works_for = current_call().user
+    if works_for is not None and user not in (None, works_for):
+        raise ValueError(f"this task works for {works_for!r}, so it cannot use the schedules of {user!r}")
+    return StoredSchedules(caller.tasks(), user=works_for or user)
+
+
+class ScheduleHandle(Generic[P]):
+    """The schedule `name` of a function or an agent. It need not exist yet.
+
+    Its methods wait for the store, so an async web handler calls them with `asyncio.to_thread`. They raise
+    `PermissionError` if the calling code works for a user whose schedule this is not, and `RuntimeError` in the body
+    of a workflow. All but `set` and `delete` raise `LookupError` if there is no such schedule.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        function: str,
+        name: str,
+        *,
+        user: str | None,
+        make_task: Callable[[tuple[object, ...], dict[str, object]], Task],
+    ) -> None:
+        check_text(name, f"{function}: the name of a schedule")
+        if len(name) > _MAX_NAME_LENGTH or not name.isprintable():
+            raise ValueError(
+                f"{function}: the name of a schedule has up to {_MAX_NAME_LENGTH} printable characters, "
+                f"unlike {name!r:.80}"
+            )
+        self.name = name
+        self._caller = caller
+        self._function = function
+        self._user = user
+        self._make_task = make_task
+
+    # A type checker cannot check the arguments beside `timezone`: no keyword may be added to a `ParamSpec`.
+    @overload
+    def set(self, when: str | float | timedelta, /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    def set(self, when: str | float | timedelta, /, *args: object, timezone: str, **kwargs: object) -> None: ...
+
+    def set(self, when: str | float | timedelta, /, *args: Any, **kwargs: Any) -> None:
+        """Create or replace the schedule. A pause stays, and so does a run that is due, unless the times change.
+
+        - `when` is a cron expression or an interval, as in `App.every`.
+        - `timezone` is the zone of a cron expression. Default: "UTC".
+        - The other arguments are those of `submit`.
+
+        Raises `ValueError` for invalid times, `TypeError` for invalid arguments, and `PermissionError` if the grant
+        of its runs has already ended.
+        """
+        schedules = self._schedules()
+        timezone = kwargs.pop("timezone", "UTC")
+        check_text(timezone, f"{self._function}: timezone")
+        task = self._make_task(args, kwargs)
+        if in_tool():
+            call = current_call()
+            inherit_budgets(task, call.budgets)
+            # A compensation outlasts its grants, which must not give it a schedule that nobody can revoke.
+            inherit_grants(task, [grant for grant in call._grants or () if not grant.get("undoes")])
+        record = ScheduleRecord.new(self._function, self.name, when, timezone, task)
+        self._change(partial(schedules._set, record))
+
+    def pause(self) -> None:
+        """Skip its times until `resume`. Tasks that it has submitted go on."""
+        self._change(partial(self._schedules().pause, self._function, self.name))
+
+    def resume(self) -> None:
+        """Go on with its next time. Raises `PermissionError` if its grant has ended."""
+        self._change(partial(self._schedules().resume, self._function, self.name))
+
+    def delete(self) -> None:
+        """Delete the schedule, if it exists. Tasks that it has submitted go on."""
+        self._change(partial(self._schedules().delete, self._function, self.name))
+
+    def backfill(self, times: str) -> list[str]:
+        """Submit a task for each past time that has none, and return the ids of the new tasks.
+
+        `times` is a date, a time or a range such as `"2026-12-20..now"`, in the zone of the schedule. Raises
+        `ValueError` unless it has 1 to 10,000 scheduled times, and `PermissionError` if the grant has ended.
+        """
+        return self._schedules().backfill(self._function, self.name, times)
+
+    def __repr__(self) -> str:
+        return f"<schedule {self.name!r} of {self._function}>"
+
+    def _schedules(self) -> StoredSchedules:
+        return schedules_for(self._caller, self._function, self._user)
+
+    def _change(self, change: Callable[[], object]) -> None:
+        """Make a change now. In a task, wait at the release gate if need be."""
+        attempt = Attempt.current()
+        if attempt is not None and in_event_loop():
+            earlier = _ChangeAtGate.last_of(attempt)
+            if earlier is not None:
+                attempt.writes_at_gate += (_ChangeAtGate(change, after=earlier.wait),)
+                return
+        try:
+            change()
+        except OlderReleaseRuns:
+            job = attempt or RemoteJob.current()
+            if job is None:
+                raise
+            gate = GateWait(job, FEATURE, self._caller)
+            if attempt is None or gate.may_block:
+                gate.block()
+                change()
+            else:
+                passed = partial(call_in_thread, "converge-gate", gate.block)
+                attempt.writes_at_gate += (_ChangeAtGate(change, after=passed),)
+
+
+class _ChangeAtGate:
+    """A change that a coroutine has asked for while the gate was shut. Its step or task does not end before it."""
+
+    def __init__(self, change: Callable[[], object], *, after: Callable[[], Awaitable[object]]) -> None:
+        self._job = asyncio.create_task(self._make(change, after))
+
+    @classmethod
+    def last_of(cls, attempt: Attempt) -> _ChangeAtGate | None:
+        """Return the latest change of `attempt` that still waits. A further one must not overtake it."""
+        waiting = [held for held in attempt.writes_at_gate if isinstance(held, cls) and not held._job.done()]
+        return waiting[-1] if waiting else None
+
+    @staticmethod
+    async def _make(change: Callable[[], object], after: Callable[[], Awaitable[object]]) -> None:
+        await after()
+        await call_in_thread("converge-schedule", change)
+
+    async def wait(self) -> None:
+        """Wait until the change is stored, or raise its error."""
+        await asyncio.shield(self._job)
+
+    def withdraw(self) -> None:
+        """Give up the change, as its attempt is over. For any thread."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._job.get_loop().call_soon_threadsafe(self._job.cancel)
