@@ -189,6 +189,7 @@ def test_a_pool_and_the_keys_of_its_members_are_shown_and_changed(converge):
     assert "live" in converge("keys", "list", "bike")
     assert "Did you mean 'bike'" in converge("keys", "rotate", "bikke", code=1)
     assert "no key" in converge("keys", "revoke", "none", code=1)
+    assert json.loads(converge("schedules", "--json")) == []
     assert converge("topics", "--json") == "[]\n"
     assert "no subscriber" in converge("topics", "remove", "orders", "invoice", code=1)
 

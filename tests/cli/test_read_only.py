@@ -43,7 +43,7 @@ READING = [
     *("approvals show {approval}", "store ls --long", "store get converge:format", "store check"),
     *("store copy {store} sqlite:../copy.db", "dashboard --listen 127.0.0.1:0"),
     *("pools show editors", "keys list", "topics", "audit", "limit", "tasks --all --where a=1"),
-    "guests list",
+    *("guests list", "schedules"),
 ]
 OTHERS = {
     *("a2a", "cancel", "completion", "event", "forget", "hub", "init", "mcp", "plugins", "release", "retry", "run"),
@@ -51,6 +51,7 @@ OTHERS = {
     "check",  # it only reads too, but needs a program; see test_check.py
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
+    *("schedules pause", "schedules resume", "schedules delete", "schedules backfill"),
     *("guests serve", "guests invite", "guests revoke", "guests rotate", "guests join"),
     *("guests receipt", "guests verify"),  # they only read too, but need receipts; see tests/guests
 }
@@ -66,7 +67,8 @@ soak = pytest.mark.soak
 
 
 def test_no_command_is_left_out():
-    groups = {name: cli.get_command(None, name) for name in ("store", "approvals", "pools", "keys", "topics", "guests")}
+    names = ("store", "approvals", "pools", "keys", "topics", "guests", "schedules")
+    groups = {name: cli.get_command(None, name) for name in names}
     known = {" ".join(words[: 2 if words[0] in groups else 1]) for words in map(str.split, READING)}
     commands = {f"{name} {each}" for name, group in groups.items() for each in group.commands}
     bare = {name for name, group in groups.items() if not group.invoke_without_command}

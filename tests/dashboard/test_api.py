@@ -259,13 +259,14 @@ def test_waits_are_bounded_hold_no_thread_and_end_with_their_client(monkeypatch)
         wait_until(lambda: api("GET /tasks/slow?wait=0.01")[0] == 202)
 
 
-READS = ["GET /openapi.json", "GET /tasks", "GET /tasks/t", "GET /approvals", "GET /schedules"]
+READS = ["GET /openapi.json", "GET /tasks", "GET /tasks/t", "GET /approvals", "GET /schedules", "GET /stored-schedules"]
 ACTS = [
+    *(f"POST /stored-schedules/f/s/{action}" for action in ("pause", "resume", "delete")),
     *(f"POST /tasks/t/{action}" for action in ("cancel", "retry", "release")),
     *(f"POST /bulk/{action}" for action in ("cancel", "retry", "release", "forget")),
     *("POST /approvals/a/approve", "POST /approvals/a/deny", "POST /controls/pause", "POST /controls/resume"),
 ]
-SUBMITS = ["POST /tasks/f", "POST /tasks/t/events/e", "POST /schedules/s/run"]
+SUBMITS = ["POST /tasks/f", "POST /tasks/t/events/e", "POST /schedules/s/run", "POST /stored-schedules/f/s/backfill"]
 PROXIED = {"allow_submit": True, "user_header": "X-User", "operators": ["ann"]}
 
 

@@ -37,6 +37,7 @@ _COMMANDS = {
     "retry": "Submit failed tasks again.",
     "revoke": "End the grants that were given for a user.",
     "run": "Run the agents of a config file.",
+    "schedules": "List, pause and delete the schedules that programs have set.",
     "send": "Send a message to an agent.",
     "store": "Show, check and copy the contents of a store.",
     "submit": "Submit a task, and print its result if asked to.",
@@ -52,7 +53,7 @@ _MODULES = {
     **dict.fromkeys(("limit", "pause", "resume"), "controls"),
 }
 """The module of each command that has no module of its own."""
-_ADDED_LATER = ("audit", "check", "keys", "limit", "pause", "resume", "revoke", "topics")
+_ADDED_LATER = ("audit", "check", "keys", "limit", "pause", "resume", "revoke", "schedules", "topics")
 """Plugins could have these names before the commands existed, and keep them."""
 
 

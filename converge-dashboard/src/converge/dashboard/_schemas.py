@@ -132,6 +132,36 @@ class Schedule(Struct):
     next_at: float
 
 
+class ScheduleListing(Strict):
+    function: Text | UnsetType = UNSET
+    user: Text | UnsetType = UNSET
+    limit: Annotated[int, Meta(ge=1, le=200)] = 50
+    after: Annotated[str, Meta(pattern="/", description="The `next` of the page before.")] | UnsetType = UNSET
+
+
+class StoredSchedule(Struct):
+    """A schedule that a program has set. If it is `paused`, that says why, and it has no `next_at`."""
+
+    function: str
+    name: str
+    when: str | None
+    user: str | None
+    next_at: float | None
+    paused: str | None
+    last_task: str | None
+
+
+class StoredSchedules(Struct):
+    """For more, pass `next` as `after`."""
+
+    schedules: list[StoredSchedule]
+    next: str | None
+
+
+class Backfill(Reason):
+    times: Annotated[Text, Meta(description="A date, a time, or a range such as 2026-12-20..now.")] = "now"
+
+
 class Done(Struct):
     message: str
 
