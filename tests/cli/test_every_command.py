@@ -165,6 +165,8 @@ def test_tasks_are_inspected_and_operated(converge):
     while "working on it" not in converge("why", "long"):
         time.sleep(0.1)
     converge("event", "long", "go", "true")
+    assert converge("state", "long") == "null\n"
+    assert "has not answered" in converge("ask", "long", "go", "--wait", "0", code=124)
     assert "long" in converge("release", "long")
     assert converge("cancel", "long") == "Cancelled long.\n"
     converge("forget", "long")

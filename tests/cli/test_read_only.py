@@ -43,11 +43,11 @@ READING = [
     *("approvals show {approval}", "store ls --long", "store get converge:format", "store check"),
     *("store copy {store} sqlite:../copy.db", "dashboard --listen 127.0.0.1:0"),
     *("pools show editors", "keys list", "topics", "audit", "limit", "tasks --all --where a=1"),
-    *("guests list", "schedules"),
+    *("guests list", "schedules", "state {task}"),
 ]
 OTHERS = {
     *("a2a", "cancel", "completion", "event", "forget", "hub", "init", "mcp", "plugins", "release", "retry", "run"),
-    *("pause", "resume", "revoke"),
+    *("ask", "pause", "resume", "revoke"),
     "check",  # it only reads too, but needs a program; see test_check.py
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),

@@ -250,8 +250,7 @@ async def test_submit_asks_in_the_session_of_a_program(converge, store):
         second = converge("submit", "desk", "--ask", "two", "--session", "ann").out.strip()
         assert await desk.options(session="ann").ask("three") == "one+two+three"
         assert app.tasks.get_task(second).constraints == app.tasks.get_task(first.id).constraints
-        for flag in ("--ask", "--session"):
-            assert "add is a function" in converge("submit", "add", '{"a": 1}', flag, "x").err
+        assert "add is a function" in converge("submit", "add", '{"a": 1}', "--ask", "x").err
     for wrong in (["--ask", ""], ["--session", ""], ["@rows.csv", "--ask", "x"], ["--at", "now", "--session", "x"]):
         assert converge("submit", "desk", *wrong).code == 2
     assert len(TaskManager(store).list_tasks()) == 3

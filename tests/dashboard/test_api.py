@@ -217,7 +217,7 @@ def test_the_document_has_a_typed_path_for_each_function(api):
     assert fields["lines"]["items"]["properties"]["count"] == {"type": "integer", "minimum": 1}
     assert (fields["due"]["anyOf"][0]["format"], fields["via"]) == ("date", {"enum": ["mail", "post"]})
     on_agent, on_function = ({parameter["name"] for parameter in it["parameters"]} for it in (support, invoice))
-    assert on_agent - on_function == {"ask", "session"}
+    assert on_agent - on_function == {"ask"}
 
 
 def test_pages_of_tasks_are_newest_first_and_miss_none(monkeypatch):
@@ -260,6 +260,7 @@ def test_waits_are_bounded_hold_no_thread_and_end_with_their_client(monkeypatch)
 
 
 READS = ["GET /openapi.json", "GET /tasks", "GET /tasks/t", "GET /approvals", "GET /schedules", "GET /stored-schedules"]
+READS += ["GET /tasks/t/state"]
 ACTS = [
     *(f"POST /stored-schedules/f/s/{action}" for action in ("pause", "resume", "delete")),
     *(f"POST /tasks/t/{action}" for action in ("cancel", "retry", "release")),
@@ -267,6 +268,7 @@ ACTS = [
     *("POST /approvals/a/approve", "POST /approvals/a/deny", "POST /controls/pause", "POST /controls/resume"),
 ]
 SUBMITS = ["POST /tasks/f", "POST /tasks/t/events/e", "POST /schedules/s/run", "POST /stored-schedules/f/s/backfill"]
+SUBMITS += ["POST /tasks/t/questions/q"]
 PROXIED = {"allow_submit": True, "user_header": "X-User", "operators": ["ann"]}
 
 

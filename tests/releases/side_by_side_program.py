@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from converge.app import App, Member, TaskFailed, receive, tool
+from converge.app import App, Member, TaskFailed, current_call, receive, tool
 from converge.core.task import TaskState
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.inspection import StoreView
@@ -184,6 +184,51 @@ class InterruptedInAStep(Scenario):
     def check(self, task_id):
         expect(order.handle(task_id).result(0), "receipt")
         self.expect_effects("pay", "ship")
+
+
+@app.workflow
+async def supplier() -> str:
+    return await receive("order", str) + await receive("deliver", str)
+
+
+@app.workflow
+async def buyer(name: str, supplier_id: str) -> str:
+    other = supplier.handle(supplier_id)
+    if SIDE == "new":
+        from converge.app import set_state
+
+        await set_state("buying")
+    await other.send("order", "tea")
+    await pay(name)
+    goods = await other
+    await ship(name, other.status().value)
+    return goods
+
+
+class AwaitingAnotherTask(Scenario):
+    def supplier(self):
+        return supplier.options(key=self.name).submit()
+
+    def begin(self):
+        handle = buyer.submit(self.name, self.supplier().id)
+        self.wait_for_effect("pay")
+        time.sleep(0.5)  # for the record of that step: 0.4 does not park here
+        return handle.id
+
+    def take_over(self, task_id):
+        self.supplier().send("deliver", "!")
+        self.wait_for_end(task_id)
+
+    def check(self, task_id):
+        expect(buyer.handle(task_id).result(0), "tea!")
+        self.expect_effects("pay", "ship")
+
+
+@app.workflow
+async def subscriber(name: str) -> None:
+    await ship(name, "by a broken van")
+    await ship(name, f"to {current_call().task_id}")
+    await receive("end")
 
 
 class Cancelled(Scenario):

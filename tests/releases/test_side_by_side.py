@@ -190,6 +190,76 @@ def test_the_previous_release_erases_files_stopped_turns_and_notes(old, new, add
     assert "passport" not in repr(stored(address, ""))
 
 
+RETRY_THAT_USES_ITS_ID = """
+from jobs import *
+
+scenario = Resumed("own-id", 60)
+failed = subscriber.options(key="own-id").submit(scenario.name)
+scenario.wait_for_end(failed.id)
+(SHARED / f"{scenario.name}.repaired").touch()
+retry = subscriber.handle(app.tasks.requeue(failed.id))
+if SIDE == "old":
+    scenario.wait_until_parked(retry.id)
+else:
+    retry.send("end")
+    retry.result(30)
+    scenario.expect_effects("ship", "ship")
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_a_retry_keeps_the_id_that_the_previous_release_has_shown_it(old, new):
+    for side in (old, new):
+        side.start_worker()
+        ran = side.run("-c", RETRY_THAT_USES_ITS_ID)
+        assert ran.returncode == 0, ran.stdout
+        side.end_worker()
+
+
+TALKER = """
+from converge.app import answer, set_state
+
+@app.workflow
+async def talker() -> None:
+    await set_state("a passport")
+    await answer("show", lambda: "a passport")
+"""
+TALK_AND_JOIN = """
+from jobs import *
+
+single = talker.options(session="talk", if_busy="join")
+assert single.submit().id == (handle := single.submit()).id
+assert asyncio.run(handle.ask("show")) == handle.state()
+handle.result(30)
+"""
+QUEUE_FOR_THE_OLD_WORKER = """
+from jobs import *
+
+for name in ("replaced", "last"):
+    handle = order.options(session="page", if_busy="replace", delay=1).submit(name)
+handle.send("ship", "at once")
+handle.result(60)
+assert not (SHARED / "replaced.effects").exists()
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_the_previous_release_runs_sessions_and_erases_states_and_replies(old, new, address):
+    new.add_to_program(TALKER)
+    for worker, script in ((new, TALK_AND_JOIN), (old, QUEUE_FOR_THE_OLD_WORKER)):
+        worker.start_worker()
+        ran = new.run("-c", script)
+        assert ran.returncode == 0, ran.stdout
+        worker.end_worker()
+    assert repr(stored(address, "event:")).count("passport") == 2
+    assert old.converge("store", "check").returncode == 0
+
+    forgotten = old.converge("forget", "--session", "talk", "--yes")
+
+    assert forgotten.returncode == 0, forgotten.stdout
+    assert "passport" not in repr(stored(address, ""))
+
+
 def wait_until_why_says(side, task_id, text):
     deadline = time.monotonic() + PATIENCE_SEC  # it may take a heartbeat
     while text not in (reason := side.converge("why", task_id).stdout):

@@ -19,6 +19,7 @@ __all__ = ["cli", "main"]
 _COMMANDS = {
     "agents": "List the agents that are running.",
     "approvals": "List, approve and deny decisions that need approval.",
+    "ask": "Ask a running workflow, and print its reply.",
     "audit": "List who did what.",
     "cancel": "Cancel tasks.",
     "check": "Name the open workflows that would not fit a program.",
@@ -39,6 +40,7 @@ _COMMANDS = {
     "run": "Run the agents of a config file.",
     "schedules": "List, pause and delete the schedules that programs have set.",
     "send": "Send a message to an agent.",
+    "state": "Print the state that a workflow has set.",
     "store": "Show, check and copy the contents of a store.",
     "submit": "Submit a task, and print its result if asked to.",
     "task": "Show the details of a task.",
@@ -51,9 +53,10 @@ _MODULES = {
     **dict.fromkeys(("cancel", "event", "forget", "release", "retry", "submit"), "tasks"),
     **dict.fromkeys(("agents", "task", "tasks", "top", "why"), "status"),
     **dict.fromkeys(("limit", "pause", "resume"), "controls"),
+    **dict.fromkeys(("ask", "state"), "talking"),
 }
 """The module of each command that has no module of its own."""
-_ADDED_LATER = ("audit", "check", "keys", "limit", "pause", "resume", "revoke", "schedules", "topics")
+_ADDED_LATER = ("ask", "audit", "check", "keys", "limit", "pause", "resume", "revoke", "schedules", "state", "topics")
 """Plugins could have these names before the commands existed, and keep them."""
 
 

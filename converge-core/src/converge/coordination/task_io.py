@@ -1,9 +1,10 @@
-"""Send events to a task, read its inputs and stream, and keep records with it, without importing its function."""
+"""Send events and questions to a task, read its state, inputs and stream, and keep records with it, by its id."""
 
 from converge._features.streams.events import send_event
 from converge._features.streams.notes import TaskNotes, awaited_events
 from converge._features.streams.questions import ask_task
 from converge._features.streams.reader import TaskStream
+from converge._features.streams.state import workflow_state
 from converge.coordination._attachments import attach, attachment_key
 from converge.coordination._session_notes import SessionNotes
 from converge.core._exact_form import plain_inputs
@@ -18,4 +19,5 @@ __all__ = [
     "awaited_events",
     "plain_inputs",
     "send_event",
+    "workflow_state",
 ]

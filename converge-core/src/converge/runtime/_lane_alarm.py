@@ -44,21 +44,17 @@ class LaneAlarm:
 
     async def follow(self) -> NoReturn:
         """Make the calls until cancelled."""
-        cache = self._tasks._cache
-        tell_others = cache.on_changes
-
-        def on_changes(changes: list[LaneEntry] | None) -> None:
-            tell_others(changes)
-            if changes is None or self._lane in [entry.lane for entry in changes]:  # None: they were skipped
-                with suppress(RuntimeError):  # the loop is closed: nobody waits any more
-                    self._loop.call_soon_threadsafe(self._written.set)
-
-        cache.on_changes = on_changes
+        listeners = self._tasks._cache.change_listeners
+        listeners.append(self._notice)
         try:
             await self._call_when_due()
         finally:
-            if cache.on_changes is on_changes:
-                cache.on_changes = tell_others
+            listeners.remove(self._notice)
+
+    def _notice(self, changes: list[LaneEntry] | None) -> None:
+        if changes is None or self._lane in [entry.lane for entry in changes]:  # None: they were skipped
+            with suppress(RuntimeError):  # the loop is closed: nobody waits any more
+                self._loop.call_soon_threadsafe(self._written.set)
 
     def wake(self) -> None:
         """Call `handle` soon, unless the lane is empty. Use it on the event loop."""

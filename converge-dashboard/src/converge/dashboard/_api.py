@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _MAX_BODY_BYTES = 2 * 1024 * 1024  # room for 1,000 of the longest ids
 _MAX_VALUES = 50_000
 _MAX_WAITS = 100
-_THREADS = {"action": 8, "bulk": 4, "search": 4}
+_THREADS = {"action": 8, "bulk": 4, "search": 4, "question": 16}
 _FIRST_POLL_SEC, _LAST_POLL_SEC = 0.01, 0.25
 _ROOTS = {operation.route.split("/")[1] for operation in OPERATIONS}
 _RETRY = {"Retry-After": "1"}
@@ -96,7 +96,8 @@ class Api:
 
         def call() -> object:
             with self.writable() if writes else nullcontext(self._store) as store:
-                return operation.function(Call(store, user, body, on_progress=check_serving, **options), *arguments)
+                request = Call(store, user, body, on_progress=check_serving, is_stopping=self._is_stopping, **options)
+                return operation.function(request, *arguments)
 
         try:
             return await asyncio.get_running_loop().run_in_executor(self.threads[operation.threads], call)

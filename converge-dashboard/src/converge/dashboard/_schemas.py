@@ -26,11 +26,15 @@ class Submit(Wait):
     user: Annotated[str, Meta(description="For whom it works. The key's holder may name any.")] | UnsetType = UNSET
     may: Annotated[str, Meta(description="What its models may use, as JSON: names, or limits.")] | UnsetType = UNSET
     expires: Annotated[float, Meta(description="Seconds after which its grant ends.")] | UnsetType = UNSET
+    session: Annotated[Text, Meta(description="Its tasks run in turn; an agent remembers them.")] | UnsetType = UNSET
 
 
 class Ask(Submit):
     ask: Annotated[Text, Meta(description="The question for an agent.")] | UnsetType = UNSET
-    session: Annotated[Text, Meta(description="The conversation that the agent continues.")] | UnsetType = UNSET
+
+
+class WaitForReply(Strict):
+    wait: Annotated[float, Meta(ge=0, le=300, description="Seconds to wait for the reply.")] = 30
 
 
 class Listing(Strict):
@@ -166,6 +170,10 @@ class Done(Struct):
     message: str
 
 
+class Value(Struct):
+    value: Any
+
+
 class Retried(Done):
     id: Annotated[str, Meta(description="The task that runs now.")]
 
@@ -185,6 +193,7 @@ class Error(Struct):
     error: str
     count: int | UnsetType = UNSET
     left: dict[str, str] | UnsetType = UNSET
+    key: Annotated[str, Meta(description="The Idempotency-Key with which to ask again.")] | UnsetType = UNSET
 
 
 class Refused(Exception):

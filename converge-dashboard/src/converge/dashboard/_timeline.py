@@ -51,7 +51,7 @@ class Timeline:
         self.seconds = max(span.end for span in self.spans) - self.start
         task_ids = {span.task.id for span in self.spans}
         self.approvals = [approval for approval in view.approvals() if approval.task_id in task_ids]
-        self.awaited = [span for span in self.spans if span.kind == "event" and span.status == "waiting"]
+        self.awaited = [span for span in self.spans if span.kind in ("event", "question") and span.status == "waiting"]
 
     def _attempts(self, task: TaskSummary) -> list[Span]:
         """Return a span for the time before the first attempt, and one for each attempt."""
@@ -100,6 +100,8 @@ class Timeline:
         start, end = step["at"] or task.events()[0].at, step["ended_at"] or self._end_of(task)
         span = Span(f"{task.id} {step['number']}", step["kind"], step["name"], step["status"], start, end, depth, task)
         match step:
+            case {"kind": "question", "result": list() | dict() as arguments}:
+                span.texts = {"Arguments": _text(arguments)}
             case {"error": str(error)}:
                 has_failed_task = error in (task.to_task().error or "")  # only then is its traceback stored
                 span.texts = _given({"Error": error, "Traceback": traceback if has_failed_task else None})

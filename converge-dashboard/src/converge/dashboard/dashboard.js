@@ -206,6 +206,7 @@ async function submit(form) {
   if (requestKeys.get(form) === key) form.reset(); // unless the next message is being typed
   requestKeys.delete(form);
   if (form.name === "event") toast(answer.message, true);
+  else if (form.name === "question") toast(`Reply: ${JSON.stringify(answer.value)}`, true, { stays: true });
   else if (!session) showTask(answer.id);
   else if (!$(".chat")) showSession(session);
 }
@@ -213,7 +214,7 @@ async function submit(form) {
 // JSON is passed on as it was typed, because JavaScript would round long numbers.
 function requestOf(form) {
   const route = form.dataset.post;
-  if (form.name === "event") return { route, body: form.querySelector("input").value };
+  if (["event", "question"].includes(form.name)) return { route, body: form.querySelector("input").value };
   if (form.name === "ask") {
     const { question, inputs, session: field } = form.elements;
     const session = field.type === "hidden" ? decodeURIComponent(field.value) : field.value;

@@ -11,11 +11,12 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
+from uuid import uuid4
 
 from converge._features.http.server import Response, Timeouts
 from converge.coordination._gate import OlderReleaseRuns
 from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
-from converge.coordination.task_io import TaskStream, send_event
+from converge.coordination.task_io import TaskStream, ask_task, send_event, workflow_state
 from converge.coordination.task_manager import TaskManager
 from converge.core._footprint import has_too_many_values
 from converge.core._user_code import call_in_thread
@@ -39,9 +40,20 @@ _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
 _KEEP_ALIVE_SEC: Final = 15.0
 _STREAM, _EVENT = "a stream", "an event"
+_STATE: Final = "a state"
+_QUESTION: Final = "a question"
+_DEFAULT_WAITS: Final = {_STREAM: MAX_WAIT_SEC, _QUESTION: 30}
+_REPLY_ERRORS: Final = {"invalid": 400, "refused": 422, "failed": 424}
 _GRANTING: Final = ("user", "may", "expires")
 _SUBMITTING: Final = ("wait", "pool", "priority", "ask", "session", *_GRANTING)
-_PARAMETERS: Final = {"GET": ("wait",), "POST": _SUBMITTING, _STREAM: ("wait", "after"), _EVENT: ()}
+_PARAMETERS: Final = {
+    "GET": ("wait",),
+    "POST": _SUBMITTING,
+    _STREAM: ("wait", "after"),
+    _EVENT: (),
+    _STATE: (),
+    _QUESTION: ("wait",),
+}
 _log = logging.getLogger("converge.application._task_api")
 
 
@@ -85,7 +97,7 @@ class TaskApi:
             return _error(404, "task not found; use the whole id that POST /tasks/NAME returned")
         except (InvalidTransition, TaskConflict) as error:
             conflict = "this Idempotency-Key was used for a different task; choose a new one"
-            return _error(409, str(error) if operation == _EVENT else conflict)
+            return _error(409, str(error) if operation in (_EVENT, _QUESTION) else conflict)
         except (TypeError, ValueError) as error:
             return _error(400, str(error))
 
@@ -97,6 +109,11 @@ class TaskApi:
         async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
             if operation == _EVENT:
                 return await call_in_thread("converge-http", self._send, request, body)
+            if operation == _STATE:
+                state = await call_in_thread("converge-http", workflow_state, self._tasks, request.segments[0])
+                return _json(200, {"value": to_json(state)})
+            if operation == _QUESTION:
+                return await self._ask(request, body, wait)
             task_id = "/".join(request.segments)
             if request.method == "POST":
                 task_id = await call_in_thread("converge-http", self._submit, request, body)
@@ -130,6 +147,21 @@ class TaskApi:
                 await send(f"event: end\ndata: {ended.body}\n")
         except (StoreError, OSError, ValueError) as error:  # the client resumes, and then gets the error as a status
             _log.debug("the stream of task %r was cut short: %r", task_id, error)
+
+    async def _ask(self, request: Request, body: bytes, seconds: float) -> Response:
+        task_id, _, name = request.segments
+        key = request.headers.get("idempotency-key") or uuid4().hex
+        arguments = _parsed(body or b"[]")
+        self._active.discard(id(request))
+        try:
+            async with self._waits.start(request.peer, seconds + _STORE_TIMEOUT_SEC):
+                reply = await ask_task(self._tasks, task_id, name, arguments, key=key, timeout=seconds)
+        except TimeoutError:
+            text = "the workflow has not answered, but still may; repeat the request with `key` as its Idempotency-Key"
+            return _json(504, {"error": text, "key": key})
+        if reply["status"] == "answered":
+            return _json(200, {"value": to_json(reply["value"])})
+        return _error(_REPLY_ERRORS[reply["status"]], reply["value"])
 
     def _send(self, request: Request, body: bytes) -> Response:
         task_id, _, name = request.segments
@@ -187,6 +219,10 @@ def _operation_of(request: Request) -> str | None:
             return _STREAM
         case "POST", [_, "events", _]:
             return _EVENT
+        case "GET", [_, "state"]:
+            return _STATE
+        case "POST", [_, "questions", _]:
+            return _QUESTION
     return request.method if request.method in _PARAMETERS else None
 
 
@@ -230,7 +266,8 @@ def _grant_of(request: Request) -> dict[str, Any]:
 
 def _wait_of(operation: str, request: Request) -> float:
     """Return the seconds to wait for the result. Raises `ValueError` for a parameter that is wrong or unknown."""
-    known, default = _PARAMETERS[operation], MAX_WAIT_SEC if operation == _STREAM else 0
+    known = _PARAMETERS[operation]
+    default = _DEFAULT_WAITS.get(operation, 0)
     if unknown := request.query.keys() - known:
         raise ValueError(f"unknown parameter {min(unknown)!r}; {operation} takes {', '.join(known) or 'none'}")
     with suppress(ValueError):
@@ -286,7 +323,7 @@ def _openapi() -> dict[str, Any]:
             parameter("query", "pool", "Only for agents in this pool.", type="string"),
             parameter("query", "priority", "Tasks with a higher one are taken first.", type="integer"),
             parameter("query", "ask", "The question for an agent.", type="string", minLength=1),
-            parameter("query", "session", "The conversation in which it is asked.", type="string", minLength=1),
+            parameter("query", "session", "Its tasks run one after the other.", type="string", minLength=1),
             parameter("query", "user", "For whom it works. The token's holder may name any.", type="string"),
             parameter("query", "may", "What its models may use, as JSON: a list of names, or limits.", type="string"),
             parameter("query", "expires", "Seconds after which no tool, step or subtask begins.", type="number"),
@@ -339,6 +376,34 @@ def _openapi() -> dict[str, Any]:
             **errors,
         },
     }
+    state = {
+        "operationId": "getState",
+        "summary": "Read the state that a workflow has set",
+        "parameters": [task_id],
+        "responses": {"200": response("The state, or null if it has set none.", "Value"), **errors},
+    }
+    ask = {
+        "operationId": "askTask",
+        "summary": "Ask a workflow, and wait for its reply",
+        "parameters": [
+            task_id,
+            parameter("path", "question", "The name that the workflow answers.", type="string"),
+            {**wait, "description": f"Seconds to wait for the reply. Default: {_DEFAULT_WAITS[_QUESTION]}."},
+            parameter("header", "Idempotency-Key", "Requests with the same key ask once.", type="string"),
+        ],
+        "requestBody": {
+            "description": "The arguments, by position or by name.",
+            "content": {"application/json": {"schema": {"type": ["array", "object"]}}},
+        },
+        "responses": {
+            "200": response("The reply.", "Value"),
+            "409": response("The task has ended, or the key was used for other arguments."),
+            "422": response("The workflow has refused."),
+            "424": response("The workflow's function has failed."),
+            "504": response("No reply has come yet. `key` is the Idempotency-Key with which to ask again."),
+            **errors,
+        },
+    }
     return {
         "openapi": "3.1.0",
         "info": {"title": "Converge tasks", "version": "1"},
@@ -347,11 +412,14 @@ def _openapi() -> dict[str, Any]:
             "/tasks/{task}": {"post": submit, "get": get},  # OpenAPI forbids two paths of the same shape
             "/tasks/{task}/stream": {"get": stream},
             "/tasks/{task}/events/{event}": {"post": send},
+            "/tasks/{task}/state": {"get": state},
+            "/tasks/{task}/questions/{question}": {"post": ask},
         },
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": {
                 "Task": {"type": "object", "properties": task, "required": [*task]},
+                "Value": {"type": "object", "properties": {"value": {}}, "required": ["value"]},
                 "Error": {"type": "object", "properties": {"error": text}, "required": ["error"]},
             },
         },

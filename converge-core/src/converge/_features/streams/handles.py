@@ -151,13 +151,14 @@ async def ask(handle: Handle[Any], name: str, values: Sequence[object], key: str
 
 def state(client: Client, task_id: str, *, may_be_missing: bool) -> Plain:
     """Return the stored state of a task's latest copy. Raises `UnknownTask`, unless the task `may_be_missing` yet."""
-    from converge._features.streams.state import read_state  # as above
+    from converge._features.streams.state import latest_state  # as above
 
-    tasks = client.caller.tasks()
-    latest = tasks._tasks.latest_copy(task_id)
-    if latest is None and not may_be_missing:
-        raise UnknownTask(task_id)
-    return None if latest is None else read_state(tasks.store, latest)
+    try:
+        return latest_state(client.caller.tasks(), task_id)
+    except UnknownTask:
+        if may_be_missing:
+            return None
+        raise
 
 
 class Stream:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from converge.coordination.errors import UnknownTask
+from converge.core._exact_form import plain_part
 from converge.core._lineage import journal_id
 from converge.core._store.task_layout import EVENTS, owned
 from converge.core.store import Write
@@ -12,10 +14,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
 
 _STATE = "state"
+
+
+def workflow_state(tasks: TaskManager, task_id: str) -> Plain:
+    """Return what a workflow, or its latest retry, has last given to `set_state`, or None. Raises `UnknownTask`."""
+    value: Plain = plain_part(latest_state(tasks, task_id))
+    return value
+
+
+def latest_state(tasks: TaskManager, task_id: str) -> Plain:
+    """Like `workflow_state`, with the exact form of the value if it has one."""
+    latest = tasks._tasks.latest_copy(task_id)
+    if latest is None:
+        raise UnknownTask(task_id)
+    return read_state(tasks.store, latest)
 
 
 def store_state(store: VersionedStore, journal: str, value: Plain, holds_task: Callable[[], bool]) -> None:
