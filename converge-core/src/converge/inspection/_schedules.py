@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from attrs import evolve, frozen
+from attrs import evolve
 
 from converge._features.schedules.record import SEPARATOR, Found, ScheduleRecord, schedule_key
 from converge._features.schedules.runs import BATCH_SIZE, as_pause_reason, submit_runs
@@ -31,7 +32,7 @@ FEATURE: Final = "stored schedules"
 """Their name at the release gate."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, kw_only=True)  # so that a web framework can return it
 class ScheduleSummary:
     """A stored schedule. It has no arguments, so that a tool can show it to a model from which some are hidden."""
 
@@ -215,7 +216,7 @@ class StoredSchedules:
                 record = Found.of(key, stored, version).record
                 _check_task(record)
             except (ValueError, TypeError) as error:
-                summaries.append(evolve(named[key], paused=f"it is damaged; delete it, and set it again: {error}"))
+                summaries.append(replace(named[key], paused=f"it is damaged; delete it, and set it again: {error}"))
                 continue
             if self._user in (None, record.user):
                 records.append(record)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
-
-from attrs import asdict
 
 from converge.dashboard import _schemas as api
 from converge.inspection import StoredSchedules

@@ -198,6 +198,9 @@ try:
     for day in range(5):
         log(str(day))
         await sleep('day', 100)
+    handle = child.submit()
+    log('submitted')
+    await handle
     log('waits')
     await other
 finally:
@@ -208,6 +211,7 @@ finally:
 @virtual
 async def test_a_line_is_logged_once(shop, caplog):
     start(shop, DIARY)
+    shop.world.seconds["child"] = 20
     await shop.work(250)
     shop.deploy(shop.file.read_text() + "# another version\n")
     await shop.work(500)
@@ -215,7 +219,7 @@ async def test_a_line_is_logged_once(shop, caplog):
     await shop.work(10)
     await shop.finish()
     lines = [text for name, level, text in caplog.record_tuples if (name, level) == ("diary", logging.WARNING)]
-    assert lines == [*"01234", "waits", "ends"]
+    assert lines == [*"01234", "submitted", "waits", "ends"]
 
 
 def test_a_key_leads_to_the_retry_of_its_task():

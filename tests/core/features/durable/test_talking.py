@@ -226,3 +226,37 @@ def test_a_step_finds_the_state_stored_and_bad_states_are_refused(tmp_path):
         return seen
 
     assert app.run(job.submit()) == [0, 1, 2]
+
+
+@virtual
+async def test_a_step_can_refuse(shop):
+    step = "@app.step\nasync def price(): raise ValueError('sorry: sold out')\n---\n"
+    shop.start(step + "a = await answer('add', lambda: price())")
+    async with shop.module.app.workers():
+        with pytest.raises(ValueError, match=r"^sorry: sold out$"):
+            await shop.handle.ask("add")
+    assert shop.steps()[0] == ("add", "refused")
+    assert await shop.finish() == {"a": False}
+
+
+@pytest.mark.parametrize(
+    ("city", "problem"), [("Rome", "does not accept a question 'move'"), ("Atlantis", "accepts a question 'move'")]
+)
+@virtual
+async def test_a_deploy_that_would_reverse_a_reply_does_not_fit(shop, city, problem):
+    text = """
+      def move(city):
+    -     if city == 'Atlantis': raise ValueError
+    +     if city == 'Rome': raise ValueError
+      a = await answer('move', move)
+    """
+    shop.start(text)
+    async with shop.module.app.workers():
+        await ask_task(shop.tasks, shop.task_id, "move", [city])
+        await asyncio.sleep(1)
+    shop.edit(text)
+    await shop.handle.send("go")
+    await shop.work(10)
+    assert f"Waits for code that fits it: this code {problem}" in shop.why()
+    shop.retry(changed=True)
+    assert await shop.finish() == {"a": city == "Atlantis"}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
+from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING
 
 import click
-from attrs import asdict
 
 from converge.cli._options import audit, chosen_store, is_listing, json_option, open_store, store_option
 from converge.cli._output import counted, fail, print_json_list, print_rows, printable

@@ -78,6 +78,11 @@ class Facts:
         """The next fact that has to recur, or None when the replay is over."""
         return self._facts[self._next] if self._next < len(self._facts) else None
 
+    @property
+    def last_place(self) -> list[int]:
+        """The place of the last fact, whether it is recorded or new."""
+        return max(self._latest, self._facts[-1].place if self._facts else [0])
+
     def next_call(self) -> Entry | None:
         """Return the next recorded call that the body has to make."""
         ahead = range(self._next, len(self._facts))
@@ -104,7 +109,7 @@ class Facts:
 
     def new_turn(self) -> list[int]:
         """Like `new_place` after the replay, for a `TURN`. It comes before the next place that 0.4 would give."""
-        before = max(self._latest, self._facts[-1].place if self._facts else [0])
+        before = self.last_place
         self._latest = [*before, 1] if len(before) == 1 else [*before[:-1], before[-1] + 1]
         return self._latest
 

@@ -27,6 +27,7 @@ from converge._features.durable.undos import Begun
 from converge.app._background import running_loop
 from converge.app._endings import GiveUp, Retry
 from converge.app._replaying import current_replay, outside_replay
+from converge.coordination._journal import MARK
 from converge.core._lineage import digest, once_key_of
 from converge.core.plain import Plain, copied
 
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from converge.runtime._work.job import Attempt
 
 MAX_JOURNAL_BYTES = 256 * 2**20
+_PARKED = MARK + "parked"
 _T = TypeVar("_T")
 
 
@@ -115,7 +117,15 @@ class Replay:
         """Whether the body runs code that it has run before, or `finally` blocks that it will run again."""
         if self.body.owner is None:  # an asyncio task of a library may outlive the attempt, and keep its context
             return False
-        return self.is_dry or self.is_parking or self.facts.head is not None
+        if self.is_dry or self.is_parking or self.facts.head is not None:
+            return True
+        return self.marks.get(_PARKED) == {"after": self.facts.last_place}
+
+    def note_parked(self) -> None:
+        """Record that the body gets no further without a new fact. Beginning to await a subtask is no fact."""
+        mark = {"after": self.facts.last_place}
+        if self.marks.get(_PARKED) != mark:
+            self.writer.note(_PARKED, mark)
 
     @property
     def is_recording(self) -> bool:

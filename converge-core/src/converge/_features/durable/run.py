@@ -197,6 +197,8 @@ class Run:
             return
         replay.is_closing = replay.is_parking = True
         filter_handlers()
+        if has_subtasks:
+            replay.note_parked()
         for action, subtasks in _wake_ups(replay.body).items():
             pairs = [(subtask, self._attempt.task.id) for subtask in subtasks]
             await writer.on_store(writer.tasks._dependents.add, action, pairs)

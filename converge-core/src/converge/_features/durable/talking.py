@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import inspect
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from converge._features.durable.journal import current_journal, receive
+from converge._features.durable.identity import Call, Request
+from converge._features.durable.journal import Journal, current_journal
+from converge._features.durable.misfit import Misfit
 from converge._features.streams.handles import _Done, exact_value
 from converge._features.streams.pages import checked_size
 from converge._features.streams.questions import Question, Reply, event_for, store_reply
 from converge.app._endings import Retry, reason_of
+from converge.app._handle import StepFailed
+from converge.app._options import seconds_of
 from converge.app._typed_function import TypedFunction
 from converge.core._exact_form import plain_part
+from converge.core._typed_values import ValueType
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -44,21 +49,21 @@ def answer(
     """In a workflow, wait without a worker for the next `Handle.ask(name, …)`, and reply with `function(…)`.
 
     The function is part of the workflow's body: it may change variables and, as a coroutine, await steps. Its type
-    hints check the arguments and the reply. It refuses a question by raising `ValueError`.
+    hints check the arguments and the reply. It refuses a question by raising `ValueError`, itself or in a step.
 
     Returns True, or False if the question was refused or had invalid arguments. Raises any other error of the function,
     and `TimeoutError` if nobody asks within `timeout` (seconds or a timedelta).
     """
-    replay = current_journal()._replay
+    journal = current_journal()
     typed = TypedFunction(function)
-    return _answer(replay, name, typed, event_for(name), timeout)
+    seconds = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}")
+    wait = journal._replay.identify(Request("event", event_for(name)))
+    return _answer(journal, wait, name, typed, seconds)
 
 
-async def _answer(
-    replay: Replay, name: str, typed: TypedFunction, event: str, duration: float | timedelta | None
-) -> bool:
-    question = await receive(event, Question, timeout=duration)
-    send = partial(_send_reply, replay, name, question["key"])
+async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction, seconds: float | None) -> bool:
+    question = cast("Question", await journal._receive(wait, ValueType(Question), seconds))
+    send = partial(_send_reply, journal._replay, wait, name, question["key"])
     try:
         call = _bound_call(typed, question)
     except TypeError as error:
@@ -106,18 +111,32 @@ async def _reply_of(typed: TypedFunction, call: Callable[[], object]) -> Reply:
             result = await result
     except ValueError as refusal:
         return Reply(status="refused", value=_storable_text(str(refusal)))
+    except StepFailed as failed:
+        if not failed.raised(ValueError):
+            raise
+        *_step_and_class, text = failed.reason.split(": ", 2)
+        return Reply(status="refused", value=text)
     has_hint = typed._signature.return_annotation is not inspect.Signature.empty  # a lambda has none
     stored = typed.to_result(result) if has_hint else exact_value(result, "the reply")
     checked_size(stored, "the reply")
     return Reply(status="answered", value=stored)
 
 
-def _send_reply(replay: Replay, name: str, key: str, reply: Reply) -> None:
+def _send_reply(replay: Replay, wait: Call, name: str, key: str, reply: Reply) -> None:
     """Store the reply beside the body, which may end or cancel this branch because of the question."""
+    status = reply["status"]
+    earlier = replay.entries[wait.slot].get("reply")
+    # The caller relies on the first reply. Only a failure may be made good.
+    if earlier not in (None, "failed") and (earlier == "answered") != (status == "answered"):
+        change = "does not accept" if earlier == "answered" else "accepts"
+        before = "accepted" if earlier == "answered" else "refused"
+        replay.fail(Misfit(f"this code {change} a question {name!r} that the task had {before}"))
     replay._check_caller()
     writer = replay.writer
+    if status != earlier:
+        writer.note(wait.slot, {"reply": status})
     store = partial(writer.on_store, store_reply, writer.tasks._tasks.store, writer.id, name, key, reply)
-    replay.others.start_once("reply", [name, key, reply["status"]], store)
+    replay.others.start_once("reply", [name, key, status], store)
 
 
 def _storable_text(text: str) -> str:
