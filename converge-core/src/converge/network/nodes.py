@@ -56,6 +56,7 @@ class AgentStatus:
 
     `idle_since`, in Unix seconds, is set when it holds the task and shows no sign of working on it.
     `blocked` is "waiting" or "stuck" while it cannot work; then `last_error` says why, and `blocked_until` how long.
+    `transport_down_since` is its transport's `down_since`.
     """
 
     id: str = field(validator=_text)
@@ -70,6 +71,7 @@ class AgentStatus:
     _journal_kind: str | None = field(default=None, validator=_optional_text, alias="_journal_kind", repr=False)
     blocked: str | None = field(default=None, validator=_optional_text)
     blocked_until: float | None = field(default=None, validator=validators.optional(_check_seconds))
+    transport_down_since: float | None = field(default=None, validator=validators.optional(_check_seconds))
 
 
 def _status(value: object) -> AgentStatus:
@@ -110,6 +112,10 @@ class NodeRecord:
     """As `VersionedStore.clock_error` said at the last heartbeat."""
     reads_format: int = field(default=3, validator=validators.instance_of(int))
     """The newest records format that the process reads. The default is that of 0.4, whose heartbeats do not say."""
+    deaths: int = field(default=0, validator=validators.instance_of(int))
+    """How often the processes that it has replaced have died in the last 10 minutes."""
+    last_signal: str | None = field(default=None, validator=_optional_text)
+    """What has ended the last of them, such as "SIGKILL" or "exit code 1", if that is known."""
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as it is stored."""

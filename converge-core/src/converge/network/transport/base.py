@@ -67,6 +67,11 @@ class Transport(ABC):
         """
 
     @property
+    def down_since(self) -> float | None:
+        """The Unix time since which it cannot reach its server; None while it can, and by default. No I/O."""
+        return None
+
+    @property
     def waiting(self) -> int:
         """How many messages `receive` can return at once, as far as that is known; 0 by default."""
         return 0
