@@ -15,10 +15,12 @@ from converge.inspection._view import StoreView
 from converge.inspection._why import Level, Name, Reason, Time
 
 if TYPE_CHECKING:
+    from converge.inspection._activity import Activity
     from converge.inspection._record_check import inherit_format, repair_records, unreadable_records
     from converge.inspection._schedules import ScheduleSummary, StoredSchedules
 
 __all__ = [
+    "Activity",
     "ClientTasks",
     "Level",
     "Name",
@@ -42,6 +44,7 @@ __all__ = [
 if not TYPE_CHECKING:  # the checks load the class of every record
     _CHECKS = ("inherit_format", "repair_records", "unreadable_records")
     _ON_FIRST_USE = {
+        "Activity": "converge.inspection._activity",
         **dict.fromkeys(_CHECKS, "converge.inspection._record_check"),
         **dict.fromkeys(("ScheduleSummary", "StoredSchedules"), "converge.inspection._schedules"),
     }

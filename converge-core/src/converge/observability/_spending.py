@@ -8,7 +8,8 @@ import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._store.updates import UNREADABLE, scan
 from converge.core.errors import OutcomeUnknown
@@ -21,7 +22,53 @@ if TYPE_CHECKING:
 
 PREFIX = "spending:"
 _COUNTS = ("requests", "input_tokens", "output_tokens", "unpriced")
+_MINUTE_SEC = 60
+_HOUR_SEC = 3_600
+_DAY_SEC = 86_400
 _log = logging.getLogger(__name__)
+
+
+class _Checkpoint(NamedTuple):
+    """The total `money` of a name before its first save in the minute that begins `at` this Unix time."""
+
+    at: int
+    money: float
+
+
+class MoneyHistory(NamedTuple):
+    """When a name has spent its money: to the minute for the last hour, and to the hour for the last day.
+
+    Checkpoints hold totals, so they also count what a worker of 0.4 adds, which keeps them but writes none.
+    """
+
+    total: float
+    began_at: float
+    checkpoints: list[_Checkpoint]
+
+    @classmethod
+    def from_plain(cls, stored: Any) -> MoneyHistory:  # noqa: ANN401  # a record
+        """Parse the record of a name. Raises one of `UNREADABLE` if it is damaged."""
+        total = float(stored["money"])
+        checkpoints = [_Checkpoint(int(at), float(money)) for at, money in stored.get("checkpoints", ())]
+        return cls(total, float(stored["since"]), checkpoints)
+
+    def spent_since(self, start: float) -> float:
+        """Return the money that is known to have been spent from this Unix time on."""
+        if start <= self.began_at:
+            return self.total
+        return next((self.total - money for at, money in self.checkpoints if at >= start), 0.0)
+
+    def checkpoints_at(self, now: float) -> list[_Checkpoint]:
+        """Return the checkpoints to store with a save at this time: fewer than 90."""
+        newest = _Checkpoint(int(now - now % _MINUTE_SEC), self.total)
+        kept: list[_Checkpoint] = []
+        for checkpoint in [*self.checkpoints, newest]:
+            age = newest.at - checkpoint.at
+            period = _MINUTE_SEC if age <= _HOUR_SEC else _HOUR_SEC
+            begins_period = not kept or checkpoint.at // period > kept[-1].at // period
+            if begins_period and abs(age) <= _DAY_SEC:  # a wrong clock may have dated one far ahead
+                kept.append(checkpoint)
+        return kept
 
 
 class UnsavedSpending:
@@ -51,14 +98,18 @@ class UnsavedSpending:
 
 def _add_to_record(amounts: Mapping[str, float], stored: Any) -> Any:  # noqa: ANN401  # a record
     record = {"since": time.time(), **dict.fromkeys(_COUNTS, 0), "money": 0.0} if stored is None else stored
-    return record | {name: record[name] + amount for name, amount in amounts.items()}
+    changes = {name: record[name] + amount for name, amount in amounts.items()}
+    if amounts.get("money"):
+        changes["checkpoints"] = [*map(list, MoneyHistory.from_plain(record).checkpoints_at(time.time()))]
+    return record | changes
 
 
 def spending_row(key: str, stored: Any) -> dict[str, Any]:  # noqa: ANN401  # a record
     """Return a row of `StoreView.spending`. Raises one of `UNREADABLE` for a damaged record."""
     counts = {name: int(stored[name]) for name in _COUNTS}
-    money = float(stored["money"]) if counts["unpriced"] < counts["requests"] else None
-    return {"name": key.removeprefix(PREFIX), **counts, "money": money, "since": float(stored["since"])}
+    history = MoneyHistory.from_plain(stored)
+    money = history.total if counts["unpriced"] < counts["requests"] else None
+    return {"name": key.removeprefix(PREFIX), **counts, "money": money, "since": history.began_at}
 
 
 def read_spending(store: VersionedStore) -> list[dict[str, Any]]:
@@ -68,3 +119,18 @@ def read_spending(store: VersionedStore) -> list[dict[str, Any]]:
         with suppress(*UNREADABLE):  # `store check` reports it
             rows.append(spending_row(key, stored))
     return rows
+
+
+def read_money(store: VersionedStore) -> dict[str, MoneyHistory]:
+    """Return the history of each name that has called a model."""
+    histories = {}
+    for key, stored in scan(store, PREFIX):
+        with suppress(*UNREADABLE):  # `store check` reports it
+            histories[key.removeprefix(PREFIX)] = MoneyHistory.from_plain(stored)
+    return histories
+
+
+def money_last_hour(store: VersionedStore, now: float) -> dict[str, float]:
+    """Return the money of each name that has spent any in the hour before `now`, the largest amount first."""
+    spent = [(name, history.spent_since(now - _HOUR_SEC)) for name, history in read_money(store).items()]
+    return {name: money for name, money in sorted(spent, key=itemgetter(1), reverse=True) if money > 0}
