@@ -18,6 +18,7 @@ __all__ = ["cli", "main"]
 
 _COMMANDS = {
     "agents": "List the agents that are running.",
+    "alerts": "List what needs you, or send a test notice.",
     "approvals": "List, approve and deny decisions that need approval.",
     "ask": "Ask a running workflow, and print its reply.",
     "audit": "List who did what.",
@@ -56,7 +57,20 @@ _MODULES = {
     **dict.fromkeys(("ask", "state"), "talking"),
 }
 """The module of each command that has no module of its own."""
-_ADDED_LATER = ("ask", "audit", "check", "keys", "limit", "pause", "resume", "revoke", "schedules", "state", "topics")
+_ADDED_LATER = (
+    "alerts",
+    "ask",
+    "audit",
+    "check",
+    "keys",
+    "limit",
+    "pause",
+    "resume",
+    "revoke",
+    "schedules",
+    "state",
+    "topics",
+)
 """Plugins could have these names before the commands existed, and keep them."""
 
 

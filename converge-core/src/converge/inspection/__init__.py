@@ -8,6 +8,7 @@ from converge.core._imports import on_first_use
 from converge.core._store.format import rollback_ended_by
 from converge.core._task_text import current_user
 from converge.inspection._client_tasks import ClientTasks
+from converge.inspection._need import Need
 from converge.inspection._select import Selector, Status
 from converge.inspection._submitter import TaskSubmitter
 from converge.inspection._summaries import PoolSummary, TaskSummary
@@ -24,6 +25,7 @@ __all__ = [
     "ClientTasks",
     "Level",
     "Name",
+    "Need",
     "PoolSummary",
     "Reason",
     "ScheduleSummary",

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.dashboard._charts import DAY_SEC, HOUR_SEC, charts
-from converge.inspection import Level, Reason, Selector, StoreView, TaskSummary, Time
+from converge.inspection import Level, Need, Reason, Selector, StoreView, TaskSummary, Time
 from converge.ops import selector_text
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ class _Group(NamedTuple):
     size: int
     blocked: int
     query: dict[str, str]
+    latest_id: str  # by which a `Need` names it
     is_whole: bool = False
     cause: dict[str, Any] | None = None  # of failed tasks, as in `StoreView.causes`
 
@@ -46,7 +47,7 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
         "counts": view.counts(),
         "first": _FIRST_NEEDS,
         "agent_count": len(agents),
-        "needs": _needs(view, agents, groups),
+        "needs": _need_rows(view, agents, groups),
         "waiting": [group for group in groups if group.reason.level is Level.WAITING],
         "busy": sorted(busy, key=lambda row: [-bool(row["controls"]), *(-row[state] for state in _OPEN_STATES)]),
         "idle": [row for row in functions if not any(map(row.get, _SIGNS_OF_WORK))],
@@ -60,23 +61,27 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     }
 
 
-def _needs(view: StoreView, agents: list[AgentStatus], groups: list[_Group]) -> list[tuple[str, object]]:
-    """Return what needs a person, each with its kind. The first have some of each kind, so that none hides another."""
-    approvals = view.approvals()
-    asking = {approval.task_id for approval in approvals}
-    stuck = [
-        group
-        for group in groups
-        if group.reason.level is Level.STUCK and group.reason.code not in ("approval", "blocked")  # each has its row
-        if group.reason.blocker is None or group.reason.blocker not in asking
+def _need_rows(view: StoreView, agents: list[AgentStatus], groups: list[_Group]) -> list[tuple[str, object]]:
+    """Return the rows for the needs, each with its form. The first have some of each kind, so none hides another."""
+    needs: defaultdict[str, list[Need]] = defaultdict(list)
+    for need in view.needs():
+        needs[need.kind].append(need)
+
+    # Unlike a notice, this page may show arguments and errors.
+    def rows_of(kind: str, records: Mapping[str, object]) -> list[tuple[str, object]]:
+        return [(kind, records[need.id]) for need in needs.pop(kind, []) if need.id in records]
+
+    def task_rows(kind: str) -> list[tuple[str, object]]:
+        task_ids = {task_id for need in needs.pop(kind, []) for task_id in need.task_ids}
+        return [("tasks", group) for group in groups if group.latest_id in task_ids]
+
+    kinds = [
+        rows_of("approval", {approval.id: approval for approval in view.approvals()}),
+        rows_of("agent", {agent.name: agent for agent in agents if agent.last_error and agent.blocked != "waiting"}),
+        task_rows("stuck"),
+        task_rows("failed"),
     ]
-    unable = {agent.name: agent for agent in agents if agent.last_error and agent.blocked != "waiting"}
-    kinds: list[list[tuple[str, object]]] = [
-        [("approval", approval) for approval in approvals],
-        [("agent", agent) for agent in unable.values()],
-        [("tasks", group) for group in stuck],
-        [("tasks", group) for group in groups if group.reason.level is Level.FAILED],
-    ]
+    kinds += [[("text", need) for need in others] for others in needs.values()]
     in_turns = sorted((rank, kind) for kind, needs in enumerate(kinds) for rank in range(len(needs)))
     first = sorted(in_turns[:_FIRST_NEEDS], key=lambda place: place[1])
     return [kinds[kind][rank] for rank, kind in first + in_turns[_FIRST_NEEDS:]]
@@ -114,13 +119,13 @@ def _groups(view: StoreView, listed: list[TaskSummary], causes: list[dict[str, A
         if status == "failed":
             cause = next((each for each in causes if Selector(cause=each["id"]).matches(task)), None)
             query = tasks_query(status, cause=None if cause is None else cause["id"])
-            groups.append(_Group(reason, [task], size, 0, query, cause=cause))
+            groups.append(_Group(reason, [task], size, 0, query, task.id, cause=cause))
         elif reason.blocker is not None and reason.level is Level.STUCK and view.has_all_open:
             blocked[reason.blocker] += size
         elif status == "running":  # each is released by itself
-            groups += [_Group(view.why(each), [each], 1, 0, query) for each in tasks]
+            groups += [_Group(view.why(each), [each], 1, 0, query, task.id) for each in tasks]
         else:
-            groups.append(_Group(reason, tasks if len(tasks) == size else [task], size, 0, query))
+            groups.append(_Group(reason, tasks if len(tasks) == size else [task], size, 0, query, task.id))
     whole = {tasks_query(cause=each["id"])["q"] for each in causes if not each["messages"]}
     groups = [
         each._replace(blocked=sum(blocked[task.id] for task in each.tasks), is_whole=each.query["q"] in whole)

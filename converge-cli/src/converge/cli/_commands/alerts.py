@@ -1,0 +1,46 @@
+"""`converge alerts`: list what needs a person, and try the way by which they are told."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import asdict
+
+import click
+
+from converge.application import find_config
+from converge.cli._env_file import env_file_option
+from converge.cli._options import is_listing, json_option, open_view, store_option
+from converge.cli._output import fail, print_json_list, print_rows, printable
+
+
+@click.group(invoke_without_command=True)
+@json_option
+@store_option
+def alerts(as_json: bool, store: str | None) -> None:
+    """List what needs you, in the words of its notice; or send a test notice."""
+    if not is_listing():
+        return
+    with open_view(store, history=1) as view:
+        needs = view.needs()
+    if as_json:
+        print_json_list(map(asdict, needs))
+    elif not print_rows(("kind", "need"), ((need.kind, need.text) for need in needs)):
+        click.echo("Nothing needs you.", err=True)
+
+
+@alerts.command("test")
+@click.argument("program", required=False)
+@env_file_option
+def _test(program: str | None) -> None:
+    """Send a test notice to the webhook and to each function with @app.on_need, and call the heartbeat.
+
+    PROGRAM is what you give to `converge run`. The default is converge.toml. The exit code is 1 if any of them fails.
+    """
+    from converge.app import try_alerts  # the listing needs no app
+
+    errors = asyncio.run(try_alerts(program or str(find_config() or "converge.toml")))
+    for name, error in errors.items():
+        if error is None:
+            click.echo(printable(f"Reached {name}."))
+    if problems := [f"{name} has failed: {error}" for name, error in errors.items() if error is not None]:
+        fail("\n".join(problems))

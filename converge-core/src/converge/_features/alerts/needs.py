@@ -1,0 +1,42 @@
+"""The needs that follow from `[alerts]`. A view has no config, so it learns of them from the records of the turns."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from converge._features.alerts.turn import TURN, TurnRecord
+from converge.core._store.updates import scan
+from converge.inspection._costs import costliest_open_task
+from converge.inspection._need import Need, page, safe_name
+from converge.observability._spending import money_last_hour
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.inspection import StoreView
+
+UNSENT: Final = "alerts"
+"""The kind of the need for a receiver that takes no notices. It is shown, and not sent."""
+_OUTLASTS_TURN_SEC: Final = 600.0  # so that a restart resolves nothing, and a setting that was removed ends
+
+
+def own_needs(view: StoreView) -> Iterator[Need]:
+    """Yield the agents that spend too much, and the receivers that fail."""
+    for key, stored in scan(view.store, TURN):
+        turn = TurnRecord.of(stored)
+        if view.now > turn.until + _OUTLASTS_TURN_SEC:
+            continue
+        if turn.money_per_hour is not None:
+            yield from _spending(view, turn.money_per_hour)
+        if turn.failing is not None:
+            text = f"Notices do not reach {turn.failing}; `converge alerts test` says why."
+            yield Need(kind=UNSENT, id=key.removeprefix(TURN), text=text)
+
+
+def _spending(view: StoreView, limit: float) -> Iterator[Need]:
+    for name, money in money_last_hour(view.store, view.now).items():
+        if money > limit:
+            task_id = costliest_open_task(view, name)
+            link = page("agents") if task_id is None else page("task", id=task_id)
+            text = f"{safe_name(name)} has spent {money:,.2f} in the last hour; money_per_hour is {limit:g}."
+            yield Need(kind="spending", id=name, text=text, link=link)

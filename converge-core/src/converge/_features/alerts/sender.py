@@ -1,0 +1,145 @@
+"""Sending one receiver its notices. A notice is stored before it is sent, so a crash may repeat it, and loses none."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from converge._features.alerts.needs import UNSENT
+from converge._features.alerts.told import Told
+from converge._features.alerts.turn import Turn
+from converge.core._lineage import digest
+from converge.core._store.updates import read_some
+from converge.core._user_code import call_in_thread, describe, is_worth_logging
+from converge.core.errors import VersionConflict
+from converge.inspection import StoreView
+
+if TYPE_CHECKING:
+    from converge._features.alerts.options import Options
+    from converge._features.alerts.receivers import Receiver
+    from converge.core.store import VersionedStore
+    from converge.inspection import Need
+
+_OPEN_LIMIT: Final = 1_000  # as for the dashboard's first page
+_NOTICES_PER_LOOK: Final = 15  # Slack takes about one a second
+_FAILURES_PER_LOOK: Final = 3
+_MAX_TASK_IDS: Final = 10
+_GIVE_UP_SEC: Final = 7 * 86_400.0  # after a need is resolved
+_THREAD: Final = "converge-alerts"
+_log = logging.getLogger("converge.alerts")
+
+
+class _Stored(NamedTuple):
+    key: str
+    told: Told
+    version: int
+
+
+class Sender:
+    """Looks for needs on behalf of `receiver`, while this process has that turn. Use it on the event loop."""
+
+    def __init__(self, store: VersionedStore, receiver: Receiver, options: Options) -> None:
+        self._store = store
+        self._receiver = receiver
+        self._options = options
+        self._prefix = f"alert:{receiver.id}:"
+        self._turn = Turn(store, receiver.id, options.interval_sec)
+        self._view = StoreView(store, history=1, open_limit=_OPEN_LIMIT, snapshot=True)
+        self._failures = 0  # in a row
+
+    async def look(self) -> None:
+        """Compare the needs with what was told, and send some of the notices that are owed. Store errors propagate."""
+        if not await self._renew_turn():
+            return
+        try:
+            owed = await call_in_thread(_THREAD, self._store_notices)
+            if not owed:
+                self._failures = 0
+            await self._send_some(owed)
+        except VersionConflict:
+            _log.info("another process has taken over the alerts for %s", self._receiver.name)
+
+    async def _renew_turn(self) -> bool:
+        failing = self._receiver.name if self._failures else None
+        return await call_in_thread(_THREAD, lambda: self._turn.take(failing=failing))
+
+    # -- deciding
+
+    def _store_notices(self) -> list[_Stored]:
+        """Update the records, and return those with unsent notices in the order in which to send them."""
+        records = self._read_records()  # first: if another process has newer needs, each write is then a conflict
+        self._view.refresh()
+        now = self._view.now
+        needs = {self._prefix + digest(need.kind, need.id): self._as_notice(need) for need in self._view.needs()}
+        needs = {key: need for key, need in needs.items() if need.kind != UNSENT}
+        owed = []
+        for key in dict.fromkeys([*needs, *records]):
+            stored = records.get(key) or _Stored(key, Told(), 0)
+            told = stored.told.after_look(needs.get(key), now, self._options.settle_sec)
+            is_stale = told.seen_at is None and now > told.decided_at + _GIVE_UP_SEC
+            if is_stale and told.unsent:
+                _log.error("%s was never told of this need, now resolved: %s", self._receiver.name, told.unsent[0].text)
+                told = replace(told, unsent=())
+            stored = self._save(stored, told)
+            if told.unsent:
+                owed.append(stored)
+        return sorted(owed, key=_urgency)
+
+    def _as_notice(self, need: Need) -> Need:
+        return replace(need, link=self._options.url_of(need.link), task_ids=need.task_ids[:_MAX_TASK_IDS])
+
+    def _read_records(self) -> dict[str, _Stored]:
+        records = {}
+        for key, value, version in read_some(self._store, self._store.list(self._prefix)):
+            try:
+                records[key] = _Stored(key, msgspec.convert(value, Told), version)
+            except msgspec.ValidationError as error:
+                _log.warning("deleting the damaged record %s, so its notice may repeat: %s", key, error)
+                self._store.delete(key)
+        return records
+
+    def _save(self, stored: _Stored, told: Told) -> _Stored:
+        version = stored.version
+        if told.is_over:
+            self._store.delete_unchanged({stored.key: version})
+        elif told != stored.told:
+            version = self._store.compare_and_set(stored.key, msgspec.to_builtins(told), version)
+        return _Stored(stored.key, told, version)
+
+    # -- sending
+
+    async def _send_some(self, owed: list[_Stored]) -> None:
+        failures = 0
+        for stored in owed[:_NOTICES_PER_LOOK]:
+            if failures == _FAILURES_PER_LOOK or not await self._renew_turn():
+                return
+            has_arrived = await self._send(stored.told.unsent[0])
+            failures += not has_arrived
+            await call_in_thread(_THREAD, self._save, stored, stored.told.after_sending(has_arrived=has_arrived))
+
+    async def _send(self, notice: Need) -> bool:
+        """Return whether a notice has arrived. A slow receiver must not cost the turn, or it would get it twice."""
+        sending = asyncio.create_task(self._receiver.send(notice))
+        try:
+            await asyncio.wait([sending], timeout=self._options.interval_sec)
+            while not sending.done():
+                await self._renew_turn()
+                await asyncio.wait([sending], timeout=self._options.interval_sec)
+        finally:
+            sending.cancel()
+        error = sending.exception()
+        self._failures = 0 if error is None else self._failures + 1
+        if error is not None and is_worth_logging(self._failures):
+            text = "%s has not taken a notice (%d in a row), and gets it again: %s"
+            _log.warning(text, self._receiver.name, self._failures, describe(error))
+        return error is None
+
+
+def _urgency(stored: _Stored) -> tuple[int, bool, float]:
+    """Neither a notice that always fails nor a flood of approvals holds up the others."""
+    told = stored.told
+    return told.failures, told.unsent[0].kind == "approval", told.decided_at
