@@ -198,8 +198,8 @@ async def test_a_blocked_question_is_no_need():
 
 def test_heartbeats_and_features_add_needs_and_a_broken_feature_hides_none(monkeypatch):
     plugins = default_manager().copy()
-    plugins.register("feature", "stock", Feature(needs=lambda view: [Need(kind="stock", id="tea", text="Buy tea.")]))
-    plugins.register("feature", "broken", Feature(needs=lambda view: [{}[SECRET]]))
+    plugins.override("feature", "stock", Feature(needs=lambda view: [Need(kind="stock", id="tea", text="Buy tea.")]))
+    plugins.override("feature", "broken", Feature(needs=lambda view: [{}[SECRET]]))
     monkeypatch.setattr("converge.inspection._needs.default_manager", lambda: plugins)
     store = MemoryStore()
     agent = AgentStatus("a" * 64, "desk", "Agent", last_error=SECRET, transport_down_since=time.time())

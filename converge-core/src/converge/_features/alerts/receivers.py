@@ -18,7 +18,7 @@ from converge.core._user_code import call_in_thread, call_user_code
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from converge._features.alerts.options import Options
+    from converge._features.alerts import Options
     from converge.app._callables import Callee
     from converge.application.config import Config
     from converge.inspection import Need

@@ -7,8 +7,6 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import msgspec
-
 from converge._features.alerts.needs import UNSENT
 from converge._features.alerts.told import Told
 from converge._features.alerts.turn import Turn
@@ -19,7 +17,7 @@ from converge.core.errors import VersionConflict
 from converge.inspection import StoreView
 
 if TYPE_CHECKING:
-    from converge._features.alerts.options import Options
+    from converge._features.alerts import Options
     from converge._features.alerts.receivers import Receiver
     from converge.core.store import VersionedStore
     from converge.inspection import Need
@@ -96,8 +94,8 @@ class Sender:
         records = {}
         for key, value, version in read_some(self._store, self._store.list(self._prefix)):
             try:
-                records[key] = _Stored(key, msgspec.convert(value, Told), version)
-            except msgspec.ValidationError as error:
+                records[key] = _Stored(key, Told.of(value), version)
+            except ValueError as error:
                 _log.warning("deleting the damaged record %s, so its notice may repeat: %s", key, error)
                 self._store.delete(key)
         return records
@@ -107,7 +105,7 @@ class Sender:
         if told.is_over:
             self._store.delete_unchanged({stored.key: version})
         elif told != stored.told:
-            version = self._store.compare_and_set(stored.key, msgspec.to_builtins(told), version)
+            version = self._store.compare_and_set(stored.key, told.to_plain(), version)
         return _Stored(stored.key, told, version)
 
     # -- sending

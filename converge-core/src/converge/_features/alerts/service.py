@@ -17,7 +17,7 @@ from converge.core.store import versioned
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from converge._features.alerts.options import Options
+    from converge._features.alerts import Options
     from converge.application._services import RunContext
     from converge.plugins import Secret
 

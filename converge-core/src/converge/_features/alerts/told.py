@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
+from converge.core._typed_values import as_plain
 from converge.inspection._need import Need  # noqa: TC001  # msgspec reads the hints
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
 
 _CAUSED_BY_DEPLOYS: Final = frozenset({"stuck", "agent", "schedule", "transport"})
 _TELL_AGAIN_SEC: Final = 3_600.0
@@ -26,6 +30,20 @@ class Told:
     unsent: tuple[Need, ...] = ()
     failures: int = 0
     """How often the first of those could not be sent."""
+
+    @classmethod
+    def of(cls, stored: object) -> Told:
+        """Parse a record. Raises `ValueError`."""
+        import msgspec  # importing core must not load it
+
+        try:
+            return msgspec.convert(stored, cls)
+        except msgspec.ValidationError as error:
+            raise ValueError(str(error)) from None
+
+    def to_plain(self) -> Plain:
+        """Return the record as it is stored."""
+        return as_plain(self)
 
     @property
     def is_over(self) -> bool:

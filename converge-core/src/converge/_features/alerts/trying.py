@@ -16,7 +16,7 @@ from converge.plugins._features import read_options
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from converge._features.alerts.options import Options
+    from converge._features.alerts import Options
 
 
 async def try_alerts(program: str) -> dict[str, str | None]:

@@ -7,8 +7,6 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
-import msgspec
-
 from converge.core.errors import VersionConflict
 
 if TYPE_CHECKING:
@@ -31,6 +29,8 @@ class TurnRecord:
     @classmethod
     def of(cls, stored: object) -> TurnRecord:
         """Parse a record. One that is missing or damaged is a free turn."""
+        import msgspec  # a store without alerts does without it
+
         try:
             return msgspec.convert(stored, cls)
         except msgspec.ValidationError:
