@@ -55,6 +55,7 @@ from converge.coordination._tasks.writer import Change, Changed, TaskWriter, rai
 from converge.coordination.controls import read_controls
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._batcher import MAX_TOGETHER
+from converge.core._claim_id import claim_id
 from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import HELD, LATER, PREFIX, READY, WAITING, held_lane, milliseconds
@@ -515,7 +516,7 @@ class TaskManager:
                 due.append((agent_id, record))
             else:
                 pauses.append((agent_id, pause))
-        changes = [Change(record.id, self._planner.renew, (agent_id, record.attempt)) for agent_id, record in due]
+        changes = [Change(record.id, self._planner.renew, (agent_id, claim_id(record))) for agent_id, record in due]
         for (agent_id, _), result in zip(due, self._commit(changes), strict=True):
             if isinstance(result, ClaimLost | UnknownTask):
                 self._count("claims_lost")
@@ -549,7 +550,7 @@ class TaskManager:
 
     def _release(self, held: Iterable[TaskRecord], transition: Callable[..., TaskRecord]) -> list[str]:
         released: list[str] = []
-        for result in self._commit([Change(each.id, transition, (each.assigned_to, each.attempt)) for each in held]):
+        for result in self._commit([Change(each.id, transition, (each.assigned_to, claim_id(each))) for each in held]):
             if isinstance(result, ClaimLost | UnknownTask):
                 _log.info("%s", result)
             else:

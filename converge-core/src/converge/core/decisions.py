@@ -7,6 +7,7 @@ from typing import Any
 
 from attrs import field, frozen
 
+from converge.core._claim_id import ClaimId
 from converge.core.message import Message
 from converge.core.plain import Plain
 from converge.core.task import Task
@@ -91,7 +92,9 @@ class ReportTask(Decision):
 
     task_id: str
     result: Plain
-    _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
+    _attempt: ClaimId | None = field(
+        default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED
+    )
     # The `LogTail` of the attempt, in case the result cannot be stored.
     _log: Any = field(default=None, kw_only=True, repr=False, eq=False, alias="_log", metadata=_UNSTORED)
 
@@ -115,7 +118,9 @@ class FailTask(Decision):
     _kept: dict[str, str] | None = field(
         default=None, kw_only=True, repr=False, eq=False, alias="_kept", metadata=_UNSTORED
     )
-    _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
+    _attempt: ClaimId | None = field(
+        default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED
+    )
 
 
 @frozen
@@ -131,7 +136,9 @@ class ReleaseTask(Decision):
     after_sec: float = field(default=0.0, kw_only=True)
     waits_for: str | None = field(default=None, kw_only=True, repr=False)
     _unfit_code: str | None = field(default=None, kw_only=True, repr=False, alias="_unfit_code", metadata=_UNSTORED)
-    _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
+    _attempt: ClaimId | None = field(
+        default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED
+    )
 
 
 @frozen

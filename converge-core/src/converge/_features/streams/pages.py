@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
+    from converge.core._claim_id import ClaimId
     from converge.core.plain import Plain
     from converge.core.store import Store
 
@@ -179,8 +180,11 @@ def last_items(store: Store, task_id: str, limit: int) -> list[tuple[int, Plain]
 class Appender:
     """Appends to the stream of a task for one attempt. Use it from one thread at a time."""
 
-    def __init__(self, tasks: TaskManager, task_id: str, attempt: int) -> None:
-        self._tasks, self._task_id, self._attempt = tasks, task_id, attempt
+    def __init__(self, tasks: TaskManager, task_id: str, attempt: int, claimed_at: float | None = None) -> None:
+        self._tasks = tasks
+        self._task_id = task_id
+        self._claim: ClaimId = attempt, claimed_at
+        self._attempt = attempt
         self._pages = Pages(tasks.store, task_id)
         self._next = 0  # the first page that it has not seen
         self._last = Page(attempt=0, batch="", count=0, size=0, items=[], replay_ids=[])
@@ -223,7 +227,7 @@ class Appender:
 
     def _page(self, batch: str, items: Sequence[Item], found: tuple[TaskRecord, int] | None) -> Page:
         task_id = self._task_id
-        if found is None or not found[0].is_open or found[0].attempt != self._attempt:
+        if found is None or not found[0].is_open or not found[0].is_latest_claim(self._claim):
             raise ClaimLost(f"cannot emit: attempt {self._attempt} of task {task_id} is over", task_id)
         new = [item for item in items if item.replay_id not in (self._replay_ids or ())]
         values: list[object] = []

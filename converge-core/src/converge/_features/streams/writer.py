@@ -36,9 +36,17 @@ class StreamWriter:
     It waits for a store that is not available. Any other error is raised by each later call.
     """
 
-    def __init__(self, tasks: TaskManager, task_id: str, attempt: int, run: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(
+        self,
+        tasks: TaskManager,
+        task_id: str,
+        attempt: int,
+        run: Callable[..., Awaitable[Any]],
+        claimed_at: float | None = None,
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.tasks, self._task_id, self._attempt, self.run = tasks, task_id, attempt, run
+        self._claimed_at = claimed_at
         self._items: deque[Item] = deque()
         self._bytes = 0
         self._is_due = asyncio.Event()
@@ -47,7 +55,7 @@ class StreamWriter:
 
     @cached_property
     def _appender(self) -> Appender:
-        return Appender(self.tasks, self._task_id, self._attempt)
+        return Appender(self.tasks, self._task_id, self._attempt, self._claimed_at)
 
     @cached_property
     def _batcher(self) -> Batcher[Batch, bool]:

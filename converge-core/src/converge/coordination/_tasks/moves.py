@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from converge.coordination._tasks.ready import ANYTHING, Filter
-from converge.coordination._tasks.record import Claim, FailedAttempt
+from converge.coordination._tasks.record import Claim, FailedAttempt, Fence
 from converge.core.plain import Plain
 from converge.core.task import Task
 
@@ -86,8 +86,8 @@ class Exchange(NamedTuple):
     """The reports and claims of one worker, as a single move. Its result is `Exchanged`."""
 
     agent_id: str
-    results: Sequence[tuple[str, int | None, Plain]]
-    """The id of each task, the attempt, and its result."""
+    results: Sequence[tuple[str, Fence, Plain]]
+    """The id of each task, its claim, and its result."""
     wanted_ids: Sequence[str]
     wanted: Filter
 

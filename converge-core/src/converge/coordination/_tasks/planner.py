@@ -21,7 +21,7 @@ from converge.coordination._tasks.moves import (
     WaitsForCode,
 )
 from converge.coordination._tasks.ready import ANYTHING, Filter
-from converge.coordination._tasks.record import ASSIGNED, PENDING, Claim, TaskRecord
+from converge.coordination._tasks.record import ASSIGNED, PENDING, Claim, Fence, TaskRecord
 from converge.coordination._tasks.writer import Change, Changed, new_change
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
 from converge.core._grants.chain import GRANTS
@@ -115,7 +115,7 @@ class MovePlanner:
             return record.failed_attempt()
         return True if isinstance(move, CancelMove) else None
 
-    def renew(self, record: TaskRecord, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
+    def renew(self, record: TaskRecord, agent_id: str, attempt: Fence, now: float) -> TaskRecord:
         """Return the transition of a renewal: the lease begins again, or the attempt has timed out."""
         renewed = record.renew(agent_id, attempt, now)
         if self.time_left(record) > 0:
@@ -127,18 +127,18 @@ class MovePlanner:
         """Return the seconds until the current attempt, claimed here, has taken its `timeout_sec`."""
         return self._cache.claims.begun_at(record) + record.timeout_sec - self._clock.monotonic()
 
-    def attempt(self, agent_id: str, task_id: str, claim: Claim | None) -> int | None:
-        """Return the attempt of the given claim, else of the agent's latest claim made here, or None."""
+    def attempt(self, agent_id: str, task_id: str, claim: Claim | None) -> Fence:
+        """Return the id of the given claim, else of the agent's latest claim made here, or None."""
         if type(agent_id) is not str or not agent_id:
             check_agent(agent_id, task_id)
         if claim is None:
-            return self._cache.claims.attempt(agent_id, task_id)
+            return self._cache.claims.latest(agent_id, task_id)
         if (claim.agent_id, claim.task_id) != (agent_id, task_id):
             raise ClaimLost(
                 f"the given claim is on task {claim.task_id} by {claim.agent_id}, not on {task_id} by {agent_id}",
                 task_id,
             )
-        return claim.attempt
+        return claim.attempt, claim._claimed_at
 
     def new_records(
         self, tasks: Sequence[Task], traceparent: str | None, submitted_by: str | None = None
@@ -261,7 +261,7 @@ class MovePlanner:
         return ordered
 
 
-def _report(record: TaskRecord, agent_id: str, attempt: int | None, result: Plain, now: float) -> TaskRecord:
+def _report(record: TaskRecord, agent_id: str, attempt: Fence, result: Plain, now: float) -> TaskRecord:
     """Report a copy of `result`. Raises `TypeError` unless it is plain data, also one level deeper, in its record."""
     if result is not None and not (type(result) is int and abs(result) <= MAX_INT):
         try:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from converge.coordination.task_manager import TaskManager
+    from converge.core._claim_id import ClaimId
     from converge.core._hidden import HiddenValues
     from converge.runtime._agent.gate import Gate
     from converge.runtime._agent.reporter import Reporter
@@ -81,7 +82,7 @@ class DecisionRunner:
         self._on_store = on_store
         self._tell_agent = tell_agent
         self._unsaved: list[Decision] = []  # decisions that could not be stored yet
-        self._ending_attempts: dict[str, int | None] = {}  # the attempt that each unsaved ending belongs to, by task
+        self._ending_attempts: dict[str, ClaimId | None] = {}  # the claim that each unsaved ending belongs to, by task
         self._save_failures = 0
         self._store_failures = 0  # of claims and reports, since one was stored
         self.save_at: float | None = None  # when they are tried again
@@ -181,13 +182,13 @@ class DecisionRunner:
         *,
         retry: bool,
         details: str | None = None,
-        attempt: int | None = None,
+        attempt: ClaimId | None = None,
         kept: dict[str, str] | None = None,
     ) -> bool:
         """Record that the agent has failed at a task; False when it does not hold the task, or `attempt`, any more."""
         if self._tasks is None:
             return False
-        claim = None if attempt is None else Claim(task_id, self._agent.id, attempt, 0.0)
+        claim = Claim._named(task_id, self._agent.id, attempt)
         fail = partial(self._tasks._move, FailMove(self._agent.id, task_id, reason, retry, claim, details=kept))
         try:
             self._log_attempt(task_id, await self._on_store(fail), details)
@@ -275,15 +276,16 @@ class DecisionRunner:
         """Return whether the agent has claimed a task again since this ending, which would then end the new attempt."""
         if not isinstance(decision, _ENDINGS) or (attempt := self._ending_attempts.pop(decision.task_id, None)) is None:
             return False
-        return (self._attempt_at(decision.task_id) or 0) > attempt
+        latest = self._attempt_at(decision.task_id)
+        return latest is not None and attempt not in (latest, (latest[0], None))
 
-    def _attempt_at(self, task_id: str) -> int | None:
-        return None if self._tasks is None else self._tasks._cache.claims.attempt(self._agent.id, task_id)
+    def _attempt_at(self, task_id: str) -> ClaimId | None:
+        return None if self._tasks is None else self._tasks._cache.claims.latest(self._agent.id, task_id)
 
     async def _end_unreported(self, outcomes: Iterable[Outcome]) -> None:
         """Fail the tasks that the agent could not end: the result is not plain data, or somebody does not allow it."""
         for outcome in outcomes:
-            if isinstance(outcome.decision, _ENDINGS) and outcome.status in _BAD and not _is_too_late(outcome):
+            if isinstance(outcome.decision, _ENDINGS) and outcome.status in _BAD and not _has_lost_claim(outcome):
                 is_release = isinstance(outcome.decision, ReleaseTask)
                 reason = f"{'it was not put back' if is_release else 'its result was not stored'}: {outcome.error}"
                 may_pass = is_release or outcome.is_temporary
@@ -334,6 +336,11 @@ class DecisionRunner:
         level = logging.INFO if is_race else logging.WARNING
         level = logging.DEBUG if _is_too_late(outcome) else level
         _log.log(level, "%s: %s %s: %s%s", self._agent.name, what, outcome.status, outcome.error, repeats)
+
+
+def _has_lost_claim(outcome: Outcome) -> bool:
+    """Return whether an ending came without its claim. The agent may have a new one by now, which must not fail."""
+    return (outcome.error or "").startswith(("ClaimLost:", "UnknownTask:"))
 
 
 def _is_too_late(outcome: Outcome) -> bool:

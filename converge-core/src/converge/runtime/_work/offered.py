@@ -342,7 +342,7 @@ class OfferedTasks(TaskSource):
             known = {task.id: task for task in self._held if isinstance(task, Task)}
             for place in places:
                 record, task = records[place], known.get(records[place].id)
-                if task is None or task.attempt != record.attempt:
+                if task is None or (task.attempt, task.claimed_at) != (record.attempt, record.claimed_at):
                     task = self._take_shown(record)
                 if task is None:
                     return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias
 
 from converge.core.clock import backoff
@@ -25,8 +24,12 @@ _AFTER_REFUSAL_SEC = 0.1  # until the agent is shown the other tasks
 _MAX_CALM_SEC = 30.0  # between calls of an agent that answers tasks with more tasks
 _MAX_LEFT = 1024
 _BUSY_PAGE_SEC = 0.25  # before a busy agent that skipped a full page of tasks is shown the next one
-_Signature: TypeAlias = "tuple[tuple[str, TaskState, int], ...]"
-_identity = attrgetter("id", "state", "attempt")
+_Signature: TypeAlias = "tuple[tuple[str, TaskState, int, float | None], ...]"
+
+
+def _identity(task: Task) -> tuple[str, TaskState, int, float | None]:
+    claimed_at = None if task.constraints.get("award_only") else task.claimed_at  # the start of an award is no news
+    return task.id, task.state, task.attempt, claimed_at
 
 
 class TaskView:
@@ -142,7 +145,7 @@ class TaskView:
         if signature == self._known or is_calm:
             self._news = []
             return tasks, False
-        known = {task_id for task_id, _, _ in self._known or ()}
+        known = {task_id for task_id, *_ in self._known or ()}
         self._news = [task for task in tasks if task.id not in known]
         self._known, self._known_held = signature, of_held
         return tasks, True
