@@ -266,7 +266,7 @@ def forget_all(manager):
 
 def test_a_crash_while_forgetting_leaves_the_whole_task_or_nothing():
     for manager in interrupted(fail_large, forget_all, lambda _: die()):
-        assert len(manager.store.list("task") + manager.store.list("input:")) in (0, 3)
+        assert len(manager.store.list("task") + manager.store.list("input:")) in (0, 4)
 
 
 def test_a_task_that_is_submitted_again_while_it_is_being_forgotten_stays_whole():

@@ -189,7 +189,7 @@ async def test_a_timeout_is_not_logged_under_the_name_of_the_first_agent_of_the_
     tasks, agent = TaskManager(), Scripted(lambda *_: asyncio.sleep(3600))
     await started_holding(world, agent, tasks, Task(id="t", constraints={"timeout_sec": 0.1}), 1)
     await until(lambda: "task_manager: " in caplog.text)
-    assert "WARNING  converge.coordination.task_manager: " in caplog.text
+    assert "ERROR    converge.coordination.task_manager: " in caplog.text
 
 
 async def test_a_result_that_can_never_be_stored_fails_the_task_once(

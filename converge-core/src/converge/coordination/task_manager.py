@@ -25,6 +25,7 @@ from converge.coordination._tasks.batcher import TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
 from converge.coordination._tasks.controls import Controls
 from converge.coordination._tasks.dependents import Dependents
+from converge.coordination._tasks.failures import Failures
 from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.forgetting import Forgetting
 from converge.coordination._tasks.if_busy import IfBusy
@@ -124,7 +125,8 @@ class TaskManager:
         self._terms = Terms()
         self._controls = Controls(self._tasks, self._cache, self._terms, self._clock)
         self._planner = MovePlanner(self._tasks, self._cache, self._terms, self._controls, self._clock)
-        self._writer = TaskWriter(self._tasks, self._cache, self._clock)
+        self._failures = Failures(self._tasks, self._cache, self._terms.hidden)
+        self._writer = TaskWriter(self._tasks, self._cache, self._failures, self._clock)
         self._dependents = Dependents(self._tasks, self._cache, self._writer, self._clock)
         self._admission = Admission(self._tasks, self._cache, self._writer, self._controls, self._clock)
         self._maintenance = TaskMaintenance(
@@ -525,7 +527,7 @@ class TaskManager:
                 errors[agent_id] = result
             elif (record := result.record).is_assigned:
                 pauses.append((agent_id, min(record.lease_sec / 3, self._planner.time_left(record))))
-            else:
+            elif record.is_open:  # else `Failures` reports it
                 _log.warning("%s", self._terms.hidden.for_log(record.id, record.failed_attempt()))
         shortest = dict(sorted(pauses, key=itemgetter(1), reverse=True))
         return {**shortest, **errors}

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pluggy
 
 from converge.core._deprecated import OLD_HOOKS, keep_old_names, warn_at_definition
+from converge.core._user_code import call_in_thread
 from converge.core.decisions import ClaimTask, InvokeTool, ReportTask
 from converge.core.text import did_you_mean
 from converge.plugins._hooks import PROJECT, hookspec
@@ -89,6 +90,14 @@ class LifecycleSpecs:
         """A ReportTask succeeded: the result is stored."""
 
     @hookspec
+    def converge_task_failed(self, agent: Agent, task_id: str, task: Task, error: str) -> None:
+        """A task has failed for good, in whatever way. Called in one process. `error` may quote its inputs.
+
+        `agent` is the one that held the task, if that runs here, and else the first agent of this process.
+        No agent waits for this hook, and a listener that is not `async` runs in a thread.
+        """
+
+    @hookspec
     def converge_tool_called(self, agent: Agent, outcome: Outcome) -> None:
         """An InvokeTool has finished, successfully or not; `outcome.decision` has the tool's name and parameters."""
 
@@ -152,9 +161,17 @@ class Lifecycle:
 
     async def notify(self, event: str, **what: Any) -> None:  # the arguments of the event's hook
         """Call the listeners of `event` in order. Raises only when it is cancelled."""
+        if event in self._listeners:
+            await self._notify(event, what, in_thread=False)
+
+    async def _notify(self, event: str, what: dict[str, Any], *, in_thread: bool) -> None:
         for listener in self._listeners.get(event, ()):
             try:
-                answer = listener.call(*[what[name] for name in listener.wanted])
+                arguments = [what[name] for name in listener.wanted]
+                if in_thread and not inspect.iscoroutinefunction(listener.call):
+                    answer = await self._bounded(call_in_thread("converge-hook", listener.call, *arguments))
+                else:
+                    answer = listener.call(*arguments)
                 if inspect.isawaitable(answer):
                     await self._bounded(answer)
             except asyncio.CancelledError as error:
@@ -182,9 +199,9 @@ class Lifecycle:
             elif done and isinstance(decision, ReportTask):
                 await self.notify("task_reported", agent=agent, task_id=decision.task_id, result=decision.result)
 
-    async def _bounded(self, answer: Awaitable[object]) -> None:
+    async def _bounded(self, answer: Awaitable[object]) -> object:
         async with asyncio.timeout(self._timeout):
-            await answer
+            return await answer
 
     def _failed(self, listener: _Listener, event: str, error: BaseException) -> None:
         self.failures[listener.plugin] += 1

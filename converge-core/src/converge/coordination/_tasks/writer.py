@@ -12,17 +12,20 @@ from converge.coordination.errors import UnknownTask
 from converge.core._batcher import commit_ranges
 from converge.core._store.packing import task_sizes
 from converge.core.errors import OutcomeUnknown
+from converge.core.task import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.failures import Failures
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
     from converge.core.clock import AwakeClock
 
 
 _TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
+_FAILED = TaskState.FAILED.value
 _R = TypeVar("_R")
 
 
@@ -53,7 +56,8 @@ _new_changed = partial(tuple.__new__, Changed)
 class TaskWriter:
     """Applies changes to the stored records, and then updates the cache. Thread-safe."""
 
-    def __init__(self, tasks: TaskStore, cache: TaskCache, clock: AwakeClock) -> None:
+    def __init__(self, tasks: TaskStore, cache: TaskCache, failures: Failures, clock: AwakeClock) -> None:
+        self.failures = failures
         self._tasks = tasks
         self._cache = cache
         self._clock = clock
@@ -87,6 +91,7 @@ class TaskWriter:
         results: list[Changed | Exception | None] = [None] * len(changes)
         places: list[int] = []
         writes: list[tuple[TaskRecord, int]] = []
+        failing: list[int] = []  # the places of the changes that fail a task for good
         now = self._clock.time()
         for place, (task_id, transition, arguments, _) in enumerate(changes):
             try:
@@ -98,6 +103,8 @@ class TaskWriter:
             if after is not before or not version:
                 places.append(place)
                 writes.append((after, version))
+                if after.state == _FAILED and (before.state != _FAILED or not version):
+                    failing.append(place)
             elif not is_first:
                 results[place] = Changed(before, version, stored=False)
         changed: list[tuple[TaskRecord, int]] = []
@@ -111,6 +118,9 @@ class TaskWriter:
                 results[place] = new
                 if isinstance(new, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
                     self._cache.note_unconfirmed(record)
+        if failing:  # before a caller that waits for one of them hears of it
+            outcomes = [results[place] for place in failing]
+            self.failures.report([outcome.record for outcome in outcomes if isinstance(outcome, Changed)])
         if changed:
             self._cache.note_stored(changed)
         return results

@@ -26,6 +26,7 @@ submitted again under the same id shares none with the earlier one.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
 `failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
+`task-failed:<digest>`, in the lane `failures`, asks a worker to report that a task has failed; see `Failures`.
 `retry:<digest>` says what a retry had done that was deleted before its original.
 `task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first,
 and the workflows that have joined a task.
@@ -64,6 +65,7 @@ HANDOFF: Final = "handoff "
 REFUSALS: Final = "grant-refusals:"
 CONTROL: Final = "task-control:"
 CONTROLS: Final = "controls"  # their lane
+FAILURES: Final = "failures"  # the lane of `unreported_key`
 FIND: Final = "find"
 INDEX: Final = "index"
 """The constraint that lists the fields of its inputs by which a task can be looked up."""
@@ -176,6 +178,11 @@ def find_keys(token: str, indexed: str) -> list[str]:
 def failure_key(task_id: str, submitted_at: float, attempt: int) -> str:
     """Return the key of the details of a failed attempt."""
     return f"failure:{digest(task_id, submitted_at)}:{attempt}"
+
+
+def unreported_key(task_id: str, submitted_at: float) -> str:
+    """Return the key of the record that asks a worker to report the failure of this task."""
+    return f"task-failed:{digest(task_id, submitted_at)}"
 
 
 def retry_key(task_id: str, submitted_at: float) -> str:

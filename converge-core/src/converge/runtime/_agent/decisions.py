@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,7 @@ _TURN_EVENTS = (
 )
 _CANCELLED = ": it is cancelled; nothing was stored"  # how that `ClaimLost` ends
 _UNCHECKED = "this agent holds a task with `may`, which its executor does not check; use the standard one, or a Worker"
+_NOTHING_TO_EXPLAIN = nullcontext()
 _BAD = ("failed", "refused")
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
@@ -144,7 +146,8 @@ class DecisionRunner:
         cleared = set() if self._gate is None or may_wait else self._gate.cleared
         cleared.add(id(decision))
         try:
-            outcomes: Any = await call_user_code(self._executor.execute, [decision])
+            with self._explaining([decision]):
+                outcomes: Any = await call_user_code(self._executor.execute, [decision])
         except Exception as error:  # noqa: BLE001  # an executor is a plugin; the job is told
             self._reporter.count("converge_execute_failures_total")
             outcomes = [Outcome(decision, "failed", error=describe(error))]
@@ -191,7 +194,8 @@ class DecisionRunner:
         claim = Claim._named(task_id, self._agent.id, attempt)
         fail = partial(self._tasks._move, FailMove(self._agent.id, task_id, reason, retry, claim, details=kept))
         try:
-            self._log_attempt(task_id, await self._on_store(fail), details)
+            with self._tasks._failures.explaining(self._agent.name, {task_id: details}):
+                self._log_attempt(task_id, await self._on_store(fail))
         except TaskError as error:
             _log.debug("%s", error)  # somebody else has it, or it has ended
             return False
@@ -240,7 +244,8 @@ class DecisionRunner:
             refused = (Outcome(decision, "refused", error=_UNCHECKED) for decision in unchecked.values())
             return (*await self._execute([other for other in decisions if id(other) not in unchecked]), *refused)
         try:
-            outcomes: Any = await self._run.call(self._executor.execute, decisions)
+            with self._explaining(decisions):
+                outcomes: Any = await self._run.call(self._executor.execute, decisions)
             return tuple(outcomes or ())
         except Exception as error:  # noqa: BLE001  # an executor is a plugin; the agent is told
             self._reporter.count("converge_execute_failures_total")
@@ -301,14 +306,20 @@ class DecisionRunner:
         """Return the hidden values of the tasks that `decisions` are about."""
         return self._hidden.of(*(getattr(decision, "task_id", None) for decision in decisions))
 
-    def _log_attempt(self, task_id: str, failed: FailedAttempt, details: str | None) -> None:
-        """Log a failed attempt: one line if it will be retried, and the details if not."""
-        if task_id in self._hidden.tasks:
-            failed = self._hidden.for_log(task_id, failed)
-            details = details and self._hidden.of(task_id).redact(details)
-        is_last = failed.retry_in_sec is None
-        level = logging.ERROR if is_last else logging.WARNING
-        log_with_details(_log, level, f"{self._agent.name}: {failed}", details if is_last else None)
+    def _explaining(self, decisions: Iterable[Decision]) -> AbstractContextManager[None]:
+        """Enclose the execution of `decisions`, so that the line of a task that they fail has its traceback."""
+        failing = [decision for decision in decisions if isinstance(decision, FailTask)]
+        if not failing or self._tasks is None:
+            return _NOTHING_TO_EXPLAIN
+        tracebacks = {str(decision.task_id): decision.details for decision in failing}
+        return self._tasks._failures.explaining(self._agent.name, tracebacks)
+
+    def _log_attempt(self, task_id: str, failed: FailedAttempt) -> None:
+        """Log a failed attempt that will be retried. `Failures` logs the last one."""
+        if failed.retry_in_sec is not None:
+            log_with_details(
+                _log, logging.WARNING, f"{self._agent.name}: {self._hidden.for_log(task_id, failed)}", None
+            )
 
     def _log_block(self, task_id: str, failed: FailedAttempt) -> None:
         """Log a block without the question, which may be blocked for the secret that it has."""
@@ -321,7 +332,7 @@ class DecisionRunner:
             if BLOCKED in decision._error_types[:1]:
                 self._log_block(decision.task_id, outcome.value)
             else:
-                self._log_attempt(decision.task_id, outcome.value, decision.details)
+                self._log_attempt(decision.task_id, outcome.value)
         if outcome.status not in ("refused", "failed"):
             return
         repeats = ""

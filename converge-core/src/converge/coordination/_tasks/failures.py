@@ -1,0 +1,161 @@
+"""The one place that reports a task which has failed for good: one ERROR line, and one call of each listener.
+
+Only one write can end a task, so the process that has made it reports. A process without agents, such as a command, has
+neither the workers' log nor their hooks. It leaves a record in the lane `failures`, and the worker that succeeds in
+deleting that record reports.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager
+from contextvars import Context, copy_context
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict
+
+from converge.core._hidden import HiddenValues
+from converge.core._store.lanes import LANE
+from converge.core._store.task_layout import FAILURES, unreported_key
+from converge.core._task_text import shorten_ids
+from converge.observability.logging import log_with_details
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.hidden import HiddenInputs
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+
+_AT_ONCE = 200  # in one sync, so that a backlog does not delay the renewal of claims
+_log = logging.getLogger("converge.coordination.task_manager")  # the public names that users configure
+_agent_log = logging.getLogger("converge.runtime.loop")
+
+
+class Unreported(TypedDict):
+    """The stored record of a failure that a worker still has to report."""
+
+    task: str
+    is_logged: bool
+
+
+class FailureListener(Protocol):
+    """What the agents of a process register to hear of failures."""
+
+    @property
+    def audience(self) -> object:
+        """Whom it tells. Of several listeners with one audience, only one is called."""
+
+    def add(self, record: TaskRecord) -> None:
+        """Take a failed task, in any thread, without blocking."""
+
+
+class _Explanation(NamedTuple):
+    agent_name: str
+    traceback: str | None
+    variables: Context  # those of the agent, which log records and error trackers read
+
+
+class Failures:
+    """Reports the tasks that fail through one manager, and those that other processes have left. Thread-safe."""
+
+    def __init__(self, tasks: TaskStore, cache: TaskCache, hidden: HiddenInputs) -> None:
+        self._tasks = tasks
+        self._cache = cache
+        self._hidden = hidden
+        self.listeners: list[FailureListener] = []
+        self._explanations: dict[str, _Explanation] = {}
+        self._seen = 0  # the cache's `failures_seen` when the lane was last emptied
+
+    @contextmanager
+    def explaining(self, agent_name: str, tracebacks: Mapping[str, str | None]) -> Iterator[None]:
+        """Enclose the write in which an agent fails its attempts, so that a line has its name and the traceback."""
+        for task_id, traceback in tracebacks.items():
+            self._explanations[task_id] = _Explanation(agent_name, traceback, copy_context())
+        try:
+            yield
+        finally:
+            for task_id in tracebacks:
+                self._explanations.pop(task_id, None)
+
+    def report(self, records: Sequence[TaskRecord]) -> None:
+        """Report tasks that this manager has just stored as FAILED. Never raises."""
+        left: list[TaskRecord] = []
+        for record in records:
+            if record.is_declined:
+                continue
+            if self.listeners or record.id in self._explanations:
+                self._log(record)
+                self._tell_listeners(record)
+            else:
+                left.append(record)
+        self.leave(left, is_logged=False)
+
+    def leave(self, records: Sequence[TaskRecord], *, is_logged: bool) -> None:
+        """Store failures for a worker to report. Never raises."""
+        values: dict[str, Any] = {}
+        for record in records:
+            unreported = Unreported(task=record.id, is_logged=is_logged)
+            values[unreported_key(record.id, record.submitted_at)] = {**unreported, LANE: [FAILURES, 0]}
+        try:
+            if values:
+                self._tasks.store.put_many(values)
+        except Exception as error:  # noqa: BLE001  # the tasks are stored, so the caller must not see an error
+            _log.warning("converge_task_failed will not be called for %d tasks: %s", len(records), error)
+            for record in () if is_logged else records:
+                self._log(record)
+
+    def take_left(self) -> None:
+        """Report what other processes have left, as of the last sync. Hold the lock of the cache."""
+        seen = self._cache.failures_seen
+        if seen == self._seen or not self.listeners:
+            return
+        keys = [entry.key for entry in self._tasks.lanes.read([FAILURES], _AT_ONCE)]
+        if keys:
+            self._take(keys)
+        if len(keys) < _AT_ONCE:
+            self._seen = seen
+
+    def _take(self, keys: list[str]) -> None:
+        stored: dict[str, Any] = self._tasks.store.get_many(keys)
+        left: dict[str, Unreported] = {key: value for key, (value, _) in stored.items()}
+        found = self._tasks.read_many(unreported["task"] for unreported in left.values())
+        won = self._tasks.store.delete_unchanged({key: version for key, (_, version) in stored.items()})
+        for record, _ in found.values():
+            key = unreported_key(record.id, record.submitted_at)  # another key if the id was used again
+            if key in won and record.is_dead:
+                if not left[key]["is_logged"]:
+                    self._log(record)
+                self._tell_listeners(record)
+
+    def _tell_listeners(self, record: TaskRecord) -> None:
+        by_audience = {listener.audience: listener for listener in self.listeners.copy()}
+        for listener in by_audience.values():
+            listener.add(record)
+        if not by_audience:
+            self.leave([record], is_logged=True)
+
+    def _log(self, record: TaskRecord) -> None:
+        explanation = self._explanations.pop(record.id, None)
+        try:
+            if explanation is None:
+                Context().run(self._log_plain, record)  # the caller may be the job of another task
+            else:
+                explanation.variables.run(self._log_explained, record, explanation)
+        except Exception:  # noqa: BLE001  # a program's handler may raise, but the task is stored
+            self._tasks.count("listener_failed", 1)
+
+    def _log_explained(self, record: TaskRecord, explanation: _Explanation) -> None:
+        failed = self._hidden.for_log(record.id, record.failed_attempt())
+        traceback = explanation.traceback and self._hidden.of(record.id).redact(explanation.traceback)
+        log_with_details(_agent_log, logging.ERROR, f"{explanation.agent_name}: {failed}", traceback)
+
+    def _log_plain(self, record: TaskRecord) -> None:
+        failed = record.failed_attempt()
+        if record.events()[-1].event == "timed out":  # its holder writes that, and knows which inputs are hidden
+            _log.error("%s", self._hidden.for_log(record.id, failed))
+            return
+        # The task may never have run here, so any input may be a hidden one. The line shows none.
+        names = frozenset[str]().union(*self._hidden.names.copy().values())
+        hidden = self._hidden.of(record.id, record.stands_for).plus(HiddenValues.among(record.inputs, names))
+        function = "".join(f", {name}," for name in record.required_capabilities[:1])
+        _log.error("task %s%s failed: %s", shorten_ids(record.id), function, hidden.redact(failed.reason))
