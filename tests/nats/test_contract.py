@@ -25,7 +25,9 @@ class TestNatsTransport(TransportContract):
     patience = 30.0
 
     @pytest.fixture
-    def medium(self, server: LocalNats, options: NatsOptions) -> OpenMedium:
+    def medium(self, server: LocalNats, options: NatsOptions, monkeypatch: pytest.MonkeyPatch) -> OpenMedium:
+        monkeypatch.setattr("converge.network.transport.nats._link._REJOIN_SEC", 0)  # its outages lose no mailbox
+
         async def inject(agent_id: str, frame: bytes) -> None:
             async with await nats.connect(server.url) as client:
                 await client.jetstream().publish(f"converge.{options.namespace}.mail.{agent_id}.somebody", frame)

@@ -16,7 +16,7 @@ from nats.aio.client import Client
 from converge.network.transport.nats._options import connect_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Awaitable, Callable, Collection
 
     from nats.aio.msg import Msg
     from nats.aio.subscription import Subscription
@@ -28,6 +28,7 @@ _RETRY_SEC = 0.2
 _PING_SEC = 3  # a server that has vanished is left after three pings
 _NO_JETSTREAM = {10039, 10076}  # for the account; on the server
 _TEMPORARY = {10008, 10009, 10059, 10118}  # no leader; not the leader; the stream is missing; it is offline
+_UNAVAILABLE = _TEMPORARY | _NO_JETSTREAM
 _log = logging.getLogger("converge.network.transport.nats")
 
 
@@ -56,12 +57,28 @@ class Connection:
         self._is_closed = True
         self._failing_since: float | None = None
         self._last_error: Exception | None = None  # that the client has reported since the last answer
+        self._epoch = 0  # without the reconnects of the present client
+        self.down_since: float | None = None
+        """The Unix time of the first failure since JetStream has last answered."""
+
+    @property
+    def epoch(self) -> int:
+        """A number that grows whenever NATS may have lost data, and so may give out a sequence number again."""
+        # nats-py counts a reconnect before it takes requests, but calls back only afterwards.
+        return self._epoch + self._client.stats["reconnects"]
+
+    def begin_epoch(self) -> None:
+        """Act as after a reconnect, because NATS has lost data."""
+        self._epoch += 1
+        self._announce_change()
 
     async def open(self) -> None:
         """Connect, unless it is connected or reconnecting. After a server's error, nats-py does not reconnect."""
-        if self._client.is_connected or self._client.is_reconnecting:
+        is_on_its_way = self._client.is_reconnecting or self._client.is_connecting  # the latter, if the server hangs
+        if self._client.is_connected or is_on_its_way:
             return
         arguments = await asyncio.to_thread(connect_arguments, self._options)
+        self._epoch = self.epoch + 1
         self._client, self._connect_by = Client(), time.monotonic() + self._options.timeout_sec
         self._is_closed = False
         try:
@@ -118,30 +135,51 @@ class Connection:
         return await self.request(f"$JS.API.{call}", json.dumps(body).encode(), absent=absent)
 
     async def request(
-        self, subject: str, data: bytes, headers: dict[str, str] | None = None, *, absent: Collection[int] = ()
+        self,
+        subject: str,
+        data: bytes,
+        headers: dict[str, str] | None = None,
+        *,
+        absent: Collection[int] = (),
+        may_retry: Callable[[], Awaitable[bool]] | None = None,
     ) -> dict[str, Any] | None:
-        """Like `api`, for any subject that JetStream answers. Retries until NATS has failed for `timeout_sec`."""
+        """Like `api`, for any subject that JetStream answers. Retries until NATS has failed for `timeout_sec`.
+
+        `may_retry` is asked before each retry. If it says no, the result is None.
+        """
         began = self._failing_since or time.monotonic()  # so that queued requests do not each wait that long
         while True:
+            self._check_size(data, headers)
             try:
                 reply = await self._client.request(subject, data, _REQUEST_SEC, headers=headers)
-            except errors.MaxPayloadError:
-                raise TooLarge(f"NATS takes no message of {len(data)} bytes; raise its max_payload") from None
             except (errors.Error, OSError) as error:
                 failure = self._last_error or error
             else:
                 answer: dict[str, Any] = json.loads(reply.data)
                 problem = answer.get("error", {})
                 failure = Refused(problem.get("err_code", 0), problem.get("description", ""))
-                if failure.code in absent or failure.code not in _TEMPORARY:
+                if failure.code in absent or failure.code not in _UNAVAILABLE:
+                    self.down_since = None
                     self._failing_since = self._last_error = None
                     if problem and failure.code not in absent:
                         raise failure
                     return None if problem else answer
             self._failing_since = self._failing_since or began
+            self.down_since = self.down_since or time.time()
             if self._is_closed or time.monotonic() - began >= self._options.timeout_sec:
                 raise self._explained(failure)
             await asyncio.sleep(_RETRY_SEC)
+            if may_retry is not None and not await may_retry():
+                return None
+
+    def _check_size(self, data: bytes, headers: dict[str, str] | None) -> None:
+        """Raise `TooLarge`. nats-py does not count the headers, but the server does, and then closes the connection."""
+        size = len(data)
+        if headers is not None:
+            lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+            size += len(f"NATS/1.0\r\n{lines}\r\n")
+        if size > self._client.max_payload:
+            raise TooLarge(f"NATS takes no message of {size} bytes; raise its max_payload")
 
     async def _check_jetstream(self) -> None:
         try:
@@ -155,6 +193,8 @@ class Connection:
 
     async def _on_error(self, error: Exception) -> None:
         """End the first connect, which nats-py would repeat for ever, or else log the start of an outage."""
+        if not self._client.is_connected:
+            self.down_since = self.down_since or time.time()
         if self._connect_by is not None and not self._client.is_connected and not self._client.is_reconnecting:
             if error is self._last_error:  # nats-py reports what this has just raised
                 raise error
@@ -168,6 +208,9 @@ class Connection:
 
     async def _on_reconnect(self) -> None:
         self._failing_since = None
+        self._announce_change()
+
+    def _announce_change(self) -> None:
         for listener in self._listeners:
             listener()
         self._on_change()

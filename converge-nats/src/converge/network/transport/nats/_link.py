@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from converge.network.transport.nats._options import NatsOptions
 
 _SWEEP_SEC = 30.0
+_PROBE_SEC = 2.0  # so that an idle process too notices a server that hangs, or has lost data
+_REJOIN_SEC = 3.0  # by then, the other processes have reconnected and renewed their mailboxes
 _RETRY_SEC = 1.0
 _log = logging.getLogger("converge.network.transport.nats")
 
@@ -45,6 +47,8 @@ class Link:
         self._job: asyncio.Task[None] | None = None  # runs while it is open
         self._known: set[str] = set()  # the mailboxes that were found since the last sweep
         self._reported: set[str] = set()  # the full ones that were logged since then
+        self._epoch = 0  # the last in which the streams were found
+        self._rejoined_at = 0.0  # from when the mailboxes of that epoch count as complete, by the monotonic clock
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
@@ -76,14 +80,37 @@ class Link:
                 self._failure = error if isinstance(error, ConnectionError) else earlier_failure
                 await self.connection.close()
                 raise
+            self._epoch = self.connection.epoch
             self._job = asyncio.create_task(self._maintain(), name="converge-nats")
 
     async def has_box(self, box: str) -> bool:
         """Return whether there is such a mailbox."""
-        if box not in self._known and await self.streams.entry(ALL, box) is None:
-            return False
+        while box not in self._known and await self.streams.entry(ALL, box) is None:
+            if not await self._wait_for_rejoins():
+                return False
         self._known.add(box)
         return True
+
+    async def members(self, group: str) -> list[str]:
+        """Return the mailboxes in a group."""
+        while True:
+            boxes = await self.streams.members(group)
+            if not await self._wait_for_rejoins():
+                return boxes
+
+    async def _wait_for_rejoins(self) -> bool:
+        """Wait while running agents may lack a mailbox, lost or expired in an outage. Return whether it has waited."""
+        self._note_epoch()
+        seconds = self._rejoined_at - time.monotonic()
+        if seconds <= 0:
+            return False
+        await asyncio.sleep(seconds)
+        return True
+
+    def _note_epoch(self) -> None:
+        if self._epoch != self.connection.epoch:
+            self._epoch = self.connection.epoch
+            self._rejoined_at = time.monotonic() + _REJOIN_SEC
 
     async def report_full(self, box: str) -> None:
         """Log that a mailbox had no room for its copy of a message, at most once between two sweeps."""
@@ -97,17 +124,24 @@ class Link:
 
     async def _maintain(self) -> None:
         renewed_at, is_failing = time.monotonic(), False
+        swept_at = time.monotonic()
+        sweep_sec = min(_SWEEP_SEC, self._renew_sec / 2)
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(_SWEEP_SEC, self._renew_sec / 2)):
+                async with asyncio.timeout(min(_PROBE_SEC, sweep_sec)):
                     await self._has_reconnected.wait()
             try:
+                await self.connection.open()
+                is_intact = await self.streams.probe()
                 # A server may have come back without its data.
-                if self._has_reconnected.is_set() or time.monotonic() - renewed_at >= self._renew_sec:
+                may_have_lost = not is_intact or self._has_reconnected.is_set()
+                if may_have_lost or time.monotonic() - renewed_at >= self._renew_sec:
                     self._has_reconnected.clear()
                     await self._renew()
                     renewed_at = time.monotonic()
-                await self._sweep()
+                if time.monotonic() - swept_at >= sweep_sec:
+                    await self._sweep()
+                    swept_at = time.monotonic()
                 is_failing = False
             except Exception as error:  # noqa: BLE001  # without this job, the mailboxes would expire
                 level = logging.DEBUG if is_failing else logging.WARNING
@@ -117,8 +151,8 @@ class Link:
                 await asyncio.sleep(_RETRY_SEC)
 
     async def _renew(self) -> None:
-        await self.connection.open()
         await self.streams.create()
+        self._note_epoch()
         for renew in [*self.agents]:
             await renew()
 

@@ -105,6 +105,8 @@ class Reader:
         return item
 
     async def _take(self, item: Item) -> None:
+        if item in self.unfinished:  # a new epoch reads the mailbox from its start
+            return
         if item.message is None:
             await self._streams.delete(item)
             self.inbox.put(item, item.sender)  # `receive` reports it

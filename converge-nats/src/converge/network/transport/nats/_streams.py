@@ -11,15 +11,21 @@ A mailbox is a subject and not a consumer: a replicated consumer is a Raft group
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import re
 from base64 import b64decode
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import field, frozen
 
 from converge.core.errors import MessageDecodeError
 from converge.core.message import Message, new_id
 from converge.network.transport.nats._connection import Refused
+from converge.network.transport.nats._losses import LossDetector
+from converge.network.transport.nats._sizes import size_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -37,20 +43,23 @@ _ALREADY_DELETED = {10043, 10057}
 _NO_STREAM = {10059}
 _TOO_FEW_SERVERS = {10005, 10023, 10074}
 _NOT_STORED = 10077
+_SIZE_REQUIRED = 10113
+_NO_STORAGE = {10002, 10047}  # in the account; in the account or on the server
 _NANOSECONDS = 10**9
 _log = logging.getLogger("converge.network.transport.nats")
 
 
-class Item(NamedTuple):
-    """A message in a mailbox. `message` is None if `frame` is not one. `stream` tells recreated streams apart."""
+@frozen
+class Item:
+    """A message in a mailbox. `message` is None if `frame` is not one. `epoch` is that in which it was fetched."""
 
-    stream: str
+    epoch: int = field(eq=False)
     sequence: int
     box: str
     sender: str
     stored_at: float
     frame: bytes
-    message: Message | None
+    message: Message | None = field(eq=False)
 
 
 def token_of(text: str) -> str:
@@ -65,6 +74,10 @@ def digest_of(message: Message) -> str:
     return token_of(f"{message.sender}\0{message.id}")
 
 
+def _time_of(stored: dict[str, Any]) -> float:
+    return datetime.fromisoformat(stored["time"]).timestamp()
+
+
 class Streams:
     """The operations on the streams. Each raises `ConnectionError` when NATS has failed for too long."""
 
@@ -76,8 +89,16 @@ class Streams:
             name if options.namespace is None else f"{name}_{options.namespace}" for name in ("MAIL", "BOXES", "READ")
         )
         self._created = ""  # when the stream of the mail was made
+        self._losses = LossDetector(self._mail, connection.begin_epoch)
         self.retention_sec = options.retention_sec
         """The longest retention that a process has asked for."""
+
+    async def probe(self) -> bool:
+        """Return whether the stream of the mail is still the one that `create` has found. Logs a loss of messages."""
+        check_last = self._losses.begin_check()
+        found = await self._connection.api(f"STREAM.INFO.{self._mail}", {}, absent=_NO_STREAM)
+        check_last(0 if found is None else found["state"]["last_seq"])
+        return found is not None and found["created"] == self._created
 
     async def create(self) -> None:
         """Create the streams that are missing, and raise the limits of the others to those of the options."""
@@ -91,7 +112,10 @@ class Streams:
             discard_new_per_subject=True,
             republish={"src": f"{self._prefix}.mail.>", "dest": f"{self._prefix}.bell.>", "headers_only": True},
         )
+        if self._created not in ("", mail["created"]):
+            self._connection.begin_epoch()
         self._created = mail["created"]
+        self._losses.note(mail["state"]["last_seq"])
         self.retention_sec = mail["config"]["max_age"] / 2 / _NANOSECONDS
         await self._create(self._boxes, "box", max_age=retention * 3 // 2, max_msgs_per_subject=1)
         await self._create(self._read, "read", max_age=retention, max_msgs_per_subject=1)
@@ -102,7 +126,7 @@ class Streams:
         advice = f"replicas = {replicas} needs a cluster of {replicas} running servers; start them, or lower it"
         try:
             found = await self._connection.api(f"STREAM.INFO.{name}", {}, absent=_NO_STREAM)
-            found = found or await self._connection.api(f"STREAM.CREATE.{name}", wanted)
+            found = found or await self._configure("CREATE", kind, wanted)
             assert found is not None  # no error counts as absent
             config = found["config"]
             if config.get("subjects") != subjects:
@@ -117,12 +141,33 @@ class Streams:
                 )
                 _log.warning(text, name)
             if config | limits != config:
-                await self._connection.api(f"STREAM.UPDATE.{name}", config | limits)
+                await self._configure("UPDATE", kind, config | limits, used_bytes=found["state"]["bytes"])
         except Refused as error:
             if error.code not in _TOO_FEW_SERVERS or replicas == 1:
                 raise
             raise ConnectionError(f"{error}; {advice}") from None
         return found | {"config": config | limits}
+
+    async def _configure(
+        self, verb: str, kind: str, config: dict[str, Any], *, used_bytes: int = 0
+    ) -> dict[str, Any] | None:
+        """Create or update a stream. It gets a size only if the account demands one."""
+        name = config["name"]
+        call = partial(self._connection.api, f"STREAM.{verb}.{name}")
+        try:
+            return await call(config)
+        except Refused as error:
+            if error.code != _SIZE_REQUIRED:
+                raise
+        account = await self._connection.api("INFO", {}) or {}
+        size = max(size_of(kind, account, config["num_replicas"]), used_bytes)  # less would drop messages
+        try:
+            return await call(config | {"max_bytes": size})
+        except Refused as error:
+            if error.code not in _NO_STORAGE:
+                raise
+            advice = "raise the storage limit of the account or the server, or shrink other streams"
+            raise ConnectionError(f"{error}; the stream {name} has to reserve {size} bytes, so {advice}") from None
 
     # Mail
 
@@ -133,6 +178,7 @@ class Streams:
     async def post(self, box: str, sender: str, frame: bytes) -> bool:
         """Store a frame in a mailbox. Return False if that holds `maxsize` messages of this sender."""
         once = {"Nats-Msg-Id": new_id()}  # a retry stores no second copy
+        check_last = self._losses.begin_check()
         try:
             answer = await self._connection.request(f"{self._prefix}.mail.{box}.{sender}", frame, once)
         except Refused as error:
@@ -141,32 +187,43 @@ class Streams:
             raise
         if answer and answer.get("duplicate"):  # the server that stored it may have failed before it rang
             await self._connection.notify(f"{self._prefix}.bell.{box}.{sender}")
+        elif answer:
+            check_last(answer["seq"] - 1)
+            self._losses.note(answer["seq"])
         return True
 
     async def items(self, box: str, after: Item | None = None) -> AsyncIterator[Item]:
-        """Yield the items of a mailbox, oldest first; for the box `*`, those of all."""
+        """Yield the items of a mailbox, oldest first; for the box `*`, those of all. A new epoch starts over."""
         while True:
-            stream = self._created
-            first = after.sequence + 1 if after is not None and after.stream == stream else 1
+            epoch = self._connection.epoch
+            first = after.sequence + 1 if after is not None and after.epoch == epoch else 1
             found = await self._get(self._mail, seq=first, next_by_subj=f"{self._prefix}.mail.{box}.*")
+            if epoch != self._connection.epoch:
+                continue
             if found is None:
                 return
+            self._losses.note(found["seq"])
             frame = b64decode(found.get("data", ""))
             try:
                 message = Message.from_bytes(frame)
             except MessageDecodeError:
                 message = None
             owner, sender = found["subject"].split(".")[-2:]
-            stored_at = datetime.fromisoformat(found["time"]).timestamp()
-            after = Item(stream, found["seq"], owner, sender, stored_at, frame, message)
+            after = Item(epoch, found["seq"], owner, sender, _time_of(found), frame, message)
             yield after
 
     async def delete(self, item: Item) -> bool:
         """Delete an item. Return False if it was gone."""
-        if item.stream != self._created:  # its number now belongs to another message
+        is_stored = partial(self._is_stored, item)  # after an outage, its number may belong to another message
+        if item.epoch != self._connection.epoch and not await is_stored():
             return False
-        body = {"seq": item.sequence, "no_erase": True}
-        return await self._connection.api(f"STREAM.MSG.DELETE.{self._mail}", body, absent=_ALREADY_DELETED) is not None
+        subject = f"$JS.API.STREAM.MSG.DELETE.{self._mail}"
+        body = json.dumps({"seq": item.sequence, "no_erase": True}).encode()
+        return await self._connection.request(subject, body, absent=_ALREADY_DELETED, may_retry=is_stored) is not None
+
+    async def _is_stored(self, item: Item) -> bool:
+        found = await self._get(self._mail, seq=item.sequence)
+        return found is not None and _time_of(found) == item.stored_at
 
     async def mark_read(self, box: str, message: Message) -> None:
         """Remember for `retention_sec` that the agent of `box` has acknowledged a message."""

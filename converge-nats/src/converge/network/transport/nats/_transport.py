@@ -67,6 +67,10 @@ class NatsTransport(Transport):
         self._link = cast("Link", shared.setdefault(self._options, self._link))
 
     @property
+    def down_since(self) -> float | None:
+        return None if self._reader is None else self._link.connection.down_since
+
+    @property
     def waiting(self) -> int:
         return 0 if self._reader is None else len(self._reader.inbox)
 
@@ -79,8 +83,8 @@ class NatsTransport(Transport):
             stack.push_async_callback(link.connection.stop_listening, reader.bell.ring)
             await link.connection.listen(link.streams.bell_of(self._box), reader.bell.ring)
             await self._renew()
-            link.agents[self._renew] = self.counters
-            stack.callback(link.agents.pop, self._renew, None)
+            link.agents[self._maintain] = self.counters
+            stack.callback(link.agents.pop, self._maintain, None)
             stack.push_async_callback(cancel, asyncio.create_task(reader.run(), name="converge-nats-reader"))
             self._reader, self._started = reader, stack.pop_all()
 
@@ -104,6 +108,10 @@ class NatsTransport(Transport):
         self.subscriptions.discard(topic)
         if self._reader is not None:
             await self._renew()
+
+    async def _maintain(self) -> None:
+        await self._renew()
+        await self.acknowledge([])  # what an outage has left over would be handled again after a restart
 
     async def _renew(self) -> None:
         async with self._renewing:
@@ -138,8 +146,8 @@ class NatsTransport(Transport):
         return None
 
     async def _send_copies(self, message: Message, frame: bytes) -> str | None:
-        streams, groups = self._link.streams, [_group_of(topic) for topic in message.topics] or [ALL]
-        audience = [*{box for group in groups for box in await streams.members(group)} - {self._box}]
+        groups = [_group_of(topic) for topic in message.topics] or [ALL]
+        audience = [*{box for group in groups for box in await self._link.members(group)} - {self._box}]
         if not audience:
             self.counters["no_subscriber" if message.topics else "no_audience"] += 1
             return None
