@@ -106,7 +106,8 @@ class AppTopic(Generic[_E]):
 
         Raises `TypeError` for an event of another type, `ValueError` or `Undeliverable` for one that is too large, and
         the errors of the store and the transport. Once a subscriber may have the event, it waits for a store that is
-        down, and logs the transport's errors. A call that is cancelled may have published the event.
+        down, and logs the transport's errors. A call that is cancelled may have published the event. In the body of a
+        workflow, this also waits for a transport that is down.
         """
         try:
             payload = {"event": self._type.to_plain(event)}

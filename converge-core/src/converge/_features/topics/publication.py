@@ -17,10 +17,13 @@ from converge.core._user_code import describe
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.message import Message
 from converge.core.store import VersionedStore, versioned
+from converge.core.tools import current_call
+from converge.network._outages import OutageWait, may_have_arrived
 from converge.observability.tracing import is_tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractAsyncContextManager
 
     from converge._features.topics.subscriptions import Subscription
     from converge.coordination.task_manager import TaskManager
@@ -35,7 +38,7 @@ _log = logging.getLogger("converge.app._topics")
 class Publication:
     """Delivers the event in the unsigned `message`, for `agent`. `read_subscriptions` may block on the store.
 
-    With `is_step`, a run before a crash may have stored the tasks already.
+    With `is_step`, a run before a crash may have stored the tasks already, and it waits for a transport that is down.
     """
 
     def __init__(
@@ -54,6 +57,7 @@ class Publication:
         self._message = message
         self._read_subscriptions = read_subscriptions
         self._is_step = is_step
+        self._outage = OutageWait.of(self._network, f"task {current_call().task_id}") if is_step else None
         self._tasks: list[Task] = []  # one for each subscription, once those are read
 
     async def deliver(self) -> None:
@@ -70,7 +74,8 @@ class Publication:
         if self._tasks:
             await self._send_after_tasks(message)
         else:
-            await self._send(message)
+            async with self._limited(asyncio.timeout(None), None):
+                await self._send(message)
 
     # -- the message
 
@@ -92,7 +97,7 @@ class Publication:
         """Send the message, and raise nothing but a cancellation."""
         timeout = asyncio.timeout(_SEND_TIMEOUT_SEC)
         try:
-            async with timeout:
+            async with self._limited(timeout, _SEND_TIMEOUT_SEC):
                 await self._send(message)
         except asyncio.CancelledError:
             self._report_unsent("publish was cancelled")
@@ -100,12 +105,16 @@ class Publication:
         except Exception as error:  # noqa: BLE001  # the tasks are stored
             self._report_unsent(f"timed out after {_SEND_TIMEOUT_SEC:g} s" if timeout.expired() else describe(error))
 
+    def _limited(self, limit: asyncio.Timeout, seconds: float | None) -> AbstractAsyncContextManager[object]:
+        """Return `limit`. In a step, an outage is logged as it begins, and does not count."""
+        return limit if self._outage is None else self._outage.extending(limit, seconds)
+
     async def _send(self, message: Message) -> None:
         """Send the message. Raises only if it has reached nobody."""
         try:
-            await self._network.send(message)
+            await (self._outage or self._network).send(message)
         except Exception as error:
-            if not _may_have_arrived(error):
+            if not may_have_arrived(error):
                 raise
             await self._send_again(message)
 
@@ -193,9 +202,3 @@ class Publication:
 def _has_transactions(store: VersionedStore) -> bool:
     """Return whether it writes several tasks in one commit. The inherited method writes one after the other."""
     return type(store).compare_and_set_many is not VersionedStore.compare_and_set_many
-
-
-def _may_have_arrived(error: Exception) -> bool:
-    """Return whether a send that raised `error` may have reached a subscriber; see `Transport.send`."""
-    lost_reply = OutcomeUnknown | TimeoutError | ConnectionResetError
-    return isinstance(error, lost_reply) or isinstance(error.__cause__, OutcomeUnknown)
