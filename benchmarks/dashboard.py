@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import gc
 import subprocess
 import sys
@@ -21,14 +22,17 @@ from urllib.parse import quote, urlsplit
 from _incident import MATCHES, SEARCH, filled
 from figures import Figure, compare, header, report, summary
 
+from converge.app import App, tool
 from converge.application import named_store
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.dashboard._pages import Pages
+from converge.extensions.llm import ChatMessage, LLMAgent, Reply, ScriptedProvider, ToolCall, Usage
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from converge.core.store import Store
 
@@ -47,14 +51,22 @@ PAGES = (
     "start",
 )
 GROWING_PAGES = {  # each with a text that it must have
-    "now": "has expired",
     "tasks": "All <small>",
     "task?id=turn-0": "Timeline",
     "agents": "Who works on what",
     "sessions": "Question 19",
     "session?name=ann": "20 turns",
-    "start": "Schedules",
 }
+FINDING_PAGES = {  # likewise; by these a person finds a task
+    "now": "has expired",
+    "tasks?sort=cost": "Research",
+    "tasks?sort=duration": "ran</small>",
+    "agent?name=scout": "look_up",
+    "agent?name=order": "This page covers",
+    "agent?name=nobody": "none of the latest",
+    "start": "Last started",
+}
+MAX_FINDING_GROWTH = 1.5
 SMALL = 10_000
 MAX_MEGABYTES = 150
 
@@ -169,25 +181,69 @@ def chat(store: Store) -> None:
             tasks.report("support", turn.id, f"**Answer** {number}")
 
 
+def research(store: Store) -> None:
+    """Have an agent spend money and call a tool in 100 tasks, and a schedule run."""
+    app = App(store)
+    has_ticked = asyncio.Event()
+
+    @tool
+    async def look_up() -> str:
+        """Look something up."""
+        return "found"
+
+    def reply(messages: Sequence[ChatMessage]) -> Reply:
+        calls = () if messages[-1].role == "tool" else (ToolCall("call", "look_up", {}),)
+        return Reply("Done.", calls, Usage(input_tokens=1_000, output_tokens=100))
+
+    budget = {"input_price": 3, "output_price": 15, "requests_per_minute": 10_000}
+    scout = app.add("scout", LLMAgent, ScriptedProvider(reply), tools=[look_up], budget=budget, concurrency=10)
+
+    @app.every(2)
+    async def tick() -> None:
+        has_ticked.set()
+
+    async def run() -> None:
+        async with app.workers():
+            await asyncio.gather(*(scout.ask(f"Research {number}") for number in range(100)))
+            has_ticked.clear()
+            await has_ticked.wait()
+
+    asyncio.run(run())
+
+
+def list_needs(store: Store) -> float:
+    """Milliseconds for the list of needs, with a new view."""
+    began = time.perf_counter()
+    if not StoreView(store, open_limit=1_000).needs():
+        raise RuntimeError("an incident has no needs")
+    return (time.perf_counter() - began) * 1000
+
+
 def growth(kind: str, count: int, keep: Path | None) -> Iterator[Figure]:
     with ExitStack() as stack:
         names = [stack.enter_context(filled(kind, size, keep)) for size in (count, SMALL)]
         stores = [stack.enter_context(named_store(name).open(create=False)) for name in names]
         for store in stores:
+            research(store)
             chat(store)
         servers = [stack.enter_context(serving(name)) for name in names]
 
         def show(page: str, side: int) -> float:
-            return page_after_a_write(stores[side], servers[side][1], page, GROWING_PAGES[page])
+            text = (GROWING_PAGES | FINDING_PAGES)[page]
+            again = f"&again={time.time()}" if "sort=" in page else ""  # so that all tasks are measured anew
+            return page_after_a_write(stores[side], servers[side][1], page + again, text)
 
         def search(side: int) -> float:
             page = f"tasks?q={quote(SEARCH)}&again={time.time()}"  # a new search, not the result of the last one
             return page_after_a_write(stores[side], servers[side][1], page, f"All <small>{MATCHES}<")
 
         sizes = f"{count:,} against {SMALL:,}"
-        for page in GROWING_PAGES:
+        large, small = (partial(list_needs, store) for store in stores)
+        yield compare(f"{kind}: the list of needs, {sizes}", MAX_FINDING_GROWTH, 9, large, small, at_most=True)
+        for page in FINDING_PAGES | GROWING_PAGES:
+            bar = MAX_FINDING_GROWTH if page in FINDING_PAGES else 2
             yield compare(
-                f"{kind}: {page}, {sizes}", 2, 9, partial(show, page, 0), partial(show, page, 1), at_most=True
+                f"{kind}: {page}, {sizes}", bar, 9, partial(show, page, 0), partial(show, page, 1), at_most=True
             )
         yield compare(f"{kind}: indexed search, {sizes}", 2, 9, lambda: search(0), lambda: search(1), at_most=True)
         pid, link = servers[0]

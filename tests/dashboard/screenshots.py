@@ -21,6 +21,7 @@ SHOTS = [  # file, page, its heading, the part to show, what to open, width, col
     ("now", "now", "need you", "main", None, 1040, "light"),
     ("task", "task?id={failed}", "order", "[data-key=timeline]", "[data-kind=model] summary", 1040, "dark"),
     ("chat", "session?name=ann", "ann", "main", None, 860, "light"),
+    ("agent", "agent?name=billing", "billing", "[data-key=cost]", None, 860, "light"),
     ("map", "agents", "Agents", "[data-key=map]", None, 860, "light"),
     ("approvals", "approvals", "Approvals", "main", None, 390, "light"),
 ]

@@ -2,20 +2,143 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from itertools import pairwise
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.observability._spending import money_last_hour
+from converge.coordination._tasks.family import Family
+from converge.core._lineage import journal_id
+from converge.core._store.updates import scan
+from converge.inspection._conversation import journal_entries, replies_in
+from converge.inspection._tool_calls import Call, calls_in, summarize
+from converge.observability._spending import money_last_hour, money_rates
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.inspection._summaries import TaskSummary
     from converge.inspection._view import StoreView
+
+_MAX_SUMMED = 300  # tasks of a tree, as in `StoreView.describe_work`
+_MAX_KEPT = 5_000  # tasks
+_STARTS = ("claimed", "started", "resumed", "restarted")
+_SCHEDULE = "schedule:"
+
+
+class _Work(NamedTuple):
+    """What one journal records. `cost` is None if no model call has a price."""
+
+    cost: float | None
+    calls: list[Call]
 
 
 class Activity:
-    """Measures the work in the store of `view`, as of its last refresh. For one thread at a time."""
+    """Measures the work in the store of `view`. It never writes, and is for the thread that uses the view.
+
+    Keep it as long as the view: it reads a task again only while that runs, or after it has changed. Money is in
+    US dollars, or in the unit of the prices that a program gives. Methods raise what the store raises.
+    """
 
     def __init__(self, view: StoreView) -> None:
         self._view = view
+        # Both are by the id of a task and the time of its latest event.
+        self._work: dict[tuple[str, float], _Work] = {}
+        self._tree_costs: dict[tuple[str, float], float | None] = {}
 
     def money_last_hour(self) -> dict[str, float]:
         """Return what each agent has spent in the last hour, by name, the largest amount first."""
         return money_last_hour(self._view.store, self._view.now)
+
+    def money_chart(self, *, last_hour: bool = False) -> list[dict[str, float]]:
+        """Return the `money_per_hour` of all agents from the start (`at`) of each hour of the last day.
+
+        With `last_hour`, there is a point for each minute of that hour. The last point has only the money so far.
+        """
+        rates = money_rates(self._view.store, self._view.now, last_hour=last_hour)
+        return [{"at": at, "money_per_hour": rate} for at, rate in rates.items()]
+
+    def cost(self, task: TaskSummary, *, subtasks: bool = True) -> float | None:
+        """Return what the recorded model calls of a task have cost so far, or None if none has a price.
+
+        With `subtasks`, it adds up the first 300 tasks of the tree.
+        """
+        if not subtasks:
+            return self._work_of(task._record).cost
+        key = (task.id, task.changed_at)
+        if key in self._tree_costs:
+            return self._tree_costs[key]
+        tree = self._tree_of(task._record)
+        total = _sum_known(self._work_of(record).cost for record in _latest_copies(tree))
+        if not any(record.is_open for record in tree):
+            _keep(self._tree_costs, key, total)
+        return total
+
+    def run_sec(self, task: TaskSummary) -> float | None:
+        """Return for how long workers have held a task in the attempts of its history, or None if none has."""
+        events = task.events()
+        runs = [end.at - start.at for start, end in pairwise(events) if start.event in _STARTS]
+        if task.state == "assigned":
+            runs.append(self._view.now - task.changed_at)
+        return max(0.0, sum(runs)) if runs else None
+
+    def tools(self, tasks: Iterable[TaskSummary]) -> list[dict[str, Any]]:
+        """Return a row for each tool, or step of a workflow, that these tasks have called, the slowest first.
+
+        It has the `name`, the number of `calls` and `failures`, `p95_sec`, `slowest_sec`, and the ids of the
+        `slowest_task` and of the latest `failed_task`. Each of the last four is None without such a call.
+        """
+        records = _latest_copies(task._record for task in tasks)
+        return summarize(call for record in records for call in self._work_of(record).calls)
+
+    def schedules(self) -> list[dict[str, Any]]:
+        """Return the `name`, the Unix time `next_at` and the id of the `last_task` of each `@app.every`, soonest first.
+
+        `next_at` is in the past if no worker runs the schedule. `last_task` is None before its first run.
+        """
+        rows = []
+        for key, stored in scan(self._view.store, _SCHEDULE):
+            match stored:
+                case {"next": float(next_at), "task": str(task_id)} if next_at:  # 0 once a deploy has removed it
+                    rows.append({"name": key.removeprefix(_SCHEDULE), "next_at": next_at, "last_task": task_id or None})
+        return sorted(rows, key=itemgetter("next_at", "name"))
+
+    def _tree_of(self, root: TaskRecord) -> list[TaskRecord]:
+        tasks = self._view._tasks
+        tree = [root]
+        for record in tree:  # it grows meanwhile
+            room = _MAX_SUMMED - len(tree)
+            if room and record.attempt:
+                tree += [child for child, _ in tasks.read_each(Family(tasks).children(record)[:room])]
+        return tree
+
+    def _work_of(self, record: TaskRecord) -> _Work:
+        key = (record.id, record.ended_at)
+        if key in self._work:
+            return self._work[key]
+        journal = journal_id(record.id, record.constraints)
+        may_have_begun = record.attempt or journal != record.id
+        entries = journal_entries(self._view.store, journal) if may_have_begun else []
+        cost = _sum_known(reply["cost"] for reply in replies_in(entries))
+        whole = self._view._whole([record])[0] if entries and record.input_bytes else record  # for its objective
+        work = _Work(cost, [*calls_in(entries, whole, self._view.now)])
+        if not record.is_assigned:
+            _keep(self._work, key, work)
+        return work
+
+
+def _latest_copies(records: Iterable[TaskRecord]) -> Iterable[TaskRecord]:
+    """Return one task for each journal. A retry shares that of the task which it resumes."""
+    in_order = sorted(records, key=lambda record: record.submitted_at)
+    return {journal_id(record.id, record.constraints): record for record in in_order}.values()
+
+
+def _sum_known(costs: Iterable[float | None]) -> float | None:
+    known = [cost for cost in costs if cost is not None]
+    return sum(known) if known else None
+
+
+def _keep(kept: dict[tuple[str, float], Any], key: tuple[str, float], value: object) -> None:
+    if len(kept) >= _MAX_KEPT:
+        kept.clear()
+    kept[key] = value

@@ -134,3 +134,16 @@ def money_last_hour(store: VersionedStore, now: float) -> dict[str, float]:
     """Return the money of each name that has spent any in the hour before `now`, the largest amount first."""
     spent = [(name, history.spent_since(now - _HOUR_SEC)) for name, history in read_money(store).items()]
     return {name: money for name, money in sorted(spent, key=itemgetter(1), reverse=True) if money > 0}
+
+
+def money_rates(store: VersionedStore, now: float, *, last_hour: bool) -> dict[int, float]:
+    """Return the money per hour of all names in each hour of the last day, or minute of the last hour, by its start."""
+    period = _MINUTE_SEC if last_hour else _HOUR_SEC
+    span = _HOUR_SEC if last_hour else _DAY_SEC
+    end = int(now - now % period) + period
+    histories = [history for history in read_money(store).values() if history.spent_since(end - span)]
+    rates = {}
+    for start in range(end - span, end, period):
+        spent = sum(history.spent_since(start) - history.spent_since(start + period) for history in histories)
+        rates[start] = spent * _HOUR_SEC / period
+    return rates

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from converge.dashboard._map import draw_map
 from converge.dashboard._now import pauses_only
-from converge.inspection import Level, StoreView, TaskSummary
+from converge.inspection import Activity, Level, StoreView, TaskSummary
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -36,8 +36,16 @@ def agents_page(view: StoreView, history: int) -> dict[str, Any]:
         "running": {agent.id for node in nodes for agent in node.agents},
         "lanes": sorted(bars.items(), key=lambda lane: (view.name(lane[0]), lane[0])),
         "complete_since": complete_since if complete_since > view.now - _SLOTS * _SLOT_SEC else None,
+        "spending": _spending(view),
         "drawn": draw_map(view, tasks),
     }
+
+
+def _spending(view: StoreView) -> list[dict[str, Any]]:
+    """The rows of `StoreView.spending` with the money of the `last_hour`. Who spends most now comes first."""
+    last_hour = Activity(view).money_last_hour()
+    rows = [row | {"last_hour": last_hour.get(row["name"], 0.0)} for row in view.spending()]
+    return sorted(rows, key=lambda row: (-row["last_hour"], -row["requests"]))
 
 
 def _by_holder(tasks: Iterable[TaskSummary]) -> defaultdict[str | None, list[TaskSummary]]:

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.dashboard._charts import DAY_SEC, HOUR_SEC, charts
+from converge.dashboard._money import money_chart
 from converge.inspection import Level, Need, Reason, Selector, StoreView, TaskSummary, Time
 from converge.ops import selector_text
 
@@ -56,6 +57,7 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
             each for each in controls if not each.name or (each.kind == "pause" and not pauses_only(each, "name"))
         ],
         "charts": charts(view.chart(last_hour=not is_day), view.now, DAY_SEC if is_day else HOUR_SEC),
+        "money": money_chart(view, is_day=is_day),
         "is_day": is_day,
         "polls": view.describe_polls(limit=0),
     }

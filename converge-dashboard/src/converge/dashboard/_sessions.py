@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from markdown_it import MarkdownIt
@@ -13,10 +13,11 @@ from converge.dashboard._timeline import Timeline, function_of, is_handoff
 from converge.inspection import Selector
 
 if TYPE_CHECKING:
-    from converge.inspection import StoreView, TaskSummary
+    from converge.inspection import StoreView, TaskSubmitter, TaskSummary
 
 _MAX_TURNS = 200
 _TRANSFER = "transfer_to_"  # begins the name of a tool that hands a conversation over
+_MAX_SAMPLED = 10  # tasks of one name; large inputs cost a read each
 _MAX_CACHED = 2_000  # turns
 
 
@@ -41,14 +42,15 @@ class _Events(NamedTuple):
 class Sessions:
     """Reads the sessions of `view`, and remembers the turns that have ended. For one thread at a time."""
 
-    def __init__(self, view: StoreView) -> None:
+    def __init__(self, view: StoreView, submitter: TaskSubmitter) -> None:
         self._view = view
+        self._submitter = submitter  # only asked for parameters
         self._ended: dict[tuple[str, float], _Events] = {}  # by the id of the task and the time of its end
 
     def recent(self) -> list[TaskSummary]:
-        """Return the latest turn of each session among the open and the recent tasks, newest first."""
+        """Return the latest turn of each conversation among the open and the recent tasks, newest first."""
         latest: dict[str, TaskSummary] = {}
-        for task in self._view.tasks():
+        for task in self._turns_among([task for task in self._view.tasks() if task.session is not None]):
             if task.session is not None and not is_handoff(task) and not task.is_cleanup:
                 latest.setdefault(task.session, task)
         return [*latest.values()]
@@ -58,7 +60,8 @@ class Sessions:
         view = self._view
         found = view.select(Selector(session=name)) if name else ()
         # A retry stands for the turn that it repeats, and has its model calls.
-        tasks = [task for task in found if view.status(task) != "retried" and not task.is_cleanup]
+        in_session = [task for task in found if view.status(task) != "retried" and not task.is_cleanup]
+        tasks = self._turns_among(in_session)
         tasks.sort(key=lambda task: task.events()[0].at)
         if len(self._ended) > _MAX_CACHED:
             self._ended.clear()
@@ -70,7 +73,25 @@ class Sessions:
                 self._ended[task.id, task.changed_at] = happened
             turns.append((task, happened, timeline if task.is_open else None))
             total.update(happened.usage)
-        return {"name": name, "turns": turns, "total": total, "omitted": len(tasks) - len(turns)}
+        calls = len(in_session) - len(tasks)
+        return {"name": name, "turns": turns, "total": total, "omitted": len(tasks) - len(turns), "calls": calls}
+
+    def _turns_among(self, tasks: list[TaskSummary]) -> list[TaskSummary]:
+        """Leave out the calls of functions, whose session only makes them run one after the other."""
+        by_name = defaultdict(list)
+        for task in tasks:
+            by_name[function_of(task)].append(task)
+        agents = {name for name, own in by_name.items() if self._is_agent(name, own)}
+        return [task for task in tasks if function_of(task) in agents]
+
+    def _is_agent(self, name: str, tasks: list[TaskSummary]) -> bool:
+        # The objective of a call is the name of its function. But a customer, too, may just say "billing".
+        if any(task.objective not in task.required_capabilities for task in tasks[:_MAX_SAMPLED]):
+            return True
+        try:
+            return self._submitter.schema(name) is None
+        except LookupError:  # no worker offers it
+            return False
 
 
 def _events_of(timeline: Timeline) -> _Events:

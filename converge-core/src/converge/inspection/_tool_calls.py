@@ -1,0 +1,122 @@
+"""The tool calls of an agent, or the steps of a workflow, as a journal records them."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from converge.inspection._conversation import replies_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge.coordination._journal import Entry
+    from converge.coordination._tasks.record import TaskRecord
+
+_PERCENTILE = 0.95
+_OPENAI_FAILURE = "An error occurred while running the tool."  # the Agents SDK returns this in place of an exception
+
+
+class Call(NamedTuple):
+    """One call that has begun. `seconds` is None if the journal does not tell."""
+
+    name: str
+    task_id: str
+    began_at: float
+    seconds: float | None
+    has_failed: bool
+
+
+def calls_in(entries: list[Entry], task: TaskRecord, now: float) -> Iterator[Call]:
+    """Yield the calls in the journal of `task`. One that still runs has taken the time until `now`."""
+    is_function = task.objective in task.required_capabilities
+    asked_for = {call["name"] for reply in replies_in(entries) for call in reply["tool_calls"]}
+    for step in _begun_steps(entries):
+        match step.get("result"):
+            case {"records": list(), "timed_tools": list(timed)}:  # LangGraph runs its tools inside the step of a node
+                for name, began_at, seconds, has_failed, *_ in timed:
+                    yield Call(name, task.id, began_at, seconds, has_failed)
+            case {"status": "refused", "value": None} | {"value": {"kind": "approval_required"}}:
+                pass
+            case {"status": str(), "value": _, "error": _}:
+                yield from _runs_of(step, task, now)
+            case _ if is_function or step["name"] in asked_for:  # an agent's other steps are its own machinery
+                yield from _runs_of(step, task, now)
+
+
+def summarize(calls: Iterable[Call]) -> list[dict[str, Any]]:
+    """Return the rows of `Activity.tools`."""
+    by_name = defaultdict(list)
+    for call in calls:
+        by_name[call.name].append(call)
+    rows = [_row(name, own) for name, own in sorted(by_name.items())]
+    return sorted(rows, key=lambda row: -(row["p95_sec"] or 0))
+
+
+def _row(name: str, calls: list[Call]) -> dict[str, Any]:
+    timed = sorted((call.seconds, call.task_id) for call in calls if call.seconds is not None)
+    failed = [(call.began_at, call.task_id) for call in calls if call.has_failed]
+    slowest_sec, slowest_task = timed[-1] if timed else (None, None)
+    return {
+        "name": name,
+        "calls": len(calls),
+        "failures": len(failed),
+        "p95_sec": timed[math.ceil(_PERCENTILE * len(timed)) - 1][0] if timed else None,
+        "slowest_sec": slowest_sec,
+        "slowest_task": slowest_task,
+        "failed_task": max(failed)[1] if failed else None,
+    }
+
+
+def _begun_steps(entries: list[Entry]) -> list[Entry]:
+    """Return the steps, each from its approval on. The subtask of a tool that only delegates takes its place."""
+    steps: list[Entry] = []
+    unapproved = defaultdict[str, deque["Entry"]](deque)
+    delegating: Entry | None = None
+    for entry in entries:
+        match entry:
+            case {"kind": "step", "name": str(name), "at": float(), "asks": True}:
+                unapproved[name].append(entry)
+            case {"kind": "step", "name": str(), "at": float()}:
+                steps.append({**entry})
+            case {"kind": "approval", "name": str(name)} if unapproved[name]:
+                step = unapproved[name].popleft()
+                if "result" in entry:
+                    steps.append(step | {"at": entry["ended_at"]})
+            case {"kind": "task", "at": float()} if delegating is not None:
+                del delegating["ended_at"]
+                delegating.update(entry, name=delegating["name"], result=None)
+                delegating = None
+        match steps:
+            case [*_, {"result": {"value": {"$delegated": _}}, "ended_at": _}]:
+                delegating = steps[-1]
+    return steps
+
+
+def _runs_of(step: Entry, task: TaskRecord, now: float) -> Iterator[Call]:
+    """Yield the run of a step, after the failed one that a retry of its task has repeated."""
+    untimed = Call(step["name"], task.id, step["at"], seconds=None, has_failed=False)
+    if "last_failure" in step:
+        yield untimed._replace(has_failed=True)
+    if step.get("again"):  # the journal has only the start of the first run
+        if "ended_at" in step:
+            yield untimed._replace(has_failed=_has_failed(step))
+    elif "ended_at" in step:
+        yield untimed._replace(seconds=max(0.0, step["ended_at"] - step["at"]), has_failed=_has_failed(step))
+    elif step.get("cancelled") or task.is_pending:
+        yield untimed
+    else:
+        until = now if task.is_open else task.ended_at
+        yield untimed._replace(seconds=max(0.0, until - step["at"]), has_failed=task.is_dead)
+
+
+def _has_failed(step: Entry) -> bool:
+    match step.get("result"):
+        case {"status": "failed", "value": None, "error": _}:
+            return True
+        case {"status": "done", "value": {"kind": "model_retry" | "tool_failed" | "validation_error"}}:  # Pydantic AI
+            return True
+        case {"status": "done", "value": {"sent": str(text)}}:
+            return text.startswith(_OPENAI_FAILURE)
+    return "error" in step
