@@ -14,6 +14,7 @@ import threading
 from collections import Counter
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import copy
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
@@ -50,6 +51,7 @@ from converge.coordination._tasks.retries import Retries, RetryOptions
 from converge.coordination._tasks.rules import IF_BUSY
 from converge.coordination._tasks.runs import Runs
 from converge.coordination._tasks.store import TaskStore, id_of
+from converge.coordination._tasks.suspects import Suspects
 from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised, stored_ids
@@ -124,13 +126,14 @@ class TaskManager:
         self._cache = TaskCache(self._tasks, self._clock)
         self._terms = Terms()
         self._controls = Controls(self._tasks, self._cache, self._terms, self._clock)
-        self._planner = MovePlanner(self._tasks, self._cache, self._terms, self._controls, self._clock)
         self._failures = Failures(self._tasks, self._cache, self._terms.hidden)
         self._writer = TaskWriter(self._tasks, self._cache, self._failures, self._clock)
+        self._suspects = Suspects(self._cache, self._writer, self._clock)
+        self._planner = MovePlanner(self._tasks, self._cache, self._terms, self._controls, self._suspects, self._clock)
         self._dependents = Dependents(self._tasks, self._cache, self._writer, self._clock)
         self._admission = Admission(self._tasks, self._cache, self._writer, self._controls, self._clock)
         self._maintenance = TaskMaintenance(
-            self._tasks, self._cache, self._writer, self._dependents, self._admission, self._clock
+            self._tasks, self._cache, self._writer, self._dependents, self._admission, self._suspects, self._clock
         )
         self._family = Family(self._tasks)
         runs = Runs(self._tasks)
@@ -586,7 +589,8 @@ class TaskManager:
         """
         with self._synced() as cache:
             orphans = [held.record for held in cache.timers.held_by(agent_id) if not cache.claims.holds(held.record)]
-        return self._release([each for each in orphans if not each.is_awarded], TaskRecord.lose_process)
+        lose_process = partial(TaskRecord.lose_process, signal=self._terms.last_signal)
+        return self._release([each for each in orphans if not each.is_awarded], lose_process)
 
     # -- ended tasks
 
@@ -832,6 +836,8 @@ class TaskManager:
                 lock = self._claiming  # or a second thread of the agent could take over what the first is claiming
         with lock:
             changed = self._apply(changes, submitted) if changes else []
+            if self._suspects.trials and lock is self._claiming:
+                self._suspects.note_stored()
         for place, start in starts.items():
             if isinstance(move := moves[place], Exchange):
                 end = start + len(move.results) + len(move.wanted_ids)
@@ -977,6 +983,8 @@ class TaskManager:
         if not agent_id:
             return Filter(pool_ids, capabilities, topics)
         kind, accepts = self._terms.journal_kinds.get(agent_id), self._terms.accepts.get(agent_id)
+        if self._suspects.keeps_others_out and agent_id in self._suspects.agents:
+            accepts = _accept_none
         return AgentFilter(pool_ids, capabilities, topics, kind, self._controls.allows_function, accepts)
 
     def _offers(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
@@ -1076,6 +1084,10 @@ class TaskManager:
     def _count(self, name: str, number: int = 1) -> None:
         with self._lock:
             self.counters[name] += number
+
+
+def _accept_none(_pool_id: str | None, _required: Collection[str]) -> bool:
+    return False
 
 
 def _has_if_busy(move: Move | Exchange) -> bool:

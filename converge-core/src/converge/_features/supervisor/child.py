@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import threading
+from collections.abc import Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -29,10 +30,11 @@ from converge.application.config import load_config
 from converge.core._store.format import NewerFormat
 from converge.core.errors import ConvergeError
 from converge.plugins import PluginError
+from converge.runtime._deaths import Deaths, earlier_deaths
 from converge.runtime.errors import AgentFailed, ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator
 
     from converge.application._health import ProcessMonitor
     from converge.application._program_config import ProgramConfig
@@ -73,6 +75,9 @@ class ChildOptions:
     on_terminal: bool
     output_readers: list[int]
     """The read ends of its output pipes. While it holds them, `print` cannot fail a task when the parent is killed."""
+    died_at: Sequence[float] = ()
+    last_signal: str | None = None
+    """With `died_at`, the `Deaths` of the processes before it."""
 
     def to_json(self) -> str:
         """Return the options as the value of `OPTIONS_VARIABLE`."""
@@ -128,6 +133,7 @@ async def _run(options: ChildOptions, config: Config, request: StopRequest) -> N
             answering.cancel()
             await asyncio.wait({answering})
 
+    earlier_deaths.set(Deaths(options.died_at, options.last_signal))
     application = Application(config, options.process, watch)
     application._grace_sec = lambda: 0.0 if no_grace.is_set() else signal_grace(config.run.grace_sec)
     await application.run(stop=stop)

@@ -24,6 +24,7 @@ from converge._features.supervisor.child import (
     ChildOptions,
 )
 from converge._features.supervisor.reports import ReportClient, merge_reports
+from converge._features.supervisor.restarts import counting_deaths
 from converge._features.supervisor.runs import LeaseThread
 from converge.application._health import Report
 from converge.application._keys import members, run_lock
@@ -35,6 +36,7 @@ from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
 from converge.core._user_code import backoff, call_in_thread
 from converge.observability.metrics import MetricsCollector
+from converge.runtime._deaths import Deaths, earlier_deaths
 from converge.runtime._work.watch import place_in, watch_loop
 from converge.runtime.errors import ConfigError, ProcessFailed
 
@@ -98,7 +100,8 @@ async def run(
             )
             application._grace_sec = grace_sec
             application._plugins = plugins  # they have the store of the lease, in case the server is full
-            with watch_loop() as application._loop_watch:
+            with watch_loop() as application._loop_watch, counting_deaths(config.state) as deaths:
+                earlier_deaths.set(deaths)
                 return await application.run(on_progress, stop)
         members(config)  # creates the keys, so that the children only read them
         async with AsyncExitStack() as stack:
@@ -230,9 +233,11 @@ class _Supervisor:
         the others from being done.
         """
         now, failures = asyncio.get_running_loop().time, 0
+        deaths = Deaths()
         while not self._stopping.is_set():
             began = now()
-            code = await process.run(self._options, self._stopping)
+            options = partial(self._options, died_at=deaths.times, last_signal=deaths.last_signal)
+            code = await process.run(options, self._stopping)
             if code == 0 or self._stopping.is_set():
                 process.is_done = True
                 return
@@ -243,6 +248,7 @@ class _Supervisor:
             failures = 1 if now() - began > _BACKOFF_RESET_SEC else failures + 1
             if not process.has_started and failures >= _MAX_STARTS:
                 raise ProcessFailed(process.ended(code, f"before its agents had started, {failures} times in a row"))
+            deaths = deaths.plus_one(_signal_name(-code) if code < 0 else f"exit code {code}")
             pause = backoff(failures, _MAX_PAUSE_SEC)
             _log.warning("%s", process.ended(code, f"and starts again in {pause:.1f} s"))
             self._metrics.inc("converge_process_restarts_total")
@@ -284,8 +290,7 @@ class _Process:
 
     def ended(self, code: int, what: str) -> str:
         """Record the exit and what happens next, and return that as a sentence."""
-        signals = {number.value: number.name for number in signal.Signals}
-        how = f"signal {signals.get(-code, -code)}" if code < 0 else f"exit code {code}"
+        how = f"signal {_signal_name(-code)}" if code < 0 else f"exit code {code}"
         last = f"; its last line was: {self._last_line}" if self._last_line else ""
         self._state = f"ended with {how} {what}{last}"
         return f"process {self.number} {self._state}"
@@ -407,6 +412,11 @@ class _Process:
         stack = await _stack(child, lifeline)
         self._state = f"has not answered for {checks * CHECK_INTERVAL_SEC:.0f} s{place_in(stack)}"
         return f"{self._state}\n{stack}"
+
+
+def _signal_name(number: int) -> str:
+    names = {known.value: known.name for known in signal.Signals}
+    return names.get(number, str(number))
 
 
 async def _has_begun(lifeline: socket.socket) -> bool:

@@ -22,6 +22,7 @@ from converge.coordination._tasks.moves import (
 )
 from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import ASSIGNED, PENDING, Claim, Fence, TaskRecord
+from converge.coordination._tasks.suspects import SUSPECT_CRASHES, Suspects
 from converge.coordination._tasks.writer import Change, Changed, new_change
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
 from converge.core._grants.chain import GRANTS
@@ -44,7 +45,16 @@ _CONDITIONS = frozenset({"journal_kind", "depends_on", "not_before", "finish_by"
 class MovePlanner:
     """Chooses the transition for each move, given the claims made here and the other tasks. It stores nothing."""
 
-    def __init__(self, tasks: TaskStore, cache: TaskCache, terms: Terms, controls: Controls, clock: AwakeClock) -> None:
+    def __init__(
+        self,
+        tasks: TaskStore,
+        cache: TaskCache,
+        terms: Terms,
+        controls: Controls,
+        suspects: Suspects,
+        clock: AwakeClock,
+    ) -> None:
+        self._suspects = suspects
         self._tasks = tasks
         self._cache = cache
         self._terms = terms
@@ -190,7 +200,8 @@ class MovePlanner:
             record = self._with_grants_of_original(record)
         if record.state == PENDING and not record.rules.has_conditions and _CONDITIONS.isdisjoint(record.__dict__):
             adopted = self._terms.adopt(record, agent_id)
-            if adopted is record and not self._controls.active:  # as for most tasks, nothing below applies
+            is_usual = adopted is record and record.attempt < SUSPECT_CRASHES
+            if is_usual and not self._controls.active:  # as for most tasks, nothing below applies
                 fits = wanted is ANYTHING or wanted.takes(record)
                 return record.claim(agent_id, now, self._terms.place) if fits else record
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
@@ -218,7 +229,9 @@ class MovePlanner:
         if fits and self._controls.active and (record.is_pending or is_due):
             fits = self._controls.try_start(adopted)
         claimed = adopted.try_claim(agent_id, now, fits=fits, is_expired=is_due, place=self._terms.place)
-        return record if claimed is adopted else claimed
+        if claimed is adopted:
+            return record
+        return claimed if record.attempt < SUSPECT_CRASHES else self._suspects.admit(record, claimed, now)
 
     def _with_grants_of_original(self, copy: TaskRecord) -> TaskRecord:
         """Return a retry or a cleanup with the grants that a program of 0.4 has dropped when it made that copy.

@@ -59,6 +59,8 @@ class Terms:
         self.hidden = HiddenInputs()
         self.place = host_and_build()
         """The host and the build of this process."""
+        self.last_signal: str | None = None
+        """What has ended the process that this one replaces, if that is known."""
         self.version = 0
         self._offered = lru_cache(1024)(self._offer)
 
