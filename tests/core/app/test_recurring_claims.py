@@ -2,11 +2,13 @@
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
-from converge.app import App, emit
+from converge.app import App, emit, sleep
 from converge.coordination._journal import JournalLog
 from converge.coordination.errors import ClaimLost
 from converge.coordination.task_manager import TaskManager
@@ -136,3 +138,52 @@ def test_a_page_of_a_forgotten_task_is_not_part_of_the_new_journal():
     resumed = JournalLog(store, "t")
     assert resumed.fence("t", 2)
     assert resumed.calls == {"first": {"result": "new"}}
+
+
+def plain_echo(text: str, folder: str) -> str:
+    """The old call ends as soon as the new one has begun."""
+    Path(folder, text).touch()
+    while not Path(folder, "new").exists():
+        time.sleep(0.01)
+    return text
+
+
+@pytest.mark.parametrize("place", ["thread", pytest.param("process", marks=pytest.mark.soak)])
+async def test_a_plain_function_gets_the_result_of_its_new_claim(tmp_path, place):
+    def in_thread(text: str, folder: str) -> str:  # no other process can import it
+        return plain_echo(text, folder)
+
+    def plain_call(text):
+        return Task("t", "echo", {"text": text, "folder": str(tmp_path)}, required_capabilities=["echo"])
+
+    app = App()
+    echo = app.task(name="echo")(in_thread if place == "thread" else plain_echo)
+    async with app:
+        app.tasks.submit(plain_call("old"))
+        await until((tmp_path / "old").exists)
+        replace(app.tasks.store, plain_call("new"))
+        assert await echo.handle("t") == "new"
+
+
+async def test_a_workflow_replays_only_the_steps_of_its_new_claim(converge_sandbox):
+    app = App()
+
+    @app.step
+    async def say(text: str, seconds: int) -> str:
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            await asyncio.sleep(1 if text == "old" else 0)
+        return text
+
+    @app.workflow
+    async def echo(text: str) -> list[str]:
+        said = [await say(text, 0), await say(text, 5)]
+        await sleep("nap", 600)
+        return said
+
+    async with app:
+        app.tasks.submit(call("old"))
+        await asyncio.sleep(3)
+        replace(app.tasks.store, call("new"))
+        assert await echo.handle("t") == ["new", "new"]
