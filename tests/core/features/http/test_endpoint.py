@@ -188,6 +188,7 @@ async def test_a_task_is_counted_once_however_many_processes_there_are(tmp_path:
                 added = sum(map(float, ended))
         assert added == 20
         assert metric(text, 'converge_task_oldest_pending_seconds{kind="wait"}') > 0
+        assert metric(text, 'converge_needs{kind="failed"}') == 0
 
 
 @pytest.mark.parametrize(("name", "problem"), [("SIGSTOP", "does not answer"), ("SIGKILL", "")])

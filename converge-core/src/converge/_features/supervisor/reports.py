@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 REPORT_TIMEOUT_SEC: Final = 0.8
 """A child process that takes longer to report counts as hanging."""
 
-_STORE_METRICS = re.compile(r"(converge)_(tasks|task_oldest_pending_seconds|function_\w+)")
+_STORE_METRICS = re.compile(r"(converge)_(needs|tasks|task_oldest_pending_seconds|function_\w+)")
 """Store-wide metrics. Every process reports the same values, so a run shows them once."""
 _MAX_LINE_BYTES = 4 * 1024 * 1024
 _log = logging.getLogger("converge.application._health")
