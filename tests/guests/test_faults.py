@@ -13,8 +13,9 @@ import httpx2
 import pytest
 
 from converge.app import App, TaskFailed
+from converge.core._store.updates import scan
 from converge.core.errors import StoreUnavailable
-from converge.core.task import TaskState
+from converge.core.task import Task, TaskState
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.guests import _connection, _invitations, guest
 from converge.guests._connection import Connection
@@ -236,6 +237,21 @@ async def test_a_guest_that_restarts_cancels_what_the_host_has_withdrawn(host, o
         async with host.visit((lab := Lab(own_store)).app, invitation):
             await until(lambda: not own_store.list("guests.job:"))
             assert lab.app.tasks.get_task(task_id).state is TaskState.CANCELLED
+
+
+async def test_a_new_task_with_the_id_of_a_forgotten_one_gets_an_ask_of_its_own(host, own_store):
+    lab = Lab(own_store)
+    async with App(host.store) as app, host.visit(lab.app, host.invite("lab")):
+        handle = guest("lab", app).submit("slow")
+        await until(lambda: lab.begun)
+        old = app.tasks.get_task(handle.id)
+        (key,) = host.store.list(ASK)
+        old_ask_id = host.store.get(key)["id"]
+        app.tasks.cancel_task(old.id)
+        app.tasks.forget(old.id)
+        app.tasks.submit(Task(old.id, old.objective, old.inputs, required_capabilities=old.required_capabilities))
+        await until(lambda: {ask["id"] for _, ask in scan(host.store, ASK)} - {old_ask_id})
+        app.tasks.cancel_task(old.id)
 
 
 # -- outages

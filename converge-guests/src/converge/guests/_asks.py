@@ -77,6 +77,8 @@ class Asks:
             events = self._tasks.history(ask.about)
         except UnknownTask:
             return "void"
+        if not self._store.versions_of([ask.receipt]):  # deleted with its task, whose id a new task has now
+            return "void"
         last = events[-1]
         since = [event for event in events if event.attempt >= ask.attempt] + [last]
         if any(event.event in _ENDS_ATTEMPT or (event.event == "released" and event.reason) for event in since):

@@ -324,6 +324,23 @@ async def test_what_was_approved_for_one_attempt_does_not_touch_the_next(world: 
     assert given["task_manager"].get_task("rent").state.value == "assigned"
 
 
+async def test_a_report_that_waits_does_not_land_on_a_new_task_of_the_same_id(world: World, bank: Bank) -> None:
+    store = MemoryStore()
+    given = options(store, bank, "ReportTask")
+    tasks = given["task_manager"]
+    tasks.submit(Task("rent", "May"))
+    agent = Scripted([ClaimTask("rent"), ReportTask("rent", "May is paid")])
+    await world.started(agent, **given)
+    await until(lambda: bool(Approvals(store).waiting()))
+    Approvals(store).approve(Approvals(store).waiting()[0].id, by="carol")
+    tasks.cancel_task("rent")
+    tasks.forget("rent")
+    tasks.submit(Task("rent", "June"))
+    assert tasks.claim(agent.id, "rent").attempt == 1
+    await until(lambda: not Approvals(store).of_agent(agent.id))
+    assert tasks.get_task("rent").state.value == "assigned"
+
+
 async def test_a_request_outlives_an_attempt_that_has_completed_its_task(world: World, bank: Bank) -> None:
     store = MemoryStore()
     tasks = TaskManager(store)

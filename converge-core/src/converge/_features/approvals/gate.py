@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from converge._features.approvals.approvals import Approvals
 from converge._features.approvals.record import DECISIONS, ApprovalState, decision_from_plain, why_refused
 from converge.coordination.errors import ApprovalRefused
+from converge.core._claim_id import ClaimId, claim_id
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
 from converge.core.decisions import (
@@ -60,6 +61,7 @@ class ApprovalGate:
         self._tasks, self._always = tasks, ApprovalPolicy(always)
         self._tools = ToolRegistry() if tools is None else tools
         self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
+        self._claim_ids: dict[str, ClaimId] = {}  # by approval, whose record has only the attempt's number
         self._allowed: list[Decision] = []  # approved, and being executed now
         self.cleared: set[int] = set()
         """The ids of the decision objects whose approval a journal has dealt with."""
@@ -109,28 +111,29 @@ class ApprovalGate:
 
                 if (outcome := hold_answer(self.approvals, self.policy, self.agent_id, decision)) is not None:
                     return outcome
-            task_id, attempt = self._attempt_of(name, decision)
+            task_id, claim = self._claim_of(name, decision)
             approval_id = self.approvals.ask(
                 self.agent_id,
                 decision,
                 timeout_sec=self.policy.timeout_sec,
                 needs=self.policy.needs,
                 task_id=task_id,
-                attempt=attempt,
+                attempt=None if claim is None else claim[0],
             )
         except (ApprovalRefused, TypeError, ValueError) as error:
             return Outcome(decision, "refused", error=f"it needs approval and cannot wait for it: {error}")
-        if attempt is not None:
-            self._attempts.add((task_id, attempt))
+        if claim is not None:
+            self._attempts.add((task_id, claim[0]))
+            self._claim_ids.setdefault(approval_id, claim)
         return Outcome(decision, "waiting", value=approval_id)
 
-    def _attempt_of(self, name: str, decision: Decision) -> tuple[str | None, int | None]:
-        """Return a decision's task and attempt: the task that it names, or else the only one that the agent holds."""
+    def _claim_of(self, name: str, decision: Decision) -> tuple[str | None, ClaimId | None]:
+        """Return a decision's task and claim: the task that it names, or else the only one that the agent holds."""
         if self._tasks is None:
             return None, None
         if isinstance(decision, ClaimTask):
             return decision.task_id, None
-        held = {task.id: task.attempt for task in self._tasks.list_held_tasks(self.agent_id)}
+        held = {task.id: claim_id(task) for task in self._tasks.list_held_tasks(self.agent_id)}
         named: str | None = getattr(decision, "task_id", None)
         if named in held:
             return named, held[named]
@@ -142,10 +145,14 @@ class ApprovalGate:
         """Return whether the attempt of `record` has ended without completing its task. Reads the store."""
         if self._tasks is None or record.task_id is None or record.attempt is None:
             return False
-        task = self._tasks.get_task(record.task_id)
-        if task is None or (task.assigned_to, task.attempt) != (self.agent_id, record.attempt):
+        found = self._tasks._tasks.read_many([record.task_id])
+        if not found:
             return True
-        return task.state not in (TaskState.ASSIGNED, TaskState.COMPLETED)
+        task, _ = found[record.task_id]
+        claim = self._claim_ids.get(record.id, record.attempt)
+        if task.assigned_to != self.agent_id or not task.is_latest_claim(claim):
+            return True
+        return TaskState(task.state) not in (TaskState.ASSIGNED, TaskState.COMPLETED)
 
     def is_waiting(self) -> bool:
         """Return whether a person still has to answer for this agent."""
@@ -176,6 +183,8 @@ class ApprovalGate:
             elif record.is_open:
                 record = await on_store(self.approvals.expire, record.id)
             outcome = await self._settled(record, execute, on_store)
+            if record.standing is not ApprovalState.WAITING:
+                self._claim_ids.pop(record.id, None)
             # A refused report fails its task, which may be in a later attempt by now.
             if outcome is not None and not (is_lost and isinstance(outcome.decision, _ENDINGS)):
                 self._outcomes[record.id] = outcome

@@ -17,6 +17,7 @@ from converge.coordination._journal import MARK, Entry, JournalLog
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import ClaimLost
+from converge.core._claim_id import claim_id
 from converge.core._lineage import journal_id
 from converge.core.plain import repack
 
@@ -104,7 +105,7 @@ class JournalWriter:
 
     def _holds_task(self) -> bool:
         found = self.tasks._tasks.read_many([self._task.id])
-        return any(record.is_assigned and record.attempt == self._task.attempt for record, _ in found.values())
+        return any(record.is_assigned and record.is_latest_claim(claim_id(self._task)) for record, _ in found.values())
 
     async def ended_task(self, task_id: str) -> tuple[Task, float] | None:
         """Return a task and the Unix time of its end, if it has ended. Branches that ask together share one read."""
@@ -176,7 +177,7 @@ class JournalWriter:
         if self._error or not await self.on_store(log.restart, task.id, task.attempt, restarted, os.urandom(8).hex()):
             raise self._error or self._replaced()
         await self.on_store(log.drop_old_pages)
-        await self.on_store(self.tasks._change, task.id, TaskRecord.restart, task.assigned_to, task.attempt)
+        await self.on_store(self.tasks._change, task.id, TaskRecord.restart, task.assigned_to, claim_id(task))
 
     async def flush(self) -> None:
         """Wait until all that was added is stored. Raises `CancelledError` if it never will be."""
@@ -227,7 +228,9 @@ class JournalWriter:
         task = self._task
         for mark in (slot for slot, _ in page if slot.startswith((_CLEANUP, _COMPENSATE, _UNDOS))):
             if mark.startswith(_UNDOS):
-                await self.on_store(self.tasks._change, task.id, TaskRecord.note_undos, task.assigned_to, task.attempt)
+                await self.on_store(
+                    self.tasks._change, task.id, TaskRecord.note_undos, task.assigned_to, claim_id(task)
+                )
             else:
                 action = "clean" if mark.startswith(_CLEANUP) else "compensate"
                 await self.on_store(self.tasks._dependents.add, action, [(task.id, task.id)])
@@ -267,7 +270,7 @@ class JournalWriter:
         known = self.tasks._tasks.last_known(task.id)
         if known is not None and known[0].journal_kind == kind:
             return
-        change = Change(task.id, TaskRecord.begin_journal, (task.assigned_to, task.attempt, kind))
+        change = Change(task.id, TaskRecord.begin_journal, (task.assigned_to, claim_id(task), kind))
         if self.tasks.blocking:
             await self.attempt.context.node.tasks(self.tasks)._task_changes.add(change)
         else:
@@ -278,7 +281,7 @@ class JournalWriter:
         known = self.tasks._tasks.last_known(task.id)
         if known is None or known[0].lost_attempts > 0:
             with suppress(ClaimLost):
-                self.tasks._change(task.id, TaskRecord.resume, task.assigned_to, task.attempt)
+                self.tasks._change(task.id, TaskRecord.resume, task.assigned_to, claim_id(task))
 
 
 def needs_replay(log: JournalLog, ended_id: str, ended: TaskRecord | None) -> bool:
