@@ -14,6 +14,7 @@ from converge.dashboard._pages import Pages
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Activity, StoreView, unreadable_records
 from converge.inspection._costs import costliest_open_task
+from converge.runtime._deaths import Deaths, earlier_deaths
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.dashboard.lab import Lab
 from tests.dashboard.scene import KEY, serving
@@ -179,6 +180,23 @@ async def test_schedules_show_their_last_start_and_outcome_also_after_they_have_
     declared, stored = shown(lab, "start").split("Stored schedules")
     assert re.search(r"backup is due since.*Last started at Failed", declared)
     assert re.search(r"Due since.*Last started at .* completed it in 10 s", stored)
+
+
+async def test_a_schedule_whose_task_hangs_promises_no_next_run(lab):
+    @lab.app.every(60, concurrency=1)
+    async def backup() -> None:
+        await asyncio.Event().wait()
+
+    async with lab.app.workers():
+        await asyncio.sleep(300)
+        assert "backup misses its times until its last task ends" in shown(lab, "start")
+
+
+async def test_the_page_of_a_dying_process_names_the_signal(lab):
+    earlier_deaths.set(Deaths().plus_one("SIGKILL").plus_one("SIGSEGV"))
+    async with lab.app.workers():
+        await asyncio.sleep(30)
+        assert "has died 2 times in 10 minutes, last with SIGSEGV" in shown(lab, "agents")
 
 
 async def test_words_are_found_at_the_end_of_a_long_answer():

@@ -109,6 +109,7 @@ async def test_each_way_to_fail_is_reported_once(converge_sandbox, caplog, cause
         cause(tasks)
     (line,) = errors_in(caplog)
     assert text in line.getMessage()
+    assert line.task_id == "t"
     assert "4111" not in caplog.text
     assert listener.heard == [("t", tasks.get_task("t").error)]
     assert not tasks.store.list("task-failed:")

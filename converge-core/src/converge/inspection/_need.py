@@ -42,6 +42,6 @@ def safe_name(name: object) -> str:
     return _NOT_IN_A_NAME.sub("?", str(name)[:_MAX_NAME_LENGTH])
 
 
-def page(name: str, **query: str) -> str:
+def page(name: str, /, **query: str) -> str:
     """Return the link of a page in the dashboard."""
     return f"#/{name}?{urlencode(query)}" if query else f"#/{name}"

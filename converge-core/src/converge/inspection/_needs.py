@@ -42,8 +42,13 @@ _WHY_STUCK: Final = {
     "expired": "a lease has expired, and no agent takes over",
     "idle": "its agent shows no sign of work",
 }
-# By the last event of a task that has failed without an exception.
-_WHY_FAILED: Final = {"failed": "an error", "expired": "a lost worker", "overdue": "a missed deadline"}
+# By the type of the exception, or else by the last event of the task.
+_WHY_FAILED: Final = {
+    "failed": "an error",
+    "expired": "its process died or hung",
+    "overdue": "a missed deadline",
+    "ToolFailed": "ToolFailed, which may also come from a model or a limit",
+}
 _log = logging.getLogger(__name__)
 
 

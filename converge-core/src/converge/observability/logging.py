@@ -66,12 +66,16 @@ def log_struct(logger: logging.Logger, level: int | str, event: str, **fields: o
         )
 
 
-def log_with_details(logger: logging.Logger, level: int, text: str, details: str | None) -> None:
+def log_with_details(
+    logger: logging.Logger, level: int, text: str, details: str | None, *, _task_id: str | None = None
+) -> None:
     """Log `text` with `details` in place of the traceback, such as one formatted by another process."""
     if logger.isEnabledFor(level):
         path, line, function, _ = logger.findCaller(stacklevel=2)
         record = logger.makeRecord(logger.name, level, path, line, text, (), None, function)
         record.exc_text = details
+        if _task_id is not None:
+            record.task_id = _task_id
         logger.handle(record)
 
 

@@ -37,6 +37,6 @@ def _spending(view: StoreView, limit: float) -> Iterator[Need]:
     for name, money in money_last_hour(view.store, view.now).items():
         if money > limit:
             task_id = costliest_open_task(view, name)
-            link = page("agents") if task_id is None else page("task", id=task_id)
+            link = page("agent", name=name) if task_id is None else page("task", id=task_id)
             text = f"{safe_name(name)} has spent {money:,.2f} in the last hour; money_per_hour is {limit:g}."
             yield Need(kind="spending", id=name, text=text, link=link)

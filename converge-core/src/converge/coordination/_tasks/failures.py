@@ -147,15 +147,18 @@ class Failures:
     def _log_explained(self, record: TaskRecord, explanation: _Explanation) -> None:
         failed = self._hidden.for_log(record.id, record.failed_attempt())
         traceback = explanation.traceback and self._hidden.of(record.id).redact(explanation.traceback)
-        log_with_details(_agent_log, logging.ERROR, f"{explanation.agent_name}: {failed}", traceback)
+        text = f"{explanation.agent_name}: {failed}"
+        log_with_details(_agent_log, logging.ERROR, text, traceback, _task_id=record.id)
 
     def _log_plain(self, record: TaskRecord) -> None:
+        log_with_details(_log, logging.ERROR, self._plain_text(record), None, _task_id=record.id)
+
+    def _plain_text(self, record: TaskRecord) -> str:
         failed = record.failed_attempt()
         if record.events()[-1].event == "timed out":  # its holder writes that, and knows which inputs are hidden
-            _log.error("%s", self._hidden.for_log(record.id, failed))
-            return
+            return str(self._hidden.for_log(record.id, failed))
         # The task may never have run here, so any input may be a hidden one. The line shows none.
         names = frozenset[str]().union(*self._hidden.names.copy().values())
         hidden = self._hidden.of(record.id, record.stands_for).plus(HiddenValues.among(record.inputs, names))
         function = "".join(f", {name}," for name in record.required_capabilities[:1])
-        _log.error("task %s%s failed: %s", shorten_ids(record.id), function, hidden.redact(failed.reason))
+        return f"task {shorten_ids(record.id)}{function} failed: {hidden.redact(failed.reason)}"
