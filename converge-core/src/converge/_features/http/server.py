@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
@@ -16,6 +17,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qsl, unquote
 
+from converge._features.http.pace import minimum_rate, send_paced
 from converge.core._hosts import is_loopback
 from converge.observability.errors import AddressError
 
@@ -29,9 +31,9 @@ MAX_REQUEST_BYTES: Final = 8_192
 """The maximum size of the request line and headers."""
 MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_CONNECTIONS: Final = 64
-"""How many connections may be at each stage: sending a request, waiting for a `Route`, and reading the response."""
+"""How many connections may be at each stage: sending a request, waiting for a `Route`, reading, and closing."""
 REQUEST_TIMEOUT_SEC: Final = 5.0
-"""How long a client has to send its request, and to read the response."""
+"""How long a client has for its headers, its body, the response, and to close. Each byte that moves adds time."""
 
 _ANSWER_TIMEOUT_SEC = 10.0
 _BURST_SEC = 0.05  # grace period for reading a burst of requests over the limit
@@ -111,13 +113,13 @@ class Timeouts:
         self._running: dict[asyncio.Timeout, str] = {}
 
     @asynccontextmanager
-    async def start(self, peer: str, seconds: float) -> AsyncIterator[None]:
+    async def start(self, peer: str, seconds: float | None = None) -> AsyncIterator[None]:
         """Raise `TimeoutError` if the block takes more than `seconds`, or has to make room."""
         if len(self._running) >= self._limit:
             counts = Counter(self._running.values())
             del self._running[oldest := max(self._running, key=lambda each: counts[self._running[each]])]
             if not oldest.expired():
-                oldest.reschedule(min(oldest.when() or 0, asyncio.get_running_loop().time() + _BURST_SEC))
+                oldest.reschedule(min(oldest.when() or math.inf, asyncio.get_running_loop().time() + _BURST_SEC))
         async with asyncio.timeout(seconds) as timeout:
             self._running[timeout] = peer
             try:
@@ -151,6 +153,7 @@ class HttpServer:
         self._routes, self._address = dict(routes), address
         self._mounts, self._public = dict(mounts or {}), public
         self._requests, self._responses = Timeouts(MAX_CONNECTIONS), Timeouts(MAX_CONNECTIONS)
+        self._closing = Timeouts(MAX_CONNECTIONS)  # apart, so that idle clients do not displace a long response
         self._route_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
@@ -211,8 +214,11 @@ class HttpServer:
         if response is not None:
             body = response.body.encode()
             headers = ("Content-Length", str(len(body))), *response.headers
-            writer.write(_head(response.status, response.content_type, *headers) + (b"" if head else body))
-        async with self._responses.start(_peer_of(writer), REQUEST_TIMEOUT_SEC):
+            data = _head(response.status, response.content_type, *headers) + (b"" if head else body)
+            del response, body  # a slow client should hold one copy only
+            async with self._responses.start(_peer_of(writer)):
+                await send_paced(writer, data, REQUEST_TIMEOUT_SEC)
+        async with self._closing.start(_peer_of(writer), REQUEST_TIMEOUT_SEC):
             await writer.drain()
             writer.write_eof()
             await _wait_closed(reader)  # closing first could lose the response
@@ -224,8 +230,8 @@ class HttpServer:
         import h11
 
         try:
-            async with self._requests.start(_peer_of(writer), REQUEST_TIMEOUT_SEC):
-                request = await _request(connection, reader)
+            async with self._requests.start(_peer_of(writer)), minimum_rate(REQUEST_TIMEOUT_SEC) as count:
+                request = await _request(connection, reader, count)
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
             read_body = partial(_body, connection, reader, writer)
@@ -284,6 +290,7 @@ def _start_stream(writer: asyncio.StreamWriter, content_type: str) -> Callable[[
         writer.write(text.encode())
         await writer.drain()
 
+    writer.transport.set_write_buffer_limits(0)  # or the end of a stream would be lost on a slow line
     writer.write(_head(200, content_type, ("X-Accel-Buffering", "no")))  # or nginx holds the parts back
     return send
 
@@ -305,19 +312,22 @@ async def _body(connection: h11.Connection, reader: asyncio.StreamReader, writer
     if connection.they_are_waiting_for_100_continue:
         writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     body = bytearray()
-    async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
+    async with minimum_rate(REQUEST_TIMEOUT_SEC) as count:
         while len(body) <= MAX_BODY_BYTES:
             event = connection.next_event()
             if event is h11.NEED_DATA:
                 connection.receive_data(await reader.read(MAX_REQUEST_BYTES))
             elif isinstance(event, h11.Data):
                 body += event.data
+                count(len(event.data))  # not the framing of chunks, which has no limit
             else:
                 return bytes(body)
     raise h11.RemoteProtocolError("the body is too large", error_status_hint=413)
 
 
-async def _request(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
+async def _request(
+    connection: h11.Connection, reader: asyncio.StreamReader, count: Callable[[int], None]
+) -> h11.Request | None:
     import h11
 
     received = 0
@@ -328,6 +338,7 @@ async def _request(connection: h11.Connection, reader: asyncio.StreamReader) -> 
                 raise h11.RemoteProtocolError("the request is too large", error_status_hint=431)
             data = await reader.read(MAX_REQUEST_BYTES - received)
             received += len(data)
+            count(len(data))
             connection.receive_data(data)
         elif isinstance(event, h11.Request):
             return event
