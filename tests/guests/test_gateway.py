@@ -1,4 +1,4 @@
-"""A guest gets its four requests and nothing else. Each request of a guest goes to the other of two gateways."""
+"""A guest gets its own requests and nothing else. Each request of a guest goes to the other of two gateways."""
 
 import asyncio
 import hashlib
@@ -292,7 +292,7 @@ async def test_only_one_algorithm_and_one_form_of_header_are_accepted(host):
     fields, payload = json.loads(base64url_decode(head)), base64url_decode(body)
     jwk = fields["jwk"]
     changes = [
-        *({"alg": name} for name in ("none", "None", "HS256", "ES256", "Ed25519", "eddsa", ["EdDSA"])),
+        *({"alg": name} for name in ("none", "None", "HS256", "ES256", "Ed448", "ed25519", "eddsa", ["EdDSA"])),
         *({"typ": name} for name in ("JWT", "converge-poll", "converge-pass")),
         *({name: "x"} for name in ("kid", "jku", "x5u", "x5c", "cty", "zip")),
         {"crit": ["b64"], "b64": False},

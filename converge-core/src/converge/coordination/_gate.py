@@ -57,6 +57,15 @@ def gated_feature(constraints: Collection[str]) -> str | None:
     return None
 
 
+def admit_feature(store: Store, feature: str) -> None:
+    """Keep the previous release out of `store` for good, before a plugin stores what that would get wrong. Blocks.
+
+    `feature` is a plural that users know, for errors and `converge doctor`. While a process of the previous release is
+    alive, this changes nothing and raises a `StoreError` that names the process.
+    """
+    ReleaseGate(store).admit(feature)
+
+
 class ReleaseGate:
     """The gate of one store. Creating one does no I/O. Thread-safe."""
 

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 
 _INVITATION = re.compile(r"(https?://[^#\s]+)#([0-9a-f]{64})\.([a-z0-9_-]{1,40})\.([\w-]{32})")
 _TIMEOUT_SEC = 20.0  # a poll takes 12
+# Buffers take a whole body at once, so a sender cannot tell a slow line from a dead one. It allows for the first of
+# these rates, in bytes a second, and for half as much after each timeout.
+_FIRST_RATE = 10_000.0
+_LOWEST_RATE = 500.0
 _FIRST_PAUSE_SEC, _LAST_PAUSE_SEC = 0.05, 3.0
 _MAX_RESPONSE_BYTES = 128 * 1024 * 1024
 _log = logging.getLogger("converge.guests")
@@ -66,6 +70,8 @@ class Connection:
         self.invitation, self.signer = invitation, signer
         self.host_keys = [invitation.host]  # the last one signs
         self.rotations: list[tuple[str, str]] = []
+        self.can: list[str] = []  # what the gateway accepts beyond the protocol of 0.4
+        self._line_rate = _FIRST_RATE
         self._clock_offset = 0.0
         self._is_failing = False
         uses_proxies = invitation.url.startswith("https:")  # those of the environment, which plain HTTP must not reach
@@ -79,14 +85,14 @@ class Connection:
         """Return the host's time."""
         return time.time() + self._clock_offset
 
-    async def post(self, kind: str, make: Callable[[], Request]) -> tuple[str, dict[str, Any]]:
+    async def post(self, kind: str, make: Callable[[], Request], piece: bytes = b"") -> tuple[str, dict[str, Any]]:
         """Return the token that the host has accepted, and its response. Raises `GuestError` if it refuses."""
         pause = _FIRST_PAUSE_SEC
         while True:
             if len(token := self.signer.sign(kind, make())) > MAX_REQUEST_BYTES:
                 raise GuestError(f"a signed {kind} has at most {MAX_REQUEST_BYTES:,} bytes", 413)
             try:
-                status, answer = await self._send(kind, token)
+                status, answer = await self._send(kind, token, piece)
             except (httpx2.HTTPError, TimeoutError) as error:
                 status, answer = 503, {"error": str(error) or type(error).__name__}
             problem = printable(f"{answer.get('error')}"[:300])
@@ -94,7 +100,12 @@ class Connection:
                 if self._is_failing:
                     _log.warning("the host answers again")
                 self._is_failing = False
+                self.can = answer.get("can", self.can)
                 return token, answer
+            is_older_gateway = kind == "poll" and status == 400 and "unknown field" in problem
+            if is_older_gateway and self.can:  # as during a deploy, or after a rollback
+                self.can = []
+                continue
             if 400 <= status < 500 and status not in (408, 429):
                 raise GuestError(problem, status)
             if pause >= 1 and status != 429 and not self._is_failing:
@@ -103,16 +114,28 @@ class Connection:
             await asyncio.sleep(pause)
             pause = min(2 * pause, _LAST_PAUSE_SEC)
 
-    async def _send(self, kind: str, token: str) -> tuple[int, dict[str, Any]]:
+    async def _send(self, kind: str, token: str, piece: bytes) -> tuple[int, dict[str, Any]]:
+        content = token.encode() + b"\n" + piece if piece else token.encode()
+        sending_sec = len(content) / self._line_rate
+        timeout = httpx2.Timeout(_TIMEOUT_SEC + sending_sec, connect=_TIMEOUT_SEC)
+        try:
+            return await self._exchange(f"{self.invitation.url}/{kind}", content, timeout)
+        except (httpx2.ReadTimeout, httpx2.WriteTimeout):
+            if len(content) > _FIRST_RATE:  # the timeout of a small request says nothing about the rate
+                self._line_rate = max(self._line_rate / 2, _LOWEST_RATE)
+            raise
+
+    async def _exchange(self, url: str, content: bytes, limits: httpx2.Timeout) -> tuple[int, dict[str, Any]]:
         body = bytearray()
-        async with self._client.stream("POST", f"{self.invitation.url}/{kind}", content=token) as response:
+        async with self._client.stream("POST", url, content=content, timeout=limits) as response:
+            responded_at = time.time()  # the body may take minutes, which is no difference between the clocks
             async for chunk in response.aiter_bytes():
                 body += chunk
                 if len(body) > _MAX_RESPONSE_BYTES:
                     raise GuestError(f"the host's response has more than {_MAX_RESPONSE_BYTES:,} bytes", 502)
         try:
             answer = json.loads(body)
-            self._clock_offset = answer["now"] - time.time()
+            self._clock_offset = answer["now"] - responded_at
         except (ValueError, TypeError, KeyError):  # a proxy's own page; it says nothing for good, but about the size
             status = response.status_code
             return 413 if status == 413 else 503, {"error": f"HTTP {status} from something other than a gateway"}

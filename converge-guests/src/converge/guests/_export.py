@@ -24,7 +24,8 @@ from converge.guests._messages import (
     ReceiptFile,
     TaskOutcome,
 )
-from converge.guests._records import Host, Records, StoredReceipt, vote_prefix
+from converge.guests._pieces import Pieces
+from converge.guests._records import Host, Records, StoredReceipt, receipt_name, vote_prefix
 from converge.guests._terms import salt_of
 from converge.guests._tokens import GuestError, open_token
 from converge.inspection import StoreView
@@ -59,12 +60,16 @@ def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
         raise GuestError(f"no guest has answered under the id {about}, so it has no receipt.{hint if task else ''}")
     if any(open_token(receipt.guest_pass, "pass", Pass).key not in host.keys for receipt in receipts):
         return ReceiptFile(receipts, host.rotations, None)  # their key is lost, so they verify only under its id
-    outcome = _of_poll(store, host, polls[about], receipts) if task is None else _of_task(task, receipts)
+    outcome = _of_poll(store, host, polls[about], receipts) if task is None else _of_task(records, task, receipts)
     return ReceiptFile(receipts, host.rotations, signer.sign("outcome", outcome))
 
 
-def _of_task(task: Task, receipts: list[Receipt]) -> TaskOutcome:
-    answers: list[Answer] = [open_token(receipt.answer, "answer", Answer).said for receipt in receipts]
+def _of_task(records: Records, task: Task, receipts: list[Receipt]) -> TaskOutcome:
+    answers = []
+    for receipt in receipts:
+        said: Answer = open_token(receipt.answer, "answer", Answer).said
+        pieces = Pieces(records, attachment_key(task, receipt_name(said.name, said.id)))
+        answers.append(pieces.whole_answer(said))
     values = {answer.id: answer.value for answer in answers if not isinstance(answer.error, str)}
     used = [
         ask_id for ask_id, value in values.items() if task.state is TaskState.COMPLETED and same(value, task.result)

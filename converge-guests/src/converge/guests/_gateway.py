@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import logging
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec import UNSET
+
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.plain import has_too_many_values
 from converge.guests import _requests
 from converge.guests._keys import current_signer
+from converge.guests._large import PIECE_BYTES
 from converge.guests._limits import STRANGER_RATE, STRANGERS, Limits
-from converge.guests._messages import Answer, Join, Poll, Progress, Request
+from converge.guests._messages import Answer, Get, Join, Poll, Progress, Put, Request
+from converge.guests._room import capacity_of
 from converge.guests._tokens import MAX_REQUEST_VALUES, GuestError, Signer, parse, signed_payload
 from converge.guests._watch import Watch, wait_for
 from converge.observability.http import Response
@@ -29,12 +34,20 @@ POLL_SEC = 12.0
 FRESH_SEC = 10.0
 """How far the time in a request may be from the host's."""
 _DROP_SEC = 0.1  # a drop waits so long for an ask to go with it
-_SHAPES: dict[str, type[Request]] = {"join": Join, "poll": Poll, "progress": Progress, "answer": Answer}
+_SHAPES: dict[str, type[Request]] = {
+    "join": Join,
+    "poll": Poll,
+    "progress": Progress,
+    "answer": Answer,
+    "get": Get,
+    "put": Put,
+}
+_CAN = ["free", "pieces"]  # what a gateway of 0.4 would refuse
 _log = logging.getLogger("converge.guests")
 
 
 class Gateway:
-    """Answers the four requests of guests, and signs with the key in `key_file`. Use it on one event loop."""
+    """Answers the requests of guests, and signs with the key in `key_file`. Use it on one event loop."""
 
     def __init__(self, watch: Watch, tasks: TaskManager, key_file: Path) -> None:
         self._watch, self._records, self._tasks, self._key_file = watch, watch.records, tasks, key_file
@@ -43,12 +56,13 @@ class Gateway:
         self._has_warned_of_key = False
 
     async def handle(self, request: Any) -> Response:  # noqa: ANN401  # of an `HttpServer`
-        """Serve `POST KIND`, whose body is a token of that kind."""
+        """Serve `POST KIND`, whose body is a token of that kind. That of a put may have a piece as its second line."""
+        began_at = time.time()
         kind, body = "/".join(request.segments), await self._limits.read(request.read_body)
         try:
             if request.method != "POST" or kind not in _SHAPES:
                 raise GuestError(f"post to {', '.join(_SHAPES)}", 404)
-            status, answer = 200, await self._serve(kind, body.decode("latin-1"))
+            status, answer = 200, await self._serve(kind, body, began_at)
         except GuestError as refusal:
             status, answer = refusal.status, {"error": str(refusal)}
         except (StoreError, OSError) as error:
@@ -59,29 +73,42 @@ class Gateway:
             status, answer = 500, {"error": "the gateway has failed; its log says why"}
         return Response(json.dumps(answer | {"now": time.time()}), status, "application/json")
 
-    async def _serve(self, kind: str, token: str) -> dict[str, Any]:
+    async def _serve(self, kind: str, body: bytes, began_at: float) -> dict[str, Any]:
+        piece = b""
+        if kind == "put":
+            body, _, piece = body.partition(b"\n")
+        token = body.decode("latin-1")
         payload, key = signed_payload(token, kind)
         guest = self._watch.guests.get(self._watch.names_by_key.get(key, STRANGERS))
         payer, rate = (STRANGERS, STRANGER_RATE) if guest is None else (guest.name, guest.rate)
-        with self._limits.serving(payer, rate, token):
-            match said := self._parse(kind, payload):
+        bytes_beside = len(piece)
+        if guest is not None and kind in ("get", "put"):
+            payer = f"{guest.name} pieces"  # a share of their own, so that a transfer holds up no poll
+            bytes_beside = PIECE_BYTES if kind == "get" else len(piece)
+        with self._limits.serving(payer, rate, token, bytes_beside):
+            match said := self._parse(kind, payload, began_at):
                 case Join():
                     host, signer = self._keys()
                     guest_pass = await asyncio.to_thread(_requests.join, self._records, signer, said, key)
-                    return {"pass": guest_pass, "rotations": host.rotations}
+                    return {"pass": guest_pass, "rotations": host.rotations, "can": _CAN}
                 case Progress():
                     await asyncio.to_thread(_requests.add_progress, self._records, said, key, self._place_of(said))
                     return {}
                 case Answer():
-                    return await self._answer(said, token, key)
-            assert isinstance(said, Poll)  # the fourth kind
-            if guest is None or _requests.needs_heartbeat(self._watch.presences.get(said.name), said):
-                await asyncio.to_thread(_requests.heartbeat, self._records, said, key)
+                    return await self._answer(said, token, key, payer)
+                case Get() | Put():
+                    return await self._move_piece(said, piece, key)
+            assert isinstance(said, Poll)  # the only other kind
+            capacity = capacity_of(said, guest, self._watch.asks.get(said.name, {}).values())
+            if guest is None or _requests.needs_heartbeat(self._watch.presences.get(said.name), said, capacity):
+                await asyncio.to_thread(_requests.heartbeat, self._records, said, key, capacity)
             if said.leaving or guest is None:  # the copy does not have this guest yet
                 return {"asks": [], "drop": [], "rotations": self._keys()[0].rotations}
-            return await self._poll(said, key)
+            news = await self._poll(said, key, capacity)
+            # A guest that has joined through a gateway of 0.4 learns of the upgrade here.
+            return news | {"can": _CAN}
 
-    def _parse(self, kind: str, payload: bytes) -> Request:
+    def _parse(self, kind: str, payload: bytes, began_at: float) -> Request:
         """Return what a request says, if it is for this host and not old."""
         if has_too_many_values(payload, MAX_REQUEST_VALUES):
             raise GuestError(f"the {kind} has more than {MAX_REQUEST_VALUES:,} values", 413)
@@ -90,24 +117,28 @@ class Gateway:
             raise GuestError("this gateway has not read the host's key yet; try again", 503)
         if said.host not in host.keys:
             raise GuestError("this is another host than the one in your invitation", 403)
-        if isinstance(said, Join | Poll | Progress) and not abs(said.at - time.time()) < FRESH_SEC:  # NaN too
+        sent_at = began_at if isinstance(said, Progress) else time.time()  # progress takes a while on a slow line
+        if isinstance(said, Join | Poll | Progress | Get) and not abs(said.at - sent_at) < FRESH_SEC:  # NaN too
             raise GuestError("your clock differs from the host's; correct `at` by `now`", 408)
         return said
 
-    async def _poll(self, said: Poll, key: str) -> dict[str, Any]:
+    async def _poll(self, said: Poll, key: str, capacity: dict[str, int]) -> dict[str, Any]:
         """Wait until the guest has something to begin or to drop."""
         watch, holding, until = self._watch, {*said.holding}, time.monotonic() + POLL_SEC
         while True:
             changed, presence = watch.next_change(said.name), watch.presences.get(said.name)
             if presence is None or presence.process != said.process or not self._is_admitted(said.name, key):
-                await asyncio.to_thread(_requests.heartbeat, self._records, said, key)  # raises, unless the copy lags
+                # This raises, unless the copy lags.
+                await asyncio.to_thread(_requests.heartbeat, self._records, said, key, capacity)
             host, signer = self._keys()
             asks = [ask for ask in watch.asks[said.name].values() if ask.key == key]
             new = [ask for ask in asks if ask.id not in holding and not ask.is_answered]
-            tokens = await asyncio.to_thread(_requests.signed_asks, self._records, signer, new) if new else []
+            sign = partial(_requests.signed_asks, self._records, signer, new, said.pieces)
+            tokens = await asyncio.to_thread(sign) if new else []
             drop = holding.difference(ask.id for ask in asks)
             if drop:
-                until = min(until, time.monotonic() + _DROP_SEC)
+                is_full = 0 in capacity.values()  # then no ask comes before the guest has polled again
+                until = min(until, time.monotonic() + (0.0 if is_full else _DROP_SEC))
             if time.monotonic() >= until or tokens:
                 # The copy may lag behind the gateway that has delivered an ask, so the store decides.
                 is_due = drop and time.monotonic() >= until
@@ -121,15 +152,24 @@ class Gateway:
         guest = self._watch.guests.get(name)
         return guest is not None and guest.key == key and guest.why_ended() is None
 
-    async def _answer(self, said: Answer, token: str, key: str) -> dict[str, Any]:
+    async def _answer(self, said: Answer, token: str, key: str, payer: str) -> dict[str, Any]:
         host, signer = self._keys()
         seal = partial(_requests.seal_answer, self._records, self._tasks, signer)
-        token, changes = await asyncio.to_thread(seal, said=said, token=token, key=key, place=self._place_of(said))
+        seal = partial(seal, said=said, token=token, key=key, place=self._place_of(said))
+        limited = seal if said.large is UNSET else self._limits.one_at_a_time(payer, seal)
+        token, changes = await asyncio.to_thread(limited)
         for change in changes:
             self._watch.note(*change)
         return {"seal": token, "rotations": host.rotations}
 
-    def _place_of(self, said: Progress | Answer) -> str | None:
+    async def _move_piece(self, said: Get | Put, piece: bytes, key: str) -> dict[str, Any]:
+        place = self._place_of(said)
+        if isinstance(said, Put):
+            return {"next": await asyncio.to_thread(_requests.put_piece, self._records, said, piece, key, place)}
+        found = await asyncio.to_thread(_requests.get_piece, self._records, said, key, place)
+        return {"piece": base64.b64encode(found).decode()}
+
+    def _place_of(self, said: Progress | Answer | Get | Put) -> str | None:
         asks = self._watch.asks.get(said.name, {})
         return next((place for place, ask in asks.items() if ask.id == said.id), None)
 

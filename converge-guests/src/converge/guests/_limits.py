@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from converge.guests._tokens import GuestError
 
@@ -22,6 +23,7 @@ _BURST_SEC = 2.0
 _MAX_SEEN = 10_000
 _MAX_BODIES = 64
 _BODY_GRACE_SEC = 0.5
+_T = TypeVar("_T")
 
 
 class Limits:
@@ -32,6 +34,7 @@ class Limits:
         self._in_progress = Counter[str]()
         self._seen = OrderedDict[str, None]()  # the signatures of the latest requests
         self._reading: dict[asyncio.Timeout, None] = {}  # the oldest first
+        self._checking = defaultdict[str, threading.Lock](threading.Lock)  # by guest
 
     async def read(self, read_body: Callable[[], Awaitable[bytes]]) -> bytes:
         """Return a body. Of too many slow ones, the oldest ends with `TimeoutError`, so that they lock nobody out."""
@@ -45,8 +48,22 @@ class Limits:
             finally:
                 self._reading.pop(timeout, None)
 
+    def one_at_a_time(self, name: str, check: Callable[[], _T]) -> Callable[[], _T]:
+        """Wrap the check of a large answer, which holds all of it in memory, so that a guest has one in progress."""
+        lock = self._checking[name]  # held by the thread, which goes on when its request is cancelled
+
+        def check_alone() -> _T:
+            if not lock.acquire(blocking=False):
+                raise GuestError("another large answer is being checked; try again in a second", 429)
+            try:
+                return check()
+            finally:
+                lock.release()
+
+        return check_alone
+
     @contextmanager
-    def serving(self, name: str, rate: int, token: str) -> Iterator[None]:
+    def serving(self, name: str, rate: int, token: str, bytes_beside: int = 0) -> Iterator[None]:
         """Enclose the work on a request whose signature is good. Raises `GuestError` if `name` asks too much."""
         signature = token.rpartition(".")[2]
         # Whoever has a receipt can send its answer again. That must not use up the guest's own share.
@@ -56,7 +73,7 @@ class Limits:
             raise GuestError("too many requests; try again in a second", 429)
         if self._in_progress[payer] >= MAX_AT_ONCE:
             raise GuestError(f"{MAX_AT_ONCE} requests are in progress; try again in a second", 429)
-        self._paid_at[payer] = paid_at + (1 + len(token) // _BYTES_A_REQUEST) / rate
+        self._paid_at[payer] = paid_at + (1 + (len(token) + bytes_beside) // _BYTES_A_REQUEST) / rate
         self._seen[signature] = None
         if len(self._seen) > _MAX_SEEN:
             self._seen.popitem(last=False)

@@ -6,6 +6,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 MAX_OFFERS = 200
 MAX_ERROR = 2_000
+MAX_LARGE_VALUES = 250
 
 # `\Z`, because `$` would allow a line break at the end.
 Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,39}\Z")]
@@ -13,6 +14,27 @@ Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]  # SHA-256; also the i
 Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 Text = Annotated[str, Meta(min_length=1, max_length=200)]
 Kind = Literal["work", "bid", "vote"]
+Form = Literal["bytes", "text", "json"]
+Count = Annotated[int, Meta(ge=0, le=2**31)]
+Size = Annotated[int, Meta(ge=1)]
+
+
+class Large(Struct, forbid_unknown_fields=True):
+    """A value that goes beside its token. `path` leads to its place: a field of the message, then keys and indexes."""
+
+    path: Annotated[list[str | int], Meta(min_length=1)]
+    form: Form
+    sha256: Digest
+    size: Size
+
+    @property
+    def place(self) -> str:
+        """The path for people, such as `value['pages'][2]`."""
+        steps = "".join(f"[{step!r}]" for step in self.path[1:])
+        return f"{self.path[0]}{steps}"[:100]
+
+
+LargeValues = Annotated[list[Large], Meta(min_length=1, max_length=MAX_LARGE_VALUES)]
 
 
 # -- from the guest
@@ -41,6 +63,8 @@ class Poll(Request):
     offers: Annotated[list[Text], Meta(max_length=MAX_OFFERS)]
     holding: Annotated[list[Id], Meta(max_length=1_000)]
     leaving: bool = False
+    free: Annotated[dict[Text, Count], Meta(max_length=MAX_OFFERS)] | None = None  # room for more asks, by offer
+    pieces: bool = False  # it can get large values in pieces
 
 
 class Progress(Request):
@@ -61,10 +85,43 @@ class Answer(Request):
     value: Any = UNSET
     error: Annotated[str, Meta(max_length=MAX_ERROR)] | UnsetType = UNSET
     final: bool = False  # no retry can help
+    large: LargeValues | UnsetType = UNSET
 
     def __post_init__(self) -> None:
         if (self.value is UNSET) == (self.error is UNSET):
             raise ValueError("an answer has either a value or an error")
+        if self.large is not UNSET and self.value is UNSET:
+            raise ValueError("an error has no large values")
+        for number, large in enumerate(self.large or ()):
+            # With one JSON text, the limit on its values is one on the whole answer.
+            if large.form == "json" and (number, large.path) != (0, ["value"]):
+                raise ValueError('only the first large value can be JSON, and its path is ["value"]')
+
+
+class Get(Request):
+    """Asks for a piece of the large values of the ask `id`."""
+
+    at: float
+    id: Id
+    index: Count
+
+
+class Put(Request):
+    """Comes with a piece of the `size` bytes beside an answer. Without a piece, it asks which one is needed next.
+
+    It has no time, since a piece may be on its way for minutes.
+    """
+
+    process: Id
+    id: Id
+    answer: Digest  # of the answer's payload
+    size: Size
+    index: Count | None = None
+    sha256: Digest | None = None  # of the piece
+
+    def __post_init__(self) -> None:
+        if (self.index is None) != (self.sha256 is None):
+            raise ValueError("a piece has both an index and a sha256")
 
 
 # -- from the host
@@ -97,6 +154,7 @@ class Ask(Struct):
     session: str | None = None
     deadline: float | None = None
     terms: dict[str, Any] = field(default_factory=dict)
+    large: LargeValues | UnsetType = UNSET
 
 
 class Seal(Struct):

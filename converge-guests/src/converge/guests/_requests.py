@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import math
 import time
@@ -13,7 +14,11 @@ from msgspec.structs import replace
 from converge.coordination.task_io import attachment_key
 from converge.core.plain import pack
 from converge.core.store import Write
-from converge.guests._messages import Answer, Ask, Join, Pass, Poll, Progress, Seal
+from converge.guests._allowance import check_size, max_bytes_of
+from converge.guests._large import PIECE_BYTES
+from converge.guests._messages import Answer, Ask, Get, Join, Pass, Poll, Progress, Put, Seal
+from converge.guests._passes import current_pass
+from converge.guests._pieces import Pieces
 from converge.guests._records import (
     ASK,
     GUEST,
@@ -43,6 +48,7 @@ MAX_POLL_BYTES = 4 * 1024 * 1024  # of asks; the next poll gets the others
 _HEARTBEAT_SEC = 5.0
 # One text for an unknown name, a wrong code and a wrong key, so that it tells nothing about other guests.
 _NOT_ADMITTED = "this invitation or key is not valid; ask the host for a new invitation"
+_REPLACED = "another process of this guest has joined, and only one runs at a time"
 _NOT_ASKED = "you have no such ask; it may have been cancelled or given to another worker"
 
 
@@ -82,21 +88,23 @@ def join(records: Records, signer: Signer, said: Join, key: str) -> str:
         return replace(old, joined_at=said.at, process=said.process, deaths=old.deaths + (old.process is not None))
 
     guest = records.change(GUEST + said.name, Guest, bind)
-    assert guest is not None and guest.guest_pass is not None  # noqa: PT018  # `bind` has seen to both
+    assert guest is not None  # `bind` has seen to that
     if is_first:
         Operator(records.store, user=f"guest {said.name}").record("join", f"with the key {key[:16]}")
     records.change(PRESENCE + said.name, Presence, arrive)
-    return guest.guest_pass
+    return current_pass(guest, signer)
 
 
-def needs_heartbeat(presence: Presence | None, said: Poll) -> bool:
+def needs_heartbeat(presence: Presence | None, said: Poll, capacity: dict[str, int]) -> bool:
     """Return whether a poll has news for the store, or may be that of a process which was replaced."""
     if presence is None or presence.process != said.process or presence.offers != said.offers:
+        return True
+    if presence.capacity != capacity:
         return True
     return said.leaving or said.at - (presence.seen_at or 0.0) >= _HEARTBEAT_SEC
 
 
-def heartbeat(records: Records, said: Poll, key: str) -> None:
+def heartbeat(records: Records, said: Poll, key: str, capacity: dict[str, int]) -> None:
     """Note that the guest is there, or that it leaves. This goes by the poll's own time, so a replay adds nothing."""
     admitted(records.get(GUEST + said.name, Guest), key)
 
@@ -104,20 +112,23 @@ def heartbeat(records: Records, said: Poll, key: str) -> None:
         if old is None or old.process != said.process:
             if said.leaving:
                 return None
-            raise GuestError("another process of this guest has joined, and only one runs at a time", 409)
+            raise GuestError(_REPLACED, 409)
         if said.leaving:
             return replace(old, process=None)
         is_later = said.at > (old.seen_at or 0.0)
-        return replace(old, seen_at=said.at, offers=said.offers) if is_later else None
+        return replace(old, seen_at=said.at, offers=said.offers, capacity=capacity) if is_later else None
 
     records.change(PRESENCE + said.name, Presence, beat)
 
 
-def signed_asks(records: Records, signer: Signer, asks: Iterable[OpenAsk]) -> list[str]:
+def signed_asks(records: Records, signer: Signer, asks: Iterable[OpenAsk], takes_pieces: bool = False) -> list[str]:
     """Return the tokens of those of `asks` that are unanswered."""
     tokens, size = [], 0
     for ask in asks:
         receipt = records.get(ask.receipt, StoredReceipt) if size < MAX_POLL_BYTES else None
+        may_have_pieces = receipt is not None and '"large":' in (receipt.payload or "")  # saves parsing the others
+        if may_have_pieces and not takes_pieces:
+            receipt = Pieces(records, ask.receipt).inline_ask()
         if receipt is not None and receipt.payload is not None:
             tokens.append(signer.sign("ask", receipt.payload))
             size += len(tokens[-1])
@@ -149,6 +160,48 @@ def add_progress(records: Records, said: Progress, key: str, place: str | None) 
     records.change(found[0], OpenAsk, add)
 
 
+def get_piece(records: Records, said: Get, key: str, place: str | None) -> bytes:
+    """Return a piece of an open ask of this guest."""
+    ask = _open_work(records, said, key, place)
+    piece = Pieces(records, ask.receipt).ask_piece(said.index)
+    if piece is None:
+        raise GuestError(f"the ask has no piece {said.index}", 404)
+    return piece
+
+
+def put_piece(records: Records, said: Put, piece: bytes, key: str, place: str | None) -> int:
+    """Store a piece of the answer to an open ask of this guest. Return the index of the piece that is needed next."""
+    ask = _open_work(records, said, key, place)
+    presence = records.get(PRESENCE + said.name, Presence)
+    if presence is None or presence.process != said.process:  # its upload would replace that of its successor
+        raise GuestError(_REPLACED, 409)
+    check_size("answer", said.size, said.name, max_bytes_of(records.store, said.name))
+    _check_piece(said, piece)
+    pieces = Pieces(records, ask.receipt)
+    needed = pieces.add(said, piece)
+    if _find(records, said.name, said.id, key, place) is None or not records.store.versions_of([ask.receipt]):
+        pieces.discard()  # the ask has ended or its task was deleted, and nothing else would delete this piece
+        raise GuestError(_NOT_ASKED, 404)
+    return needed
+
+
+def _open_work(records: Records, said: Get | Put, key: str, place: str | None) -> OpenAsk:
+    admitted(records.get(GUEST + said.name, Guest), key)
+    found = _find(records, said.name, said.id, key, place)
+    if found is None or found[1].is_answered:
+        raise GuestError(_NOT_ASKED, 404)
+    if found[1].kind != "work":
+        raise GuestError("a vote or a bid has no pieces", 404)
+    return found[1]
+
+
+def _check_piece(said: Put, piece: bytes) -> None:
+    if said.sha256 != (hashlib.sha256(piece).hexdigest() if piece else None):
+        raise GuestError("the piece does not match the sha256 in its token")
+    if said.index is not None and len(piece) != min(PIECE_BYTES, said.size - said.index * PIECE_BYTES):
+        raise GuestError(f"each piece has {PIECE_BYTES:,} bytes, but for the last, which ends at `size`")
+
+
 def seal_answer(
     records: Records, tasks: TaskManager, signer: Signer, *, said: Answer, token: str, key: str, place: str | None
 ) -> tuple[str, list[tuple[str, Any, int]]]:
@@ -164,10 +217,12 @@ def seal_answer(
         if (tokens := receipt.tokens) is None:
             if found is None or time.time() >= (found[1].deadline or math.inf):
                 raise GuestError(_NOT_ASKED, 404)
-            assert receipt.payload is not None and guest.guest_pass is not None  # noqa: PT018  # it is unanswered
+            assert receipt.payload is not None  # it is unanswered
             _check_answer(said, receipt.payload, found[1])
+            if said.large is not UNSET:
+                _check_large_values(Pieces(records, receipt_key), said)
             seal = signer.sign("seal", Seal(digest(token), time.time()))
-            tokens = guest.guest_pass, signer.sign("ask", receipt.payload), token, seal
+            tokens = current_pass(guest, signer), signer.sign("ask", receipt.payload), token, seal
             writes.append(Write(receipt_key, plain(StoredReceipt(None, tokens, receipt.deadline), stored), version))
         if found is not None and not found[1].is_answered:
             writes.append(Write(found[0], plain(replace(found[1], is_answered=True), found[3]), found[2]))
@@ -202,6 +257,8 @@ def _receipt_key(tasks: TaskManager, said: Answer, key: str) -> str | None:
 def _check_answer(said: Answer, payload: str, ask: OpenAsk) -> None:
     if (said.ask, said.about) != (digest(payload), ask.about):
         raise GuestError("this answers another ask: `ask` is the SHA-256 of the ask's payload, and `about` its `about`")
+    if said.large is not UNSET and ask.kind != "work":
+        raise GuestError("a vote or a bid has no large values")
     if (value := said.value) is UNSET or value is None:
         return
     _check_value(value)
@@ -211,6 +268,14 @@ def _check_answer(said: Answer, payload: str, ask: OpenAsk) -> None:
         options = parse(payload.encode(), "ask", Ask).inputs["options"]
         if not any(value == option and isinstance(value, bool) == isinstance(option, bool) for option in options):
             raise GuestError("a vote is one of the options, or null to abstain")
+
+
+def _check_large_values(pieces: Pieces, said: Answer) -> None:
+    try:
+        _check_value(pieces.checked_answer(said).value)
+    except GuestError:
+        pieces.discard_upload()  # or a small request could make the gateway read them again and again
+        raise
 
 
 def _check_value(value: Any) -> None:  # noqa: ANN401  # plain data

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 MAX_REQUEST_BYTES = 1024 * 1024
 MAX_REQUEST_VALUES = 50_000
 _ALGORITHM = "EdDSA"
+_NEWER_NAME = "Ed25519"  # of the same algorithm, by RFC 9864. It is only accepted, because 0.4 would refuse it
 _JWS = jwt.PyJWS(algorithms=[_ALGORITHM])
+_JWS.register_algorithm(_NEWER_NAME, _JWS.get_algorithm_by_name(_ALGORITHM))
 # The last character of a signature has four spare bits. They must be 0, or one signature would have 16 spellings.
 _COMPACT = re.compile(r"([\w-]{1,400})\.[\w-]+\.[\w-]{85}[AQgw]", re.ASCII)
 _T = TypeVar("_T")
@@ -75,8 +77,12 @@ class Signer:
 
 def payload_of(said: msgspec.Struct) -> str:
     """Return the JSON text of a message."""
-    plain = to_json(msgspec.to_builtins(said, builtin_types=[bytes]))
-    return json.dumps(plain, separators=(",", ":"), allow_nan=False, ensure_ascii=False)
+    return json_of(msgspec.to_builtins(said, builtin_types=[bytes]))
+
+
+def json_of(plain: object) -> str:
+    """Return the JSON text of plain data."""
+    return json.dumps(to_json(plain), separators=(",", ":"), allow_nan=False, ensure_ascii=False)
 
 
 def digest(text: str) -> str:
@@ -98,7 +104,7 @@ def signed_payload(token: str, kind: str) -> tuple[bytes, str]:
         raise GuestError(f"the {kind} is not a compact JWS")
     key_id, key = _key_in_header(parts[1], kind)
     try:
-        return _JWS.decode(token, key, [_ALGORITHM]), key_id
+        return _JWS.decode(token, key, [_ALGORITHM, _NEWER_NAME]), key_id
     except jwt.PyJWTError:
         raise GuestError(f"the {kind} does not match its signature") from None
 
@@ -120,9 +126,11 @@ def _key_in_header(header: str, kind: str) -> tuple[str, Ed25519PublicKey]:
         check_public_key(public_key := base64url_decode(fields["jwk"]["x"]))
     except (ValueError, TypeError, KeyError, ConvergeError):
         raise GuestError(f"the header of the {kind} has no usable Ed25519 key as its jwk") from None
-    if fields != {"alg": _ALGORITHM, "typ": f"converge-{kind}", "jwk": _jwk_of(public_key)}:
+    algorithm = _NEWER_NAME if fields.get("alg") == _NEWER_NAME else _ALGORITHM
+    if fields != {"alg": algorithm, "typ": f"converge-{kind}", "jwk": _jwk_of(public_key)}:
         raise GuestError(
-            f"the header must have only alg {_ALGORITHM}, typ converge-{kind}, and jwk with kty, crv and x"
+            f"the header must have only alg {_ALGORITHM} or {_NEWER_NAME}, typ converge-{kind}, "
+            "and jwk with kty, crv and x"
         )
     return fingerprint_of(public_key), Ed25519PublicKey.from_public_bytes(public_key)
 

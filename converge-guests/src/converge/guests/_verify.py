@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import UNSET
@@ -10,6 +11,7 @@ from converge.coordination.ballots import Ballot, recount
 from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.core.plain import same
 from converge.guests._keys import chain_of
+from converge.guests._large import digests_in
 from converge.guests._messages import (
     Answer,
     Ask,
@@ -27,6 +29,7 @@ from converge.guests._tokens import GuestError, Opened, digest, open_token
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+    from pathlib import Path
 
 _MAX_SHOWN = 500
 
@@ -56,6 +59,7 @@ class Verification:
         by_token = {receipt.answer: self._receipt(receipt) for file in files for receipt in file.receipts}
         if not by_token:
             raise GuestError("there is no answer of a guest to verify")
+        self._signed = [*by_token.values()]
         by_id: dict[str, list[_Signed]] = {}
         for signed in by_token.values():
             by_id.setdefault(signed.ask.about, []).append(signed)
@@ -79,6 +83,21 @@ class Verification:
             self.assumed.append(f"that {unmentioned} took no part")
         self.assumed = [*dict.fromkeys(self.assumed)]
 
+    def check_file(self, file: Path) -> None:
+        """Add to `proven` which signed values are the content of `file`. Raises `GuestError` if none is."""
+        with file.open("rb") as opened:
+            sha256 = hashlib.file_digest(opened, "sha256").hexdigest()
+        matches = [
+            f"the file {file} is {large.place} in {role} {said.name} about {said.about}"
+            for ask, answer in self._signed
+            for role, said in (("the ask to", ask), ("the answer of", answer))
+            for large in digests_in(said)
+            if large.sha256 == sha256
+        ]
+        if not matches:
+            raise GuestError(f"no ask or answer here has the content of {file}, whose SHA-256 is {sha256}")
+        self.proven += dict.fromkeys(matches)
+
     def _of_host(self, token: str, kind: str, shape: Any) -> Opened:  # noqa: ANN401  # a class or a union
         opened = open_token(token, kind, shape, by=self._host_keys)
         if opened.key in self._retired:
@@ -98,6 +117,8 @@ class Verification:
         is_one_exchange = asked == (ask.name, ask.key, answer.id, answer.about, answer.ask) and answer.name == ask.name
         if not is_one_exchange or answer.host not in self._host_keys or seal.answer != digest(receipt.answer):
             raise GuestError(f"the parts of a receipt of {guest.name} do not belong together")
+        if answer.large is not UNSET and ask.kind != "work":
+            raise GuestError(f"the {ask.kind} of {guest.name} names large values, which only a result can have")
         self._unmentioned.discard(guest.name)
         if guest.name not in self._pins:
             self.assumed.append(f"that the key {guest.key[:16]} is {guest.name}; --pin {guest.name}=KEY settles that")
@@ -128,7 +149,7 @@ class Verification:
         if outcome.state == "completed" and self._pins and (used is None or used.name not in self._pins):
             raise GuestError(f"the result of task {about} is not from a guest whose key you have pinned")
         if used is not None:
-            self.proven.append(f"the result of task {about} is the answer of {used.name}: {_shown(used.value)}")
+            self.proven.append(f"the result of task {about} is the answer of {used.name}: {_field(used, 'value')}")
         else:
             self.assumed.append(f"that task {about} is {outcome.state}, without the result of a guest")
 
@@ -221,13 +242,27 @@ class Verification:
 def _sentence(signed: _Signed) -> str:
     ask, answer = signed
     if ask.kind == "work":
-        request = f"to do {_shown(ask.objective)}"
+        request = f"to do {_field(ask, 'objective')}"
         request += "" if ask.function in (None, ask.objective) else f" as {_shown(ask.function)}"
-        request += f" with {_shown(ask.inputs)}" if ask.inputs else ""
+        inputs = _field(ask, "inputs")
+        request += "" if inputs == "{}" else f" with {inputs}"
     else:
         request = f"to {ask.kind} on {_shown(ask.inputs.get('question' if ask.kind == 'vote' else 'item'))}"
-    said = f"answered {_shown(answer.value)}" if answer.error is UNSET else f"failed: {_shown(answer.error)}"
+    said = f"answered {_field(answer, 'value')}" if answer.error is UNSET else f"failed: {_shown(answer.error)}"
     return f"{ask.name} was asked {request}, and {said}"
+
+
+def _field(said: Ask | Answer, name: str) -> str:
+    """Show a field of a message, with the digests of its large values."""
+    text = _shown(getattr(said, name))
+    for large in said.large or ():
+        kind = {"bytes": "bytes", "text": "bytes of text", "json": "bytes of JSON"}[large.form]
+        content = f"{large.size:,} {kind} with the SHA-256 {large.sha256}"
+        if large.path == [name]:
+            text = content
+        elif large.path[0] == name:
+            text += f" ({large.place} is {content})"
+    return text
 
 
 def _shown(value: object) -> str:
