@@ -14,10 +14,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from converge.guests._enrolling import invite, renew, revoke
+
 if TYPE_CHECKING:
     from converge.app import App
 
-__all__ = ["guest"]
+__all__ = ["guest", "invite", "renew", "revoke"]
 
 
 def guest(name: str, app: App | None = None) -> Any:  # noqa: ANN401  # an agent, as in `App.agents`

@@ -9,6 +9,7 @@ import re
 import shlex
 import signal
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -22,12 +23,13 @@ from converge.observability.logging import configure_logging
 from converge.ops import Operator, parse_duration
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
+    from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
     from converge.core.store import Store
     from converge.guests._messages import Kind, Pass, ReceiptFile
 
 _MAX_FILE_BYTES = 256 * 1024 * 1024
+_BYTES_IN = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
 _store = click.option("--store", help="The host's store.  [env: CONVERGE_STORE; default: that of converge.toml]")
 _key = click.option(
     "--key",
@@ -43,6 +45,16 @@ def _duration(text: str) -> float:
     return seconds
 
 
+def _size(text: str) -> int:
+    parts = re.fullmatch(r"(\d{1,15}(?:\.\d+)?) ?([a-z]*)", text.lower())
+    if parts is None or parts[2] not in _BYTES_IN:
+        raise ValueError(f"write a size such as 100MB, not {text!r:.80}")
+    return round(float(parts[1]) * _BYTES_IN[parts[2]])
+
+
+_max_bytes = click.option("--max-bytes", type=_size, metavar="SIZE", help="Its largest input or result, as in 100MB.")
+
+
 def _key_id(text: str) -> str:
     if not re.fullmatch(r"[0-9a-f]{64}", text):
         raise ValueError(f"the id of a key has 64 hex digits, unlike {text!r:.80}")
@@ -54,6 +66,10 @@ def _pin(text: str) -> tuple[str, str]:
     if not name:
         raise ValueError("write the guest's name and the id of its key, as NAME=KEY")
     return name, _key_id(key)
+
+
+def _warn(warning: str) -> None:
+    click.echo(printable(f"Warning: {warning}."), err=True)
 
 
 def _host_key(named: NamedStore, given: Path | None) -> Path:
@@ -69,10 +85,25 @@ def _opened(
         yield opened, _host_key(named, key_file)
 
 
-def _until_stopped(main: Coroutine[Any, Any, None]) -> None:
+def _until_stopped(main: Coroutine[Any, Any, None], drain: Callable[[], Awaitable[None]] | None = None) -> None:
+    """Run `main` until Ctrl-C or SIGTERM. The first SIGTERM lets it go on until `drain` has returned."""
+    draining: asyncio.Future[None] | None = None
+
+    def stop(running: asyncio.Task[None]) -> None:
+        nonlocal draining
+        if drain is None:
+            running.cancel()
+        elif draining is None:
+            draining = asyncio.ensure_future(drain())
+            draining.add_done_callback(lambda _: running.cancelling() or running.cancel())  # Ctrl-C may have come first
+        else:
+            draining.cancel()
+
     async def run() -> None:
+        running = asyncio.current_task()
+        assert running is not None  # this one
         with suppress(NotImplementedError):  # on Windows
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)  # type: ignore[union-attr]  # this one
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop, running)
         await main
 
     try:
@@ -94,21 +125,22 @@ def guests() -> None:
     metavar="HOST:PORT",
     default="127.0.0.1:8470",
     show_default=True,
-    help="Where to serve, on loopback.",
+    help="Where to serve: on loopback, unless it is --behind-proxy.",
 )
+@click.option("--behind-proxy", is_flag=True, help="Only your TLS proxy can reach --listen, as in a container.")
 @click.option("--url", help="Where guests reach it through your TLS proxy, such as https://hub.example.org.")
 @_key
 @_store
-def serve(address: Address, url: str | None, key_file: Path | None, store: str | None) -> None:
-    """Run a gateway. Any number may run on one store."""
+def serve(address: Address, behind_proxy: bool, url: str | None, key_file: Path | None, store: str | None) -> None:
+    """Run a gateway, with /health and /ready. Any number may run on one store."""
     from converge.application.config import Config, load_config
     from converge.guests import _serving
     from converge.guests._connection import check_url
 
-    if not address.is_local:
+    if not address.is_local and not behind_proxy:
         raise click.UsageError(
             f"other machines can reach {address}, and a gateway has no TLS. Listen on 127.0.0.1, put a TLS proxy on "
-            "the same machine, and give its address as --url."
+            "the same machine, and give its address as --url. If only such a proxy can reach it, add --behind-proxy."
         )
     if url is not None:
         check_url(url := url.rstrip("/"))
@@ -140,9 +172,10 @@ def serve(address: Address, url: str | None, key_file: Path | None, store: str |
 @click.option("--does", multiple=True, metavar="FUNCTION", help="Also give it the tasks of this function; repeat it.")
 @click.option("--slots", default=4, type=click.IntRange(1, 50), show_default=True, help="Its tasks at a time.")
 @click.option("--rate", default=100, type=click.IntRange(1, 10_000), show_default=True, help="Its requests a second.")
+@_max_bytes
 @click.option("--valid", default="24h", type=_duration, metavar="TIME", show_default=True, help="To use the code.")
 @click.option("--expires", default="90d", type=_duration, metavar="TIME", show_default=True, help="The guest's stay.")
-@click.option("--replace", "replaces", is_flag=True, help="End the invitation that NAME has, as to renew it.")
+@click.option("--replace", "replaces", is_flag=True, help="End NAME's invitation, and keep nothing of it.")
 @_store
 def invite(
     name: str,
@@ -150,6 +183,7 @@ def invite(
     does: tuple[str, ...],
     slots: int,
     rate: int,
+    max_bytes: int | None,
     valid: float,
     expires: float,
     replaces: bool,
@@ -160,7 +194,32 @@ def invite(
 
     with _opened(store) as (opened, _):
         scope: dict[str, Any] = {"may": may, "does": does, "slots": slots, "rate": rate}
-        click.echo(_invitations.invite(opened, name, **scope, valid_sec=valid, stay_sec=expires, replaces=replaces))
+        scope |= {"max_bytes": max_bytes, "valid_sec": valid, "stay_sec": expires}
+        click.echo(_invitations.invite(opened, name, **scope, replaces=replaces, warn=_warn))
+
+
+@guests.command()
+@click.argument("name")
+@click.option("--expires", "stay_sec", type=_duration, metavar="TIME", help="The guest's stay, from now.")
+@click.option("--may", multiple=True, type=click.Choice(["work", "bid", "vote"]), help="All that it may do; repeat it.")
+@click.option("--does", multiple=True, metavar="FUNCTION", help="All functions whose tasks it gets; '' for none.")
+@click.option("--slots", type=int, help="Its tasks at a time.")
+@click.option("--rate", type=int, help="Its requests a second.")
+@_max_bytes
+@click.option("--valid", "valid_sec", type=_duration, metavar="TIME", help="To use a code that is unused, from now.")
+@_store
+def renew(name: str, may: tuple[Kind, ...], does: tuple[str, ...], store: str | None, **others: Any) -> None:
+    """Change what the options name. The guest NAME keeps its key, its code and all else, and works on.
+
+    Without options, it can stay for at least 90 days from now.
+    """
+    from converge.guests import _invitations
+
+    if does:
+        others["does"] = () if does == ("",) else does
+    with _opened(store) as (opened, _):
+        summary = _invitations.renew(opened, name, may=may or None, **others)
+    click.echo(printable(f"Renewed {name} {summary}."))
 
 
 @guests.command()
@@ -224,21 +283,30 @@ def rotate(lost: bool, key_file: Path | None, store: str | None) -> None:
 @click.option("--offer", multiple=True, metavar="NAME", help="A function or agent for the host.  [default: all]")
 @click.option("--agent", metavar="NAME", help="The agent that votes, bids and is asked.  [default: the only one]")
 @click.option("--state", type=Path, default=".converge/guests", show_default=True, help="For its key and receipts.")
-def join(program: str, invitation: str, offer: tuple[str, ...], agent: str | None, state: Path) -> None:
+@click.option("--grace", type=_duration, metavar="TIME", help="To finish its open tasks after SIGTERM.")
+def join(
+    program: str, invitation: str, offer: tuple[str, ...], agent: str | None, state: Path, grace: float | None
+) -> None:
     """Run the app of PROGRAM as a guest. Start it again with the same INVITATION  [env: CONVERGE_INVITATION].
 
-    The host can run what the guest offers with any inputs.
+    The host can run what the guest offers with any inputs. CONVERGE_GUEST_KEY can hold the text of its key file.
     """
     from converge.application import import_app
     from converge.guests._connection import Connection, Invitation
+    from converge.guests._guest_key import take_key_from_environment
     from converge.guests._jobs import Jobs
     from converge.guests._tokens import GuestError, Signer
     from converge.guests._visit import Visit
 
     invited = Invitation.parse(invitation)
     configure_logging("warning")
+    given_key = take_key_from_environment()
     jobs = Jobs(import_app(program), offer, agent)
-    signer = Signer.of_file(state / f"{invited.name}@{urlsplit(invited.url).hostname}.pem", create=True)
+    for name in jobs.offers:
+        if getattr(jobs.app.agents[name], "by", None) == "guests":
+            raise GuestError(f'{name} has by="guests", so this app does not run it; remove that, or --offer others')
+    state.mkdir(0o700, parents=True, exist_ok=True)
+    signer = given_key or Signer.of_file(state / f"{invited.name}@{urlsplit(invited.url).hostname}.pem", create=True)
     (folder := state / "receipts").mkdir(0o700, exist_ok=True)
 
     def announce(scope: Pass) -> None:
@@ -253,16 +321,18 @@ def join(program: str, invitation: str, offer: tuple[str, ...], agent: str | Non
         if not jobs.app.tasks.store.shared:
             warnings.append("its store is in memory, so a restart repeats open tasks; set CONVERGE_STORE to keep them")
         for warning in warnings:
-            click.echo(printable(f"Warning: {warning}."), err=True)
+            _warn(warning)
+
+    connection = Connection(invited, signer)
+    visit = Visit(connection, jobs, folder)
 
     async def main() -> None:
-        connection = Connection(invited, signer)
         try:
-            await Visit(connection, jobs, folder).run(announce)
+            await visit.run(announce)
         finally:
             await connection.close()
 
-    _until_stopped(main())
+    _until_stopped(main(), None if grace is None else partial(visit.drain, grace))
 
 
 @guests.command()
@@ -282,7 +352,16 @@ def receipt(about: str, key_file: Path | None, store: str | None) -> None:
 @click.argument("files", nargs=-1, required=True, type=click.File("rb"))
 @click.option("--host", required=True, type=_key_id, metavar="KEY", help="The host's id, now or before a rotation.")
 @click.option("--pin", "pins", multiple=True, type=_pin, metavar="NAME=KEY", help="A guest's id, as it has told you.")
-def verify(files: tuple[io.BufferedReader, ...], host: str, pins: tuple[tuple[str, str], ...]) -> None:
+@click.option(
+    "--file",
+    "contents",
+    multiple=True,
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A file that must be an input or a result in the receipts; repeat it.",
+)
+def verify(
+    files: tuple[io.BufferedReader, ...], host: str, pins: tuple[tuple[str, str], ...], contents: tuple[Path, ...]
+) -> None:
     """Check receipts, and count ballots and auctions again. It needs no store and no network.
 
     The exit code is 1 unless all of it holds.
@@ -294,6 +373,8 @@ def verify(files: tuple[io.BufferedReader, ...], host: str, pins: tuple[tuple[st
         raise click.UsageError("--pin gives two keys for one name")
     try:
         checked = Verification([*map(_read_receipts, files)], host, dict(pins))
+        for content in contents:
+            checked.check_file(content)
     except GuestError as error:
         raise click.ClickException(printable(f"not verified: {error}")) from None
     for heading, lines in (("Verified:", checked.proven), ("On the host's word:", checked.assumed or ["nothing"])):

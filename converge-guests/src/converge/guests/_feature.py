@@ -1,4 +1,4 @@
-"""The records of guests, for retention and `converge store check`, and their table on the dashboard."""
+"""The records of guests, for retention and `converge store check`, their table on the dashboard, and needs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING
 from converge.plugins import Feature, RecordKind
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from converge.core.store import Store
+    from converge.inspection import Need, StoreView
 
 _RECORDS = "converge.guests._records"
 
@@ -20,6 +23,14 @@ def _overview(store: Store) -> list[dict[str, str]]:
     return overview(store)
 
 
+def _needs(view: StoreView) -> Iterable[Need]:
+    if not view.store.list("guests.guest:"):  # as above
+        return []
+    from converge.guests._needs import ending_invitations
+
+    return ending_invitations(view.store)
+
+
 feature = Feature(
     records=[
         RecordKind("guests.host:", f"{_RECORDS}:Host"),
@@ -27,7 +38,10 @@ feature = Feature(
         RecordKind("guests.presence:", f"{_RECORDS}:Presence", ended_at="seen_at", deadline="joined_at"),
         RecordKind("guests.ask:", f"{_RECORDS}:OpenAsk", task_id="about"),
         RecordKind("guests.vote:", f"{_RECORDS}:StoredReceipt", deadline="deadline"),
+        RecordKind("guests.allowance:", "converge.guests._allowance:Allowance"),
+        RecordKind("guests.rest:", f"{_RECORDS}:Rest", ended_at="failed_at", task_id="task_id"),
         RecordKind("guests.job:", f"{_RECORDS}:Job", task_id="task_id"),
     ],
     overview=_overview,
+    needs=_needs,
 )

@@ -1,7 +1,8 @@
-"""Inviting, listing and revoking guests."""
+"""Inviting, renewing, listing and revoking guests."""
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from typing import TYPE_CHECKING, Any
@@ -10,19 +11,24 @@ import msgspec
 from msgspec.structs import replace
 
 from converge.core.text import did_you_mean
+from converge.guests._allowance import admit_max_bytes, max_bytes_of, set_max_bytes
 from converge.guests._keys import host_of
 from converge.guests._messages import Kind, Name
 from converge.guests._records import GUEST, PRESENCE, Guest, Presence, Records
+from converge.guests._scope import checked, flags_of, last_day, missing
+from converge.guests._suppliers import resting
 from converge.guests._tokens import GuestError, digest
 from converge.inspection import StoreView, Time, current_user
 from converge.ops import Operator
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from converge.core.store import Store
 
 PATH = "/guests/v1"
+_STAY_SEC = 90 * 86_400.0
+_log = logging.getLogger("converge.guests")
 
 
 def invite(
@@ -33,35 +39,122 @@ def invite(
     does: Sequence[str] = (),
     slots: int = 4,
     rate: int = 100,
+    max_bytes: int | None = None,
     valid_sec: float = 86_400.0,
-    stay_sec: float = 90 * 86_400.0,
+    stay_sec: float = _STAY_SEC,
     replaces: bool = False,
+    warn: Callable[[str], None] = _log.warning,
 ) -> str:
-    """Return an invitation that one key can use. Unless it `replaces` them, the name must have no guest."""
+    """Return an invitation that one key can use. Unless it `replaces` them, the name must have no guest.
+
+    `warn` is told what the invitation before has had, and this one lacks.
+    """
     try:
         msgspec.convert(name, Name)
     except msgspec.ValidationError:
         raise GuestError(f"a guest's name has up to 40 lower-case letters, digits, - and _, unlike {name!r}") from None
-    if does and "work" not in may:
-        raise GuestError("--does names work for the guest, so it needs --may work too")
-    if reserved := [function for function in does if not function or function.startswith(("guest:", "seat:"))]:
-        raise GuestError(f"--does takes the name of a function or an agent, not {reserved[0]!r}")
     records, code, now = Records(store), secrets.token_urlsafe(24), time.time()
     host = host_of(records)
     times = {"code_until": now + min(valid_sec, stay_sec), "until": now + stay_sec, "invited_at": now}
-    scope = [*dict.fromkeys(may)], [*dict.fromkeys(does)], slots, rate
-    guest = Guest(name, *scope, code=digest(code), invited_by=current_user(), **times)  # type: ignore[arg-type]  # all are floats
+    guest = Guest(name, may, does, slots, rate, code=digest(code), invited_by=current_user(), **times)  # type: ignore[arg-type]  # `checked` makes the lists, and the times are floats
+    guest = checked(guest)
+    before: list[str] = []
 
     def add(old: Guest | None) -> Guest:
+        nonlocal before
+        before = [] if old is None else flags_of(old, max_bytes_of(store, name))
         if old is not None and old.why_ended() is None and not replaces:
-            raise GuestError(f"{name} is invited already. To end that invitation and make a new one, add --replace.")
+            raise GuestError(
+                f"{name} is invited already. To extend or change that invitation, renew it. "
+                "To end it and make a new one, add --replace."
+            )
+        _admit(store, max_bytes)
         return guest
 
     records.change(GUEST + name, Guest, add)
+    set_max_bytes(store, name, max_bytes)
     store.delete(PRESENCE + name)
     flags = [*(f"--may {kind}" for kind in guest.may), *(f"--does {function}" for function in guest.does)]
     Operator(store).record("invite", " ".join([f"guest {name}", *flags]))
+    if dropped := missing(before, flags_of(guest, max_bytes)):
+        warn(f"the new invitation of {name} drops {dropped}; `converge guests renew {name}` can set that again")
     return f"{host.url}{PATH}#{host.keys[-1]}.{name}.{code}"
+
+
+def renew(
+    store: Store,
+    name: str,
+    *,
+    may: Sequence[Kind] | None = None,
+    does: Sequence[str] | None = None,
+    slots: int | None = None,
+    rate: int | None = None,
+    max_bytes: int | None = None,
+    valid_sec: float | None = None,
+    stay_sec: float | None = None,
+) -> str:
+    """Change what is not None, or else let the guest stay for at least 90 days. Return its end and what has changed."""
+    records = Records(store)
+    now = time.time()
+    fields: dict[str, object] = {"may": may, "does": does, "slots": slots, "rate": rate}
+    named = {field: value for field, value in fields.items() if value is not None}
+    if valid_sec is not None:
+        named["code_until"] = now + valid_sec
+    if stay_sec is not None:
+        named["until"] = now + stay_sec
+    only_extends = not named and max_bytes is None
+    before: list[str] = []
+
+    def change(old: Guest | None) -> Guest:
+        nonlocal before
+        if old is None:
+            raise _unknown(store, name)
+        if valid_sec is not None and old.key is not None:
+            raise GuestError(f"{name} has used its code, so --valid cannot apply; --expires sets the end of its stay")
+        before = flags_of(old, max_bytes_of(store, name))
+        new = replace(old, until=max(old.until, now + _STAY_SEC)) if only_extends else replace(old, **named)
+        _refuse_if_ended(new)
+        new = checked(new)
+        _admit(store, max_bytes)
+        return new
+
+    guest = records.change(GUEST + name, Guest, change)
+    assert guest is not None  # it has just been stored
+    if max_bytes is not None:
+        set_max_bytes(store, name, max_bytes)
+    after = flags_of(guest, max_bytes_of(store, name))
+    summary = f"until {last_day(guest)}"
+    if added := missing(after, before):
+        summary += f", now with {added}"
+    if dropped := missing(before, after):
+        summary += f", no longer with {dropped}"
+    Operator(store).record("renew", f"guest {name} {summary}")
+    return summary
+
+
+def _admit(store: Store, max_bytes: int | None) -> None:
+    """Call this after all other checks: it ends the rollback to 0.4, which a refused command must not do."""
+    if max_bytes is None:
+        return
+    if type(max_bytes) is not int:
+        raise GuestError(f"max_bytes must be an int, such as 100_000_000, not {max_bytes!r}")
+    admit_max_bytes(store, max_bytes)
+
+
+def _refuse_if_ended(renewed: Guest) -> None:
+    """A revoked key or a stale code may be in the wrong hands, so no renewal revives it in passing."""
+    if (ended := renewed.why_ended()) is None:
+        return
+    if renewed.revoked_at is not None:
+        raise GuestError(f"{ended}, so it cannot be renewed; invite it again")
+    if renewed.until <= time.time():
+        raise GuestError(f"{ended}; give it a new end with --expires")
+    raise GuestError(f"{ended} unused; invite it again, or give its code more time with --valid")
+
+
+def _unknown(store: Store, name: str) -> GuestError:
+    names = [key.removeprefix(GUEST) for key in store.list(GUEST)]
+    return GuestError(f"no guest is named {name!r}.{did_you_mean(name, names)}")
 
 
 def revoke(store: Store, name: str, reason: str | None = None) -> None:
@@ -70,11 +163,11 @@ def revoke(store: Store, name: str, reason: str | None = None) -> None:
 
     def end(guest: Guest | None) -> Guest | None:
         if guest is None:
-            names = [key.removeprefix(GUEST) for key in store.list(GUEST)]
-            raise GuestError(f"no guest is named {name!r}.{did_you_mean(name, names)}")
+            raise _unknown(store, name)
         return None if guest.revoked_at else replace(guest, revoked_by=current_user(), revoked_at=time.time())
 
     records.change(GUEST + name, Guest, end)
+    set_max_bytes(store, name, None)
     Operator(store).record("revoke", f"guest {name}", reason=reason)
 
 
@@ -88,6 +181,7 @@ def describe(store: Store) -> list[dict[str, Any]]:
     """Return each guest as plain data. Its `state` is invited, connected, away, expired or revoked."""
     records, rows = Records(store), []
     presences = records.under(PRESENCE, Presence)
+    rests = resting(store)
     for guest in records.under(GUEST, Guest).values():
         presence = presences.get(PRESENCE + guest.name, Presence(0.0, None))
         if guest.why_ended() is not None:
@@ -97,6 +191,8 @@ def describe(store: Store) -> list[dict[str, Any]]:
         else:
             state = "connected" if presence.is_connected else "away"
         row = msgspec.structs.asdict(guest) | {"state": state, "seen_at": presence.seen_at, "offers": presence.offers}
+        row["max_bytes"] = max_bytes_of(store, guest.name)
+        row["resting"] = rests[guest.name]._asdict() if guest.name in rests else None
         rows.append({name: value for name, value in row.items() if name not in ("code", "guest_pass")})
     return rows
 
@@ -114,6 +210,10 @@ def overview(store: Store) -> list[dict[str, str]]:
             state += f" by {guest['revoked_by']} at {when(guest['revoked_at'])}"
         elif state == "away" and guest["seen_at"]:
             state += f" since {when(guest['seen_at'])}"
+        elif state == "connected" and (rest := guest["resting"]):
+            failures = "1 failure" if rest["failures"] == 1 else f"{rest['failures']:,} failures"
+            error = "" if rest["error"] is None else f": {rest['error']}"
+            state = f"resting until {when(rest['until'])} ({failures} of {rest['function']}{error})"
         lacking = set() if guest["seen_at"] is None else {*guest["does"]}.difference(guest["offers"])
         does = [f"{function} (not offered)" if function in lacking else function for function in guest["does"]]
         row = {"guest": guest["name"], "state": state, "may": ", ".join(guest["may"]), "does": ", ".join(does)}

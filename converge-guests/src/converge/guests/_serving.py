@@ -14,6 +14,7 @@ from converge.application import RuntimeBuilder
 from converge.core.errors import StoreError
 from converge.core.identity import Identity
 from converge.guests._gateway import Gateway
+from converge.guests._health import HealthChecks
 from converge.guests._invitations import PATH
 from converge.guests._keys import announce
 from converge.guests._stand_in import StandIn
@@ -46,9 +47,16 @@ async def serve(
         gateway = Gateway(watch, builder.tasks, key_file)
         stand_ins = _StandIns(builder, watch)
         stack.push_async_callback(stand_ins.stop)  # after the server, so that no guest waits for them
-        server = HttpServer({}, address, public=True, mounts={f"{PATH}/": gateway.handle})  # a proxy passes its Host
+        checks = HealthChecks(watch.records, key_file)
+        routes = {"/health": checks.health, "/ready": checks.ready}
+        mounts = {f"{PATH}/": gateway.handle}
+        server = HttpServer(routes, address, public=True, mounts=mounts)  # a proxy passes its Host
         await stack.enter_async_context(server)
-        host = await asyncio.to_thread(announce, watch.records, key_file, url, server.url)
+        # No guest can connect to the address that stands for all interfaces.
+        own_url = server.url.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+        host = await asyncio.to_thread(announce, watch.records, key_file, url, own_url)
+        if not address.is_local and not host.url.startswith("https:"):
+            _log.warning("invitations name %s, which no other machine can use; give the proxy's --url", host.url)
         watch.host = host
         jobs = [
             asyncio.create_task(stand_ins.keep(), name="converge-stand-ins"),
