@@ -66,13 +66,15 @@ def test_an_option_of_workers_is_refused(option):
         App().task(by="guests", **option)(ocr)
 
 
-def test_a_misspelling_a_direct_call_and_a_pool_are_refused():
+def test_a_misspelling_a_direct_call_a_subscriber_and_a_pool_are_refused():
     app = App()
     with pytest.raises(ValueError, match='by must be "guests"'):
         app.task(by="guest")(ocr)
     declared = app.task(by="guests")(ocr)
     with pytest.raises(TypeError, match=r"write ocr\.submit"):
         declared(3)
+    with pytest.raises(TypeError, match="a subscriber runs on the host"):
+        app.topic("pages", int).subscribe(by="guests")(ocr)
     app.pool("fleet").add(declared)
     with pytest.raises(TypeError, match="cannot be in the pool fleet"):
         declared.submit(3)

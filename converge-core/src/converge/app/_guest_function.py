@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from converge.app._functions import TaskFunction
-from converge.core._shapes import DECLARES, schema_of
+from converge.core._shapes import DECLARES, Shape, schema_of
 from converge.core.agent import Agent
 from converge.core.capability import Capability
 
@@ -68,7 +68,7 @@ class GuestFunction(TaskFunction[..., Any, Any]):
 
     @cached_property
     def _result_schema(self) -> dict[str, Any] | None:
-        return schema_of(self.typed.describe_result()) or None
+        return schema_of(cast("Shape", self.typed.describe_result())) or None
 
     def _refuse_pool(self) -> None:
         if self._pool_id is not None:

@@ -307,7 +307,8 @@ def join(
             raise GuestError(f'{name} has by="guests", so this app does not run it; remove that, or --offer others')
     state.mkdir(0o700, parents=True, exist_ok=True)
     signer = given_key or Signer.of_file(state / f"{invited.name}@{urlsplit(invited.url).hostname}.pem", create=True)
-    (folder := state / "receipts").mkdir(0o700, exist_ok=True)
+    folder = state / "receipts"
+    folder.mkdir(0o700, exist_ok=True)
 
     def announce(scope: Pass) -> None:
         polls = [kind for kind in scope.may if kind != "work"]

@@ -159,8 +159,10 @@ class _Tasks(Registered):
         defaults: TaskOptions = (
             {"retries": _RETRIES} if callee.is_async else {"retries": _RETRIES, "isolation": "thread"}
         )
-        options = defaults | options | {"name": self.subscription.capability}
-        self._task = TaskFunction[Any, Any, Any](topic._client, function, **options)
+        of_task: dict[str, Any] = {**defaults, **options, "name": self.subscription.capability}
+        if of_task.pop("by", None) is not None:
+            raise TypeError(f'{self.name}: a subscriber runs on the host; let it submit a function with by="guests"')
+        self._task = TaskFunction[Any, Any, Any](topic._client, function, **of_task)
 
     def agent(self, identity: Identity) -> Agent:
         self._task._hooks = self._program._hooks or self._task._hooks
