@@ -1,6 +1,7 @@
 """What the tests of the gateway's checks and of receipts share."""
 
 import asyncio
+import hashlib
 import json
 import time
 from types import SimpleNamespace
@@ -13,7 +14,8 @@ from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
 from converge.guests import _gateway, _watch
 from converge.guests._command import guests
-from converge.guests._messages import Poll, Progress
+from converge.guests._large import PIECE_BYTES
+from converge.guests._messages import Get, Poll, Progress, Put
 from converge.ops import read_audit
 from tests.guests.rig import until
 
@@ -32,7 +34,7 @@ def short_waits(monkeypatch):
 
 def records_of(store):
     """Return all that a request can change: the guests' records with their versions, and the audit trail."""
-    keys = [key for key in store.list("") if key.startswith("guests.") or "+guests:" in key]
+    keys = [key for key in store.list("") if key.startswith("guests.") or "+guests" in key]
     return store.get_many(keys), [*read_audit(store)]
 
 
@@ -44,6 +46,27 @@ def poll_of(guest, **fields):
 
 def progress_of(guest, ask, items, after=0):
     return Progress(*guest.sender, time.time(), ask.said.id, after, items)
+
+
+def sha256(content):
+    return hashlib.sha256(content).hexdigest()
+
+
+def get_of(guest, ask, index=0):
+    return Get(*guest.sender, time.time(), ask.said.id, index)
+
+
+def put_of(guest, ask, content, index=0, **fields):
+    """Return the body of a put with one piece of `content`."""
+    piece = content[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
+    usual = {"answer": sha256(content), "size": len(content), "index": index, "sha256": sha256(piece)}
+    said = Put(*guest.sender, guest.process, ask.said.id, **usual | fields)
+    return guest.signer.sign("put", said).encode() + b"\n" + piece
+
+
+def pieces_in(store, of=""):
+    """Return the keys of the stored pieces and uploads: all, or those `of` an "ask" or an "answer"."""
+    return [key for key in store.list("memo:") if "+guests.pieces:" in key and f":{of}" in key]
 
 
 def payload_in(token):
@@ -105,10 +128,13 @@ def receipt_of(host, about):
     return json.loads(result.stdout)
 
 
-def verify(host, *files, pins=(), host_id=None):
+def verify(host, *files, pins=(), host_id=None, content=None):
     """Return the output of `converge guests verify` for files given as bytes or as JSON. A traceback fails the test."""
     arguments = ["verify", "--host", host_id or host.id]
     arguments += [f"--pin={guest.invitation.name}={guest.signer.id}" for guest in pins]
+    if content is not None:
+        (host.folder / "content").write_bytes(content)
+        arguments += ["--file", str(host.folder / "content")]
     for number, file in enumerate(files):
         path = host.folder / f"receipt-{number}.json"
         path.write_bytes(file if isinstance(file, bytes) else json.dumps(file).encode())

@@ -8,19 +8,23 @@ import pytest
 
 from converge.app import App
 from converge.guests import _invitations, guest
-from converge.guests._messages import Join, ReceiptFile
+from converge.guests._messages import Join, Large, ReceiptFile
 from converge.guests._tokens import MAX_REQUEST_BYTES, GuestError, Signer, parse
 from converge.guests._verify import Verification
 from tests.guests.checks import (
+    get_of,
     held,
     new_ask,
     on_host,
     payload_in,
+    pieces_in,
     poll_of,
     postgres_as_soak,
     progress_of,
+    put_of,
     receipt_of,
     records_of,
+    sha256,
     short_waits,  # noqa: F401  # a fixture
     verify,
 )
@@ -112,6 +116,53 @@ async def test_no_changed_request_has_a_new_effect(host, rng, monkeypatch):
             assert status == 200 or presence(after) == presence(before), payload
             before = after
         assert app.tasks.get_task(done.said.about).result == 900
+
+
+async def test_no_changed_piece_has_a_new_effect(host, rng, monkeypatch):
+    monkeypatch.setattr("converge.guests._gateway.FRESH_SEC", 3_600.0)
+    monkeypatch.setattr("converge.guests._records.SILENT_SEC", 3_600.0)
+    lab = await host.by_hand("lab", rate=10_000, max_bytes=10**6)
+    async with App(host.store) as app:
+        handle = await guest("lab", app).submit("ocr", scan=bytes(300_000)).stored()
+        ask = await new_ask(lab)
+        content = rng.randbytes(500)
+        bodies = {"get": lab.signer.sign("get", get_of(lab, ask)).encode(), "put": put_of(lab, ask, content)}
+        assert [(await lab.send(kind, body))[0] for kind, body in bodies.items()] == [200, 200]
+        before = records_of(host.store)
+
+        for _ in range(examples(1_000)):
+            kind, body = rng.choice([*bodies.items(), ("put", put_of(lab, ask, content[::-1]))])
+            assert (await lab.send(kind, with_changed_bytes(rng, body)))[0] == 400
+        for kind, body in bodies.items():
+            for path in ("get", "put", "progress", "answer"):
+                assert (await lab.send(path, body))[0] == (200 if path == kind else 400)
+            url = f"{host.urls[0]}{_invitations.PATH}/{kind}"
+            assert (await host.http.post(url, content=body.ljust(MAX_REQUEST_BYTES + 1, b"A"))).status_code == 413
+        assert records_of(host.store) == before
+
+        # Whatever the guest signs changes only its own upload, and no other description of the content is sealed.
+        def beyond_reach(records):
+            return {key: found for key, found in records[0].items() if f"{ask.said.id}:answer:" not in key}
+
+        for _ in range(examples(1_000)):
+            kind = rng.choice([*bodies])
+            token, line_feed, piece = bodies[kind].partition(b"\n")
+            payload = json.dumps(with_changed_field(rng, payload_in(token.decode())))
+            status, _ = await lab.send(kind, lab.signer.sign(kind, payload).encode() + line_feed + piece)
+            assert status in (200, 400, 403, 404, 408, 409, 413), payload
+            assert len(pieces_in(host.store, "answer")) == 2, payload
+        large = Large(["value"], "bytes", sha256(content), len(content))
+        answer = payload_in(lab.signer.sign("answer", lab.answer_to(ask, value=None, large=[large])))
+        for _ in range(examples(500)):
+            changed = answer | {"large": [with_changed_field(rng, answer["large"][0])]}
+            if changed != answer:
+                assert (await lab.post("answer", json.dumps(changed)))[0] in (400, 413), changed
+                assert (await lab.send("put", bodies["put"]))[0] == 200
+        assert beyond_reach(records_of(host.store)) == beyond_reach(before)
+
+        assert (await lab.post("answer", json.dumps(answer)))[0] == 200
+        assert [(await lab.send(kind, body))[0] for kind, body in bodies.items()] == [404, 404]
+        assert await handle == content
 
 
 async def test_no_changed_file_verifies(host, rng):

@@ -13,22 +13,39 @@ import pytest
 from click.testing import CliRunner
 from jwt.utils import base64url_decode
 
-from converge._features.http import server
+from converge._features.http import pace, server
 from converge.app import App
 from converge.coordination.bidding import AuctionType, BiddingProtocol
-from converge.guests import _gateway, _invitations, _limits, _messages, _records, _requests, _stand_in, _tokens, guest
+from converge.guests import (
+    _allowance,
+    _gateway,
+    _invitations,
+    _large,
+    _limits,
+    _messages,
+    _pieces,
+    _records,
+    _requests,
+    _stand_in,
+    _tokens,
+    guest,
+)
 from converge.guests._command import guests
 from converge.guests._terms import auction_terms, ballot_terms
 from converge.guests._tokens import GuestError, open_token, payload_of
 from tests.guests import vectors
+from tests.guests.checks import get_of, put_of
 
-PAGE = vectors.FILE.with_name("guest-protocol.md").read_text()
+PAGE = "".join(vectors.FILE.with_name(name).read_text() for name in ("guest-protocol.md", "receipts.md"))
 DATA = json.loads(vectors.FILE.read_text())
 SHAPES = {
     kind: getattr(_messages, kind.title())
     for kind in ("join", "poll", "progress", "answer", "pass", "ask", "seal", "rotation", "outcome")
 }
 MESSAGES = {kind.title(): shape for kind, shape in SHAPES.items() if kind != "outcome"} | {
+    "Large values": _messages.Large,
+    "Get": _messages.Get,
+    "Put": _messages.Put,
     "Outcome of a task": _messages.TaskOutcome,
     "Outcome of a ballot": _messages.BallotOutcome,
     "Outcome of an auction": _messages.AuctionOutcome,
@@ -131,13 +148,15 @@ def test_the_page_shows_a_real_header_and_the_fields_of_a_file():
 
 @pytest.mark.parametrize("open_store", ["sqlite"], indirect=True)
 async def test_the_page_has_the_fields_of_each_response(host):
-    lab = await host.by_hand("lab")
+    lab = await host.by_hand("lab", max_bytes=10**6)
     async with App(host.store) as app:
-        await guest("lab", app).submit("ocr").stored()
+        await guest("lab", app).submit("ocr", scan=bytes(300_000)).stored()
         ask, responses = await lab.next_ask(), {"join": lab.joined}
         _, responses["poll"] = await lab.poll()
         progress = _messages.Progress(*lab.sender, time.time(), ask.said.id, 0, [1])
         _, responses["progress"] = await lab.post("progress", progress)
+        _, responses["get"] = await lab.post("get", get_of(lab, ask))
+        _, responses["put"] = await lab.send("put", put_of(lab, ask, b"text"))
         _, responses["answer"] = await lab.answer(ask, value=1)
     shown = {kind.strip("`"): {*re.findall(r"`(\w+)`", fields)} for kind, fields in table("Requests")}
     assert shown == {kind: {*response} for kind, response in responses.items()}
@@ -162,6 +181,13 @@ def test_the_page_has_the_limits_of_the_code():
         "requests of a guest in progress": _limits.MAX_AT_ONCE,
         "requests a second of all keys that have not joined": _limits.STRANGER_RATE,
         "seconds to send a request's body": server.REQUEST_TIMEOUT_SEC,
+        "bytes of a body or a response that add a second": pace.MIN_BYTES_PER_SEC,
+        "seconds that a body or a response may pause, at most": pace.MAX_PAUSE_SEC,
+        "bytes in a piece": _large.PIECE_BYTES,
+        "entries in `large`": _messages.MAX_LARGE_VALUES,
+        "bytes of `--max-bytes`, at least": _allowance.LOWEST_MAX_BYTES,
+        "bytes of `--max-bytes`, at most": _allowance.HIGHEST_MAX_BYTES,
+        "bytes of `--max-bytes` for each name or value in an answer's `json`": _pieces.BYTES_A_VALUE,
         "seconds between `at` and the host's time": _gateway.FRESH_SEC,
         "seconds that a poll waits": _gateway.POLL_SEC,
         "bytes of asks in a response, besides the last ask": _requests.MAX_POLL_BYTES,
