@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from converge.coordination.errors import UnknownTask
 from converge.core.errors import VersionConflict
+from converge.guests._pieces import Pieces
 from converge.guests._records import ASK, OpenAsk, Records, plain, typed
 
 if TYPE_CHECKING:
@@ -40,6 +41,20 @@ class Asks:
                 return key, *found
         return None
 
+    def put_within(self, ask: OpenAsk, slots: int, limit: float) -> tuple[str, Any, int] | None:
+        """Like `put`, unless `limit` asks are open for the same offer."""
+        keys = [f"{self.prefix}{number}" for number in range(slots)]
+        while True:
+            taken = {key: typed(key, stored, OpenAsk) for key, (stored, _) in self._store.get_many(keys).items()}
+            if own_keys := [key for key, other in taken.items() if other.id == ask.id]:
+                return self.put(ask, own_keys)
+            free_keys = [key for key in keys if key not in taken]
+            if not free_keys or sum(other.offer == ask.offer for other in taken.values()) >= limit:
+                return None
+            # Stand-ins that race try the same slot, so the loser counts again.
+            if written := self.put(ask, free_keys[:1]):
+                return written
+
     def change(self, key: str, ask_id: str, **fields: Any) -> OpenAsk | None:
         """Set fields of an ask, and return it; None if it is gone."""
 
@@ -64,6 +79,7 @@ class Asks:
         """Delete an ask, so that the guest drops it. Its slot may have a later one by now, which stays."""
         while (found := self._store.get_versioned(key)) and typed(key, found[0], OpenAsk).id == ask_id:
             if self._store.delete_unchanged({key: found[1]}):
+                Pieces(self._records, typed(key, found[0], OpenAsk).receipt).discard()
                 return
 
     def standing(self, ask: OpenAsk, claimant: str | None = None) -> Literal["held", "orphaned", "void"]:

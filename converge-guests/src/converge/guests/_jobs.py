@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from converge.app import App, AppPool, GiveUp, TaskFunction
+from converge.app import App, AppPool, GiveUp, TaskFunction, Worker
+from converge.core.identity import Identity
 from converge.core.task import TaskState
 from converge.core.text import did_you_mean
 from converge.guests._messages import MAX_OFFERS
@@ -14,7 +17,7 @@ from converge.guests._tokens import GuestError, digest
 from converge.inspection import TaskSubmitter
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from converge.guests._messages import Ask
 
@@ -42,6 +45,22 @@ class Jobs:
         offered_agents = [name for name in self.agents if name in self.offers]
         self.speaker = speaker or (offered_agents[0] if len(offered_agents) == 1 else None)
         self._pools: dict[bool, AppPool] = {}
+        self._concurrency: dict[str, int] = {}
+        for name in self.offers:
+            if isinstance(function := app.agents[name], TaskFunction):
+                worker = function.agent(Identity.generate())
+                # A workflow that waits needs no slot, so any number can be open.
+                if isinstance(worker, Worker) and not worker.durable:
+                    self._concurrency[name] = worker.concurrency
+
+    def free(self, asks: Iterable[Ask]) -> dict[str, int]:
+        """Return how many asks each task function can start besides these."""
+        running = Counter[str]()
+        for ask in asks:
+            if ask.kind == "work":
+                with suppress(GiveUp):
+                    running[self.worker_for(ask)] += 1
+        return {name: max(0, concurrency - running[name]) for name, concurrency in self._concurrency.items()}
 
     def _pool(self, *, has_veto: bool = False) -> AppPool:
         """A pool of one asks a member, a model or any other agent in its own way, and tells a model of its veto."""

@@ -5,6 +5,7 @@ guests.guest:NAME        Guest: the invitation, and the key that has used it
 guests.presence:NAME     Presence: the guest's process, and when it last polled
 guests.ask:NAME:SLOT     OpenAsk for work. A guest has a fixed number of these keys, so no race can exceed it
 guests.ask:NAME:ID       OpenAsk for a vote or a bid, which needs no slot
+guests.rest:NAME:DIGEST  Rest: the guest's failures in a row at one function
 guests.vote:POLL:ID      StoredReceipt of a vote or a bid. That of work is an attachment of its task
 guests.job:HOST:NAME:ID  Job, in the guest's own store
 """
@@ -24,6 +25,7 @@ from converge.guests._tokens import digest
 
 HOST = "guests.host:key"
 GUEST, PRESENCE, ASK, VOTE, JOB = "guests.guest:", "guests.presence:", "guests.ask:", "guests.vote:", "guests.job:"
+REST = "guests.rest:"
 SILENT_SEC = 30.0
 """A guest that has not polled for so long is away."""
 _OUTAGE_SEC = 0.5  # between two tries
@@ -74,6 +76,7 @@ class Presence(Struct):
     seen_at: float | None = None
     offers: list[str] = []
     deaths: int = 0
+    capacity: dict[str, int] = {}  # see `capacity_of`. A gateway of 0.4 drops it, and then only the slots count
 
     @property
     def is_connected(self) -> bool:
@@ -100,6 +103,24 @@ class OpenAsk(Struct):
     item_count: int = 0
     unread_items: list[Any] = []
     is_answered: bool = False
+    offer: str | None = None  # the guest's function or agent that does it, if the host can tell
+
+
+class Rest(Struct):
+    """It names the last failed attempt and does not quote its error, which must go when that task is erased."""
+
+    function: str
+    failures: int = 0
+    failed_at: float = 0.0
+    until: float = 0.0
+    task_id: str | None = None
+    attempt: int = 0
+
+
+class FailedAttempts(Struct):
+    """The attempts at a task that one guest has failed. It is an attachment of that task."""
+
+    attempts: list[int]
 
 
 class StoredReceipt(Struct):
@@ -120,6 +141,11 @@ class Job(Struct):
 def receipt_name(guest: str, ask_id: str) -> str:
     """Return the name of a task's attachment."""
     return f"guests:{guest}:{ask_id}"
+
+
+def rest_key(guest: str, function: str) -> str:
+    """Return the key of a guest's `Rest`."""
+    return f"{REST}{guest}:{digest(function)[:32]}"
 
 
 def poll_ask_id(poll_id: str, guest: str, key: str) -> str:

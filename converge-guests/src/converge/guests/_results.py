@@ -39,7 +39,8 @@ class ResultTypes:
     def check(self, task: Task, function: str | None, value: Any) -> None:  # noqa: ANN401  # plain data
         """Raise `WrongResult` unless `value` fits the task's `outputs`, or else some running version of `function`."""
         schemas = [task.outputs] if task.outputs is not None else self._schemas_of(function)
-        problems = [_problem(schema, value, of_function=task.outputs is None) for schema in schemas]
+        of_function = task.outputs is None or task.objective == function  # one with by="guests" has outputs too
+        problems = [_problem(schema, value, of_function=of_function) for schema in schemas]
         if problems and all(problems):
             raise WrongResult(f"the guest's result does not fit: {problems[0]}")
 

@@ -9,17 +9,18 @@ import secrets
 import time
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from msgspec import UNSET
 
 from converge.app import GiveUp, Member, Retry, current_call, current_poll, emit, report_blocked
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.bidding import BiddingProtocol
-from converge.coordination.task_io import attach, plain_inputs
+from converge.coordination.task_io import plain_inputs
 from converge.guests._asks import Asks
 from converge.guests._keys import host_of
 from converge.guests._messages import Answer, Ask
+from converge.guests._pieces import Pieces, attach_ask
 from converge.guests._records import (
     Guest,
     OpenAsk,
@@ -27,16 +28,18 @@ from converge.guests._records import (
     outlast_outage,
     plain,
     poll_ask_id,
-    receipt_name,
+    rest_key,
     vote_prefix,
 )
 from converge.guests._results import ResultTypes
+from converge.guests._room import Room
+from converge.guests._suppliers import Supplier, failures_of
 from converge.guests._terms import auction_terms, ballot_terms, salt_of
-from converge.guests._tokens import open_token, payload_of
+from converge.guests._tokens import GuestError, open_token, payload_of
 from converge.guests._watch import Watch, wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from converge.core.identity import Identity
     from converge.core.task import Task
@@ -54,6 +57,10 @@ class GuestFailed(Exception):
     """A guest has reported this error."""
 
 
+class InputTooLarge(GiveUp):
+    """The inputs of a task exceed what the guest's invitation allows."""
+
+
 class StandIn(Member):
     """Stands in for the invited guest of its name. `pool.add(app.add("acme", "guest"))` gives that guest a seat."""
 
@@ -66,6 +73,8 @@ class StandIn(Member):
         self._awaited: set[str] = set()  # the ids of the asks that its jobs wait for
         self._life = secrets.token_hex(16)  # a seat keeps its id through a restart, which withdraws no vote
         self._must_tidy = True
+        self._room = Room()
+        self._is_running = False  # a job may end after the stop, when there is no runtime to wake
         self._opened = AsyncExitStack()
 
     async def on_start(self) -> None:
@@ -75,10 +84,13 @@ class StandIn(Member):
         self.concurrency, self._guest = 0, self.name.removeprefix("guest:")
         self._watch = self.shared_watch or await self._opened.enter_async_context(Watch(store, self._guest))
         self._asks, self._types = Asks(self._watch.records, tasks, self._guest), ResultTypes(tasks)
+        self._supplier = Supplier(self._watch, tasks, self._guest)
+        self._is_running = True
         self._opened.callback(asyncio.create_task(self._follow(), name=f"converge-{self.name}").cancel)
 
     async def on_stop(self) -> None:
         """Stop, and leave the open asks to the next stand-in."""
+        self._is_running = False
         await self._opened.aclose()
         await super().on_stop()
 
@@ -86,6 +98,55 @@ class StandIn(Member):
 
     async def work(self, task: Task) -> Any:  # noqa: ANN401  # plain data
         """Ask the guest, pass on its progress, and return its result."""
+        shared = self._shared_function(task.required_capabilities)
+        try:
+            with self._room.taken(self._offer_for(task)):
+                self._plan()
+                return await (self._result_of(task) if shared is None else self._supply(task, shared))
+        finally:
+            self._plan()  # before the runtime fills the slot again
+
+    async def _supply(self, task: Task, function: str) -> Any:  # noqa: ANN401  # plain data
+        """Do a task that other workers may be able to do, and note how that has gone."""
+        began_at = time.time()
+        try:
+            value = await self._result_of(task)
+        except Retry:
+            raise
+        except Exception as error:
+            asked_at = None if isinstance(error, InputTooLarge) else began_at
+            has_others = await self._note_failure(task, function, task.attempt, asked_at)
+            is_disputed = has_others and isinstance(error, GiveUp)
+            if is_disputed and await self._on_store(partial(self._supplier.has_retries, task)):
+                raise GuestFailed(str(error)) from None
+            raise
+        if any(rest.function == function for rest in self._supplier.rests()):
+            await self._on_store(partial(self._supplier.note_success, function))
+        return value
+
+    async def _note_failure(self, task: Task, function: str, attempt: int, asked_at: float | None) -> bool:
+        """Like `Supplier.note_failure`. The rest begins at once, ahead of the store's feed."""
+        has_others = await self._on_store(partial(self._supplier.note_failure, task, function, attempt, asked_at))
+        key = rest_key(self._guest, function)
+        if found := await self._on_store(partial(self._watch.records.store.get_versioned, key)):
+            self._watch.note(key, *found)
+        return has_others
+
+    async def _note_timeout(self, ask: OpenAsk) -> None:
+        """Count it as a failure if the task of a void ask has timed out, which its cancelled job could not do."""
+        tasks = self.context.tasks
+        if tasks is None or ask.kind != "work":
+            return
+        for event in await self._on_store(partial(failures_of, tasks, ask.about)):
+            is_of_ask = event.agent_id == ask.holder and event.attempt >= ask.attempt
+            if event.event != "timed out" or not is_of_ask:
+                continue
+            task = await self._on_store(partial(tasks.get_task, ask.about))
+            if task is not None and (function := self._shared_function(task.required_capabilities)):
+                began_at = event.at - cast("float", task.constraints.get("timeout_sec", 0.0))
+                await self._note_failure(task, function, event.attempt, began_at)
+
+    async def _result_of(self, task: Task) -> Any:  # noqa: ANN401  # plain data
         function = next((name for name in task.required_capabilities if not self._is_own_name(name)), None)
         key, ask = await self._take_over(task) or await self._open(task, function)
         with self._awaiting(ask):
@@ -101,12 +162,26 @@ class StandIn(Member):
     def _is_own_name(self, capability: str) -> bool:
         return capability == self.name or capability.startswith("seat:")
 
+    def _shared_function(self, required: Collection[str]) -> str | None:
+        """Return the function of a task of `--does`, or None for a task that names the guest or its seat."""
+        if self.shared_watch is None or any(map(self._is_own_name, required)):
+            return None
+        return min(required, default=None)
+
+    def _offer_for(self, task: Task) -> str | None:
+        """Return the offer that the guest will use for a task, or None if the task names none."""
+        if function := next((name for name in task.required_capabilities if not self._is_own_name(name)), None):
+            return function
+        presence = self._watch.presences.get(self._guest)
+        return str(task.objective) if presence is not None and task.objective in presence.offers else None
+
     async def _take_over(self, task: Task) -> tuple[str, OpenAsk] | None:
         """Return the ask that an earlier attempt has left, unless that attempt has failed."""
         for key, old in [*self._watch.asks[self._guest].items()]:
             if old.about != task.id:
                 continue
             if await self._on_store(partial(self._asks.standing, old, self.id)) == "void":
+                await self._note_timeout(old)
                 await self._on_store(partial(self._asks.remove, key, old.id))
             elif ask := await self._on_store(partial(self._asks.change, key, old.id, holder=self.id)):
                 return key, ask
@@ -117,25 +192,50 @@ class StandIn(Member):
         guest, host = self._watch.guests.get(self._guest), self._watch.host
         if self._why_unable() is not None or guest is None or guest.key is None or host is None:
             raise Retry(_RETRY_SEC)
+        limit = await self._admit(task)
         session, ask_id = task.constraints.get("session"), secrets.token_hex(16)
         said = Ask(ask_id, "work", guest.name, guest.key, task.id, plain_inputs(task.inputs), function)
         said.objective, said.outputs, said.once = task.objective, task.outputs, salt_of(host, current_call().once_key)
         said.session = None if session is None else salt_of(host, f"{guest.name}:{session!r}")
         ask = OpenAsk(ask_id, "work", task.id, guest.key, "", self.name, self.id, task.attempt, 0)
         ask.deaths_before = self._watch.presences[guest.name].deaths
+        ask.offer = self._offer_for(task)
+        try:  # in a thread of its own, as it may write many pieces
+            ask.receipt = await outlast_outage(partial(asyncio.to_thread, attach_ask, self._watch.records, task, said))
+        except GuestError as refusal:
+            raise InputTooLarge(str(refusal)) from None
         taken = self._watch.asks[guest.name]
         slots = sorted((f"{self._asks.prefix}{number}" for number in range(guest.slots)), key=taken.__contains__)
 
         def put() -> tuple[str, Any, int] | None:
-            draft = plain(StoredReceipt(payload_of(said)))
-            ask.receipt = attach(self._watch.records.store, task, receipt_name(guest.name, ask_id), draft)
+            if limit < guest.slots:
+                return self._asks.put_within(ask, guest.slots, limit)
             return self._asks.put(ask, slots)
 
         with self._awaiting(ask):
             if (written := await self._on_store(put)) is None:  # another stand-in has taken the last slot
+                await self._on_store(Pieces(self._watch.records, ask.receipt).discard)
                 raise Retry(_RETRY_SEC)
         self._watch.note(*written)
         return written[0], ask
+
+    async def _admit(self, task: Task) -> float:
+        """Return how many asks may be open for the offer of a task. Raises `Retry` if the guest should not get it."""
+        offer = self._offer_for(task)
+        if offer is None:
+            return math.inf
+        function = self._shared_function(task.required_capabilities)
+        is_retry = task.attempt > 1
+        if function and is_retry and await self._on_store(partial(self._supplier.should_leave, task, function)):
+            self._room.leave_to_others(function)
+        else:
+            limit = self._capacity(offer) if function is None else self._limit(function)
+            if self._room.used(offer) <= limit:  # this job is among them
+                return limit
+            if function is None:
+                self._room.wait_for_offer(offer)
+        self._watch.wake(self._guest)  # so that `_follow` opens the queue again in time
+        raise Retry(_RETRY_SEC)
 
     # -- votes and bids
 
@@ -232,7 +332,7 @@ class StandIn(Member):
         if receipt is None or receipt.tokens is None:  # as after a failover that has lost a commit
             raise Retry(_RETRY_SEC)
         answer: Answer = open_token(receipt.tokens[2], "answer", Answer, by=[ask.key]).said
-        return answer
+        return Pieces(self._watch.records, ask.receipt).whole_answer(answer)
 
     def _check_guest(self, ask: OpenAsk) -> None:
         """Raise `Retry` or `GiveUp` if waiting for the guest is of no use."""
@@ -253,25 +353,56 @@ class StandIn(Member):
 
     async def _follow(self) -> None:
         """Claim as many tasks as the guest has room for, tidy up its asks, and tell operators what keeps it."""
-        others, others_until, look_at = 0, 0.0, 0.0
+        look_at = 0.0
+        was_able = False
         while True:
             changed, now = self._watch.next_change(self._guest), time.monotonic()
-            asks, guest = self._watch.asks[self._guest].values(), self._watch.guests.get(self._guest)
-            count = sum(ask.kind == "work" and ask.holder != self.id for ask in asks)
-            if count >= others or now >= others_until:
-                others, others_until = count, now + _STICKY_SEC
-            room = 0 if guest is None or self._why_unable() else max(0, guest.slots - others)
-            before, self.concurrency = self.concurrency, room
-            if room > before:
-                self.context.wake()
-            if self._must_tidy or now >= look_at or (room and not before):
+            if rests := self._supplier.rests():
+                await self._on_store(self._supplier.read_host_workers)
+            rest_ends = [rest.until for rest in rests if rest.until > time.time()]
+            self._plan()
+            is_able = self._why_unable() is None
+            has_returned = is_able and not was_able
+            was_able = is_able
+            if self._must_tidy or now >= look_at or has_returned:
                 self._must_tidy, look_at = False, now + _LOOK_SEC
                 try:
                     await self._tidy()
                     await self._report()
                 except Exception:  # noqa: BLE001  # the next look tries again
                     _log.exception("%s could not look after its asks", self.name)
-            await wait_for(changed, _STICKY_SEC if others > count else _LOOK_SEC)
+            rest_sec = min(rest_ends, default=math.inf) - time.time()
+            await wait_for(changed, min(_LOOK_SEC, self._room.due_in(), rest_sec))
+
+    def _plan(self) -> None:
+        """Tell the runtime how many tasks to claim, and from which queues."""
+        guest = self._watch.guests.get(self._guest)
+        asks = self._watch.asks[self._guest].values()
+        self._room.count_others((ask for ask in asks if ask.kind == "work" and ask.holder != self.id), _STICKY_SEC)
+        if guest is None or self._why_unable():
+            has_grown = self._room.plan(0, {}, {})
+        else:
+            by_offer = {offer: self._capacity(offer) for offer in self._watch.presences[self._guest].offers}
+            by_function = {function: self._limit(function) for function in guest.does}
+            has_grown = self._room.plan(guest.slots, by_offer, by_function)
+        self.concurrency = self._room.concurrency
+        if has_grown and self._is_running:
+            self.context.wake()
+
+    def _is_meant(self, pool_id: str | None, required: Collection[str]) -> bool:
+        # A `decide` that chose among the tasks would load the inputs of all that it leaves.
+        return super()._is_meant(pool_id, required) and self._shared_function(required) not in self._room.closed_queues
+
+    def _capacity(self, offer: str) -> float:
+        presence = self._watch.presences.get(self._guest)
+        return math.inf if presence is None else presence.capacity.get(offer, math.inf)
+
+    def _limit(self, function: str) -> float:
+        """Return how many tasks of a function of `--does` the guest may have now."""
+        presence = self._watch.presences.get(self._guest)
+        if presence is None or function not in presence.offers:  # its gateway has yet to replace this stand-in
+            return 0
+        return min(self._capacity(function), self._supplier.limit(function))
 
     async def _tidy(self) -> None:
         """Remove the asks that are over, and claim the tasks of those that a stand-in has left."""
@@ -281,6 +412,7 @@ class StandIn(Member):
             standing = await self._on_store(partial(self._asks.standing, ask))
             is_withdrawn = ask.holder == self._life
             if standing == "void" or is_withdrawn or not _is_for(ask, self._watch.guests.get(self._guest)):
+                await self._note_timeout(ask)
                 await self._on_store(partial(self._asks.remove, key, ask.id))
             elif standing == "orphaned" and ask.stand_in == self.name and (ask.is_answered or not self._why_unable()):
                 await self._claim(ask)
@@ -325,7 +457,7 @@ class StandIn(Member):
     def _why_unable(self) -> str | None:
         guest = self._watch.guests.get(self._guest)
         if guest is not None and "work" not in guest.may:
-            return f"the guest {guest.name} may not work; invite it again with --may work"
+            return f"the guest {guest.name} may not work; renew it with --may work"
         return self._why_absent()
 
     async def _on_store(self, work: Callable[[], _T]) -> _T:

@@ -17,6 +17,7 @@ from converge.core.plain import pack
 from converge.guests._messages import MAX_ERROR, Answer, Ask, Join, Pass, Poll, Progress, Receipt, ReceiptFile
 from converge.guests._records import JOB, Job, Records, outlast_outage, plain
 from converge.guests._tokens import GuestError, Opened, open_token, payload_of
+from converge.guests._transfers import Transfers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from converge.guests._jobs import Jobs
 
 _GOODBYE_SEC = 3.0
+_SEAL_SEC = 0.1  # a poll waits so long for an answer that the host has already taken
 _BATCH_BYTES = 50_000
 _log = logging.getLogger("converge.guests")
 
@@ -43,6 +45,10 @@ class Visit:
         self._changing_tasks = asyncio.Lock()  # so that no ask gets a task while it is cancelled for another
         self._sending: set[str] = set()
         self._pass = ""
+        self._asks: dict[str, Ask] = {}  # those of `_working`
+        self._transfers = Transfers(connection, self._process, folder)
+        self._is_draining = False
+        self._polling: asyncio.Timeout | None = None  # ends the poll that is under way
 
     async def run(self, on_joined: Callable[[Pass], None]) -> None:
         """Work until cancelled. Raises `GuestError` when the host refuses this guest."""
@@ -66,8 +72,23 @@ class Visit:
                 async with asyncio.timeout(_GOODBYE_SEC):
                     await connection.post("poll", partial(self._say_poll, leaving=True))
 
+    async def drain(self, seconds: float) -> None:
+        """Ask for no more work, and wait at most `seconds` until the open asks are answered. `run` has to go on."""
+        self._is_draining = True
+        if self._polling is not None:
+            self._polling.reschedule(0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self._working:
+                    await asyncio.wait(self._working.values())
+                    if "free" not in self._connection.can:  # a gateway of 0.4 would send new asks for ever
+                        return
+                return
+        _log.warning("stopping after %g s; %d unfinished tasks go back to the host", seconds, len(self._working))
+
     async def _resume(self) -> None:
         """Go on with the asks of the process before, so that the host can also withdraw them."""
+        await asyncio.to_thread(self._transfers.discard_abandoned)
         for job in (await asyncio.to_thread(self._records.under, self._prefix, Job)).values():
             opened = open_token(job.ask, "ask", Ask)
             self._task_ids[opened.said.id] = job.task_id
@@ -82,10 +103,22 @@ class Visit:
 
     def _say_poll(self, *, leaving: bool = False) -> Poll:
         now = self._connection.now()
-        return Poll(*self._sender, now, self._process, self._jobs.offers, [*self._working], leaving)
+        said = Poll(*self._sender, now, self._process, self._jobs.offers, [*self._working], leaving)
+        said.free = self._free() if "free" in self._connection.can else None
+        said.pieces = "pieces" in self._connection.can
+        return said
+
+    def _free(self) -> dict[str, int]:
+        return dict.fromkeys(self._jobs.offers, 0) if self._is_draining else self._jobs.free(self._asks.values())
 
     async def _poll(self) -> None:
-        _, news = await self._connection.post("poll", self._say_poll)
+        try:
+            async with asyncio.timeout(None) as self._polling:
+                _, news = await self._connection.post("poll", self._say_poll)
+        except TimeoutError:  # `drain` has news for the host
+            return
+        finally:
+            self._polling = None
         for ask_id in (self._working.keys() & news["drop"]) - self._sending:  # an answer may yet get its seal
             await self._drop(ask_id)
         for token in news["asks"]:
@@ -94,16 +127,22 @@ class Visit:
                 raise GuestError("the host has sent an ask for another guest")
             if opened.said.id not in self._working:
                 self._start(token, opened)
+        answered = [self._working[ask_id] for ask_id in self._working.keys() & news["drop"]]
+        if answered and 0 in self._free().values():  # so that the next poll tells of their room
+            await asyncio.wait(answered, timeout=_SEAL_SEC)
 
     def _start(self, token: str, opened: Opened) -> None:
         job = self._working[opened.said.id] = asyncio.create_task(self._do(token, opened))
         job.add_done_callback(lambda _: self._working.pop(opened.said.id, None))
+        self._asks[opened.said.id] = opened.said
+        job.add_done_callback(lambda _: self._asks.pop(opened.said.id, None))
 
     async def _drop(self, ask_id: str) -> None:
         if (job := self._working.get(ask_id)) is None:
             return
         job.cancel()
         await asyncio.wait([job])
+        await self._transfers.discard(ask_id)
         async with self._changing_tasks:
             task_id = self._task_ids.pop(ask_id, None)
             if task_id is not None and task_id not in self._task_ids.values():
@@ -138,6 +177,8 @@ class Visit:
             await asyncio.to_thread(self._records.store.delete, self._prefix + ask.id)
 
     async def _work(self, ask: Ask, token: str) -> Any:  # noqa: ANN401  # plain data
+        if ask.id not in self._task_ids:
+            ask = await self._transfers.whole_ask(ask)
         task_id = self._task_ids.get(ask.id) or await asyncio.shield(self._submit(ask, token))
         stream, count = TaskStream(self._jobs.app.tasks, task_id), 0
         while (read := await outlast_outage(partial(stream.read_async, 60.0))) is not None:
@@ -162,7 +203,7 @@ class Visit:
     async def _send(self, ask_token: str, said: Answer, answer: Callable[..., Answer]) -> None:
         """Deliver an answer and save its receipt. If the host cannot take a value, it is told that as an error."""
         try:
-            token, sealed = await self._connection.post("answer", lambda: said)
+            token, sealed = await self._transfers.post_answer(said)
         except GuestError as refusal:
             if refusal.status not in (400, 413):
                 raise

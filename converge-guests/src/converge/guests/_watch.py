@@ -13,12 +13,26 @@ from typing import TYPE_CHECKING, Any, Self
 
 from converge.core.errors import CursorExpired, ForeignRecord, StoreError
 from converge.core.store import DELETED, Change
-from converge.guests._records import ASK, GUEST, HOST, PRESENCE, Guest, Host, OpenAsk, Presence, Records, typed
+from converge.guests._records import (
+    ASK,
+    GUEST,
+    HOST,
+    PRESENCE,
+    REST,
+    Guest,
+    Host,
+    OpenAsk,
+    Presence,
+    Records,
+    Rest,
+    typed,
+)
+from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
     from converge.core.store import Store
 
-_KINDS: dict[str, Any] = {GUEST: Guest, PRESENCE: Presence, ASK: OpenAsk, "guests.host:": Host}
+_KINDS: dict[str, Any] = {GUEST: Guest, PRESENCE: Presence, ASK: OpenAsk, REST: Rest, "guests.host:": Host}
 _PAUSE_SEC = 0.02  # after each read, so that a busy store is read in batches
 _QUIET_SEC = 0.25  # a notice may come before its write can be read, and some stores send none
 _log = logging.getLogger("converge.guests")
@@ -32,9 +46,11 @@ class Watch:
         self.guests: dict[str, Guest] = {}
         self.presences: dict[str, Presence] = {}
         self.asks: defaultdict[str, dict[str, OpenAsk]] = defaultdict(dict)  # by guest and key
+        self.rests: defaultdict[str, dict[str, Rest]] = defaultdict(dict)  # likewise
+        self.nodes = NodeDirectory(store)  # read only when a guest has failed
         self.names_by_key: dict[str, str] = {}
         self.host: Host | None = None
-        self._prefixes = [GUEST + name, PRESENCE + name, ASK + name, HOST]
+        self._prefixes = [GUEST + name, PRESENCE + name, ASK + name, REST + name, HOST]
         self._versions: dict[str, int] = {}
         self._changed: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._is_stopping = threading.Event()
@@ -50,6 +66,11 @@ class Watch:
     async def __aexit__(self, *_error: object) -> None:
         self._is_stopping.set()
         await asyncio.to_thread(self._thread.join, 2 * _QUIET_SEC)
+
+    def read_once(self) -> None:
+        """Fill the copy without following the store. It blocks."""
+        _, changes = self.records.store.changes_under(0, self._prefixes)
+        self._apply(changes)
 
     def next_change(self, name: str) -> asyncio.Event:
         """Return what is set at the next change to a record of this guest. Take it before you look at them."""
@@ -115,8 +136,8 @@ class Watch:
         if key == HOST:
             self.host = record
             return
-        table: dict[str, Any] = self.asks[name]
-        if not key.startswith(ASK):
+        table: dict[str, Any] = self.rests[name] if key.startswith(REST) else self.asks[name]
+        if not key.startswith((ASK, REST)):
             table, key = self.guests if key.startswith(GUEST) else self.presences, name
         if record is None:
             table.pop(key, None)
