@@ -74,7 +74,7 @@ def test_a_misspelling_a_direct_call_a_subscriber_and_a_pool_are_refused():
     with pytest.raises(TypeError, match=r"write ocr\.submit"):
         declared(3)
     with pytest.raises(TypeError, match="a subscriber runs on the host"):
-        app.topic("pages", int).subscribe(by="guests")(ocr)
+        app.topic("pages", int).subscribe(each="deployment", by="guests")(ocr)
     app.pool("fleet").add(declared)
     with pytest.raises(TypeError, match="cannot be in the pool fleet"):
         declared.submit(3)
