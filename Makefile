@@ -20,7 +20,7 @@ demo-chat: $(VENV)/chat $(if $(MODEL),$(VENV)/vendors)  ## a support chat in the
 demo-frameworks: $(VENV)/adapters  ## a Pydantic AI agent, a graph and a remote A2A agent in one pool
 	$(BIN)/python examples/frameworks/demo.py
 
-demo-guests: $(VENV)/installed  ## two organisations: an invitation, an auction, a vote and a receipt
+demo-guests: $(VENV)/installed  ## two organisations: an invitation, an auction, a vote and a signed deal
 	$(BIN)/python examples/guests/demo.py
 
 test test-slow soak releases: export PYTHONDONTWRITEBYTECODE =  # else each process that a test starts compiles all that it imports

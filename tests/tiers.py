@@ -55,6 +55,7 @@ SLOW = (
     "core/coordination/test_gate.py",
     "core/coordination/test_task_lanes.py",
     "core/features/approvals/test_gate.py",
+    "core/features/negotiation/test_negotiate.py",
     "core/runtime/test_executor_tools.py",
     "core/runtime/test_health.py",
     "core/runtime/test_waiting.py",

@@ -168,6 +168,17 @@ def play(depot: Terminal, courier: Terminal, drone: Terminal | None, auditor: Te
     shipped = json.loads(depot.run(f"converge submit ship '{PARCEL}' --wait"))
     expect(shipped["delivered"] == ("books, by drone" if drone else "books, by van"), "another member to deliver")
 
+    explain("The depot invites the courier back, and they negotiate a contract.")
+    invitation = depot.run("converge guests invite courier --may work --may bid --may vote").strip()
+    courier_id = read_id(courier.start(f"converge guests join courier.py '{invitation}'"))
+    deal = json.loads(depot.run("converge submit contract --wait"))
+    expect(deal["offers"] == [280, 380, 300, 340], "them to meet at 340 euros")
+
+    explain("One receipt has the depot's signature on the price, and the courier's on its acceptance.")
+    depot.save(f"converge guests receipt {deal['receipt']}", auditor.folder / "deal.json")
+    report = auditor.run(f"converge guests verify deal.json --host {host_id} --pin courier={courier_id}")
+    expect("'offer': 340" in report and "answered {'move': 'accept'" in report, "the receipt to show the deal")
+
 
 def has_node() -> bool:
     node = shutil.which("node")

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from converge.app import App, Member
+from converge.app import App, Member, Table, Turn
 from converge.core.task import Task
 
 app = App()
@@ -20,3 +20,11 @@ class Bike(Member):
 
 
 app.add("bike", Bike)
+
+
+@app.task
+async def negotiate(table: Table[int]) -> Turn[int]:
+    """Haggle over a price in euros. The lowest price stays in this program."""
+    if table.offer is not None and table.offer >= 330:
+        return Turn("accept")
+    return Turn("offer", max(330, 400 - 20 * len(table.turns)), say="Rain or shine.")

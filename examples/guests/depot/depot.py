@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from converge.app import App, GiveUp, Member
+from converge.app import App, GiveUp, Member, Table, Turn, negotiate
 from converge.core.task import Task
 
 app = App()
@@ -21,7 +21,7 @@ class Van(Member):
 
 
 fleet.add(app.add("van", Van))
-fleet.add(app.add("courier", "guest"))
+courier = fleet.add(app.add("courier", "guest"))
 fleet.add(app.add("drone", "guest"))
 
 
@@ -40,3 +40,20 @@ async def decide(question: str) -> dict[str, Any]:
     """Let the fleet vote."""
     ballot = await fleet.ballot(question, ["yes", "no"])
     return {"ballot": ballot.id, "votes": ballot.votes, "decision": ballot.option}
+
+
+@app.task
+async def buyer(table: Table[int]) -> Turn[int]:
+    """Offer a little more in each round."""
+    if table.offer is not None and table.offer <= 350:
+        return Turn("accept")
+    return Turn("offer", 280 + 10 * len(table.turns))
+
+
+@app.workflow
+async def contract() -> dict[str, Any]:
+    """Agree with the courier on a price for many parcels."""
+    table = await negotiate("euros for 100 parcels", int, [buyer, courier])
+    if table.agreed is None:
+        raise GiveUp(table.reason)
+    return {"offers": [turn.terms for _, turn in table.turns if turn.terms], "receipt": table.accepted_by["courier"]}
