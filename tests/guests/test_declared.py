@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from converge.app import App, Limit, TaskFailed
-from converge.inspection import TaskSubmitter
+from converge.dashboard._offered import offered_names
+from converge.inspection import StoreView, TaskSubmitter
 
 
 def ocr(pages: int) -> int:
@@ -41,6 +42,17 @@ async def test_its_result_is_checked_while_the_app_has_no_workers(host):
         await lab.answer(await lab.next_ask(), value=900.0)
         with pytest.raises(TaskFailed, match="does not fit"):
             await handle
+
+
+async def test_it_has_a_form_and_its_task_says_that_no_guest_is_there(converge_sandbox):
+    app = App()
+    declared = app.task(by="guests")(ocr)
+    async with app.workers():
+        handle = await declared.submit(1).stored()
+        await asyncio.sleep(30)
+        view = StoreView(app.tasks.store)
+        assert "Only guests do" in view.sentence(view.task(handle.id))
+        assert offered_names(view.nodes()) == ["ocr"]
 
 
 def test_its_schedules_submit_tasks_that_the_host_leaves_alone(converge_sandbox):

@@ -10,6 +10,7 @@ from urllib.parse import quote
 import msgspec
 
 from converge.coordination.task_manager import TaskManager
+from converge.dashboard._offered import offered_names
 from converge.dashboard._schemas import Error, Submit, Task
 from converge.inspection import StoreView, TaskSubmitter
 
@@ -29,8 +30,7 @@ def describe_api(operations: list[Operation], store: Store) -> _Json:
         paths.setdefault(path, {})[method.lower()] = _describe(operation, schemas)
     submit = next(operation for operation in operations if operation.name == "submitTask")
     submitter = TaskSubmitter(TaskManager(store))
-    agents = [agent for node in StoreView(store).nodes() for agent in node.agents]
-    for name in sorted({name for agent in agents for name in agent.capabilities}):
+    for name in offered_names(StoreView(store).nodes()):
         with suppress(LookupError):  # its worker has just stopped
             inputs, path = submitter.schema(name), f"/tasks/{quote(name, safe='')}"
             own = submit._replace(name=f"submit_{name}", route=path, query=submit.query if inputs is None else Submit)

@@ -34,9 +34,9 @@ def gives_in(messages):
     return move("offer", {"euros": 80}) if "refused" in messages[-1].content else move("accept", say="SECRET")
 
 
-def shop(limit=lambda terms: terms.euros <= 100, *, store="memory", pause=0, **options):
+def shop(limit=lambda terms: terms.euros <= 100, *, pause=0, **options):
     """Return an app, its workflow, and the tables that its seller has seen."""
-    app = App(store)
+    app = App()
     seen = []
     buyer = app.add("buyer", LLMAgent, ScriptedProvider(gives_in))
 
@@ -66,12 +66,12 @@ def test_no_crash_changes_the_deal_or_passes_on_a_refused_move(converge_sandbox)
 
 
 async def test_a_deploy_with_another_limit_changes_only_later_moves(converge_sandbox):
-    store = "sqlite:shop.db"  # the sandbox gives both apps one store in its place
-    app, buy, _ = shop(store=store, pause=100)
+    most = 100
+    app, buy, _ = shop(lambda terms: terms.euros <= most, pause=100)
     async with app.workers():
         handle = await buy.submit().stored()
         await asyncio.sleep(110)
-    app, buy, _ = shop(lambda terms: terms.euros <= 500, store=store, rounds=1)
+    most = 500  # would have allowed the first offer
     async with app.workers():
         assert (await buy.handle(handle.id)).agreed == Terms(100)
 

@@ -85,11 +85,12 @@ async def negotiate(
 
 def _seat(agents: Sequence[Asked], kind: type[T], limits: Mapping[str, Limit[T]]) -> list[Party[T]]:
     names = [name_of(agent) for agent in agents]
-    if len(names) < _MIN_PARTIES or len({*names}) < len(names):
+    has_repeats = len({*names}) < len(names)
+    if has_repeats or len(names) < _MIN_PARTIES:
         raise ValueError(f"negotiate takes two or more parties with different names, not {names}")
     for name, limit in limits.items():
         if name not in names:
-            hint = did_you_mean(str(name), names) or f" The parties are {', '.join(names)}."
+            hint = did_you_mean(name, names) or f" The parties are {names}."
             raise ValueError(f"negotiate: there is a limit for {name!r}, but no party of that name.{hint}")
         if limit is None:
             raise TypeError(f"the limit of {name} must be a function of the terms, not None")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast
 
 from converge._features.negotiation.minutes import MAX_TEXT, TURN_STEP, Minute
 from converge._features.negotiation.prompt import request_for, sentence
-from converge._features.negotiation.table import Table, Turn
+from converge._features.negotiation.turn import Turn
 from converge.app import TaskFunction, current_journal
 from converge.app._added_agents import AppAgent, PluginAgent
 from converge.core._typed_values import ValueType, as_plain
@@ -18,12 +18,13 @@ from converge.core._typed_values import ValueType, as_plain
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from converge._features.negotiation.table import Table
     from converge.app import Handle
     from converge.core.plain import Plain
 
 T = TypeVar("T")
 Limit: TypeAlias = Callable[[T], bool | Awaitable[bool]]
-Asked: TypeAlias = "TaskFunction[..., Any] | AppAgent"
+Asked: TypeAlias = "TaskFunction[..., Any, Any] | AppAgent"
 
 _TRIES_OF_MODEL = 3  # code would only repeat its move
 _log = logging.getLogger("converge.app.negotiate")

@@ -14,7 +14,8 @@ from converge.core.plain import to_json
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from converge._features.negotiation.table import Table, Turn
+    from converge._features.negotiation.table import Table
+    from converge._features.negotiation.turn import Turn
 
 _PAST = {"offer": "offered", "accept": "accepted", "comment": "commented", "leave": "left"}
 

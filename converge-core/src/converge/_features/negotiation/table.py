@@ -1,24 +1,17 @@
-"""What the parties of `negotiate` see and answer."""
+"""What the parties of `negotiate` see."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from converge._features.negotiation.parties import Party
+from converge._features.negotiation.turn import Turn  # noqa: TC001  # msgspec reads the hints of the fields
 
 if TYPE_CHECKING:
     from converge._features.negotiation.parties import Asked, Limit
 
 T = TypeVar("T")
-
-
-# A model reads this docstring, in the schema of its answer.
-@dataclass
-class Turn(Generic[T]):
-    """One move in a negotiation. Only an offer has `terms`. All parties read what you `say`."""
-
-    move: Literal["offer", "accept", "comment", "leave"]
-    terms: T | None = None
-    say: str = ""
 
 
 @dataclass
@@ -47,7 +40,5 @@ class Table(Generic[T]):
         `kind` is the type of the terms. The turn is `leave` if the agent makes no valid move within its limit.
         Raises `TaskFailed` if the agent's task fails.
         """
-        from converge._features.negotiation.parties import Party  # it imports this module
-
         answer = await Party(agent, kind, limit).ask(self)
         return answer.turn
