@@ -61,8 +61,8 @@ async def test_a_repeated_request_gets_the_same_ask_or_seal_and_a_different_answ
 async def test_a_guest_that_loses_every_other_response_does_a_task_once(host, monkeypatch):
     send, is_lost = Connection._send, {}
 
-    async def lossy(self, kind, token):
-        response = await send(self, kind, token)
+    async def lossy(self, kind, *request):
+        response = await send(self, kind, *request)
         is_lost[kind] = not is_lost.get(kind)
         if is_lost[kind]:
             raise httpx2.ReadError("lost")

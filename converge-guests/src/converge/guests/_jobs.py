@@ -48,7 +48,7 @@ class Jobs:
         self._concurrency: dict[str, int] = {}
         for name in self.offers:
             if isinstance(function := app.agents[name], TaskFunction):
-                worker = function.agent(Identity.generate())
+                worker: object = function.agent(Identity.generate())  # no `Worker` with by="guests"
                 # A workflow that waits needs no slot, so any number can be open.
                 if isinstance(worker, Worker) and not worker.durable:
                     self._concurrency[name] = worker.concurrency

@@ -78,6 +78,8 @@ def _stricter(kind: Any, of_function: bool) -> Any:  # noqa: ANN401  # a class o
     def check_type(validator: object, types: object, value: object, schema: dict[str, Any]) -> Iterator[Exception]:
         yield from kind.VALIDATORS["type"](validator, types, value, schema)
         form = schema.get("contentEncoding") or schema.get("format")
+        if isinstance(value, _Base64) and form == "base64":  # it is valid, and a check would copy a large file twice
+            return
         try:
             if isinstance(value, str) and form in _FORMATS:
                 msgspec.convert(str(value), _FORMATS[form])
