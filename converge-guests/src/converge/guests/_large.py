@@ -89,10 +89,13 @@ def piece_count(size: int) -> int:
     return (size + PIECE_BYTES - 1) // PIECE_BYTES
 
 
-def joined(said: _M, pieces: Iterable[bytes], *, max_values: int | None = None) -> _M:
-    """Return a copy of a message with its large values in place. Raises `GuestError` unless `pieces` are those."""
+def joined(said: _M, pieces: Iterable[bytes], *, max_values: int | None = None, omits_bytes: bool = False) -> _M:
+    """Return a copy of a message with its large values in place. Raises `GuestError` unless `pieces` are those.
+
+    With `omits_bytes`, large bytes are checked and then left empty, so they take no memory.
+    """
     fields: Any = copied(_fields_of(said))
-    for large, content in _contents(said.large or [], iter(pieces)):
+    for large, content in _contents(said.large or [], iter(pieces), omits_bytes):
         _put_back(fields, large, _decoded(large, content, max_values))
     return replace(said, **fields, large=UNSET)
 
@@ -123,20 +126,25 @@ def _fields_of(said: Ask | Answer) -> dict[str, Any]:
     return {} if said.value is UNSET else {"value": said.value}
 
 
-def _contents(named: list[Large], pieces: Iterator[bytes]) -> Iterator[tuple[Large, bytes]]:
+def _contents(named: list[Large], pieces: Iterator[bytes], omits_bytes: bool) -> Iterator[tuple[Large, bytes]]:
     unread = b""
     for large in named:
         buffer = io.BytesIO()  # it gives up its bytes without a copy, unlike a list of pieces
-        while missing := large.size - buffer.tell():
+        sha256 = hashlib.sha256()
+        missing = large.size
+        while missing:
             unread = unread or next(pieces, b"")
             if not unread:
                 raise GuestError(f"{missing:,} bytes of {large.place} are missing")
-            buffer.write(unread[:missing])
+            part = unread[:missing]
             unread = unread[missing:]
-        content = buffer.getvalue()
-        if hashlib.sha256(content).hexdigest() != large.sha256:
+            missing -= len(part)
+            sha256.update(part)
+            if not (omits_bytes and large.form == "bytes"):
+                buffer.write(part)
+        if sha256.hexdigest() != large.sha256:
             raise GuestError(f"the pieces of {large.place} do not match its digest")
-        yield large, content
+        yield large, buffer.getvalue()
 
 
 def _decoded(large: Large, content: bytes, max_values: int | None) -> object:

@@ -109,9 +109,9 @@ class Pieces:
         return upload.stored
 
     def checked_answer(self, said: Answer) -> Answer:
-        """Like `whole_answer`, for one that is not sealed yet: it has to be within the guest's limits."""
+        """Like `whole_answer`, for the checks before a seal: it applies the guest's limits, and omits large bytes."""
         max_bytes = check_size("answer", size_of(said), said.name, max_bytes_of(self._store, said.name))
-        return joined(said, self._read(self._of_answer), max_values=max_bytes // BYTES_A_VALUE)
+        return joined(said, self._read(self._of_answer), max_values=max_bytes // BYTES_A_VALUE, omits_bytes=True)
 
     def whole_answer(self, said: Answer) -> Answer:
         """Return an answer with its large values in place. Raises `GuestError` unless they match their digests."""
