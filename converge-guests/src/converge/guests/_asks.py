@@ -49,7 +49,8 @@ class Asks:
             if own_keys := [key for key, other in taken.items() if other.id == ask.id]:
                 return self.put(ask, own_keys)
             free_keys = [key for key in keys if key not in taken]
-            if not free_keys or sum(other.offer == ask.offer for other in taken.values()) >= limit:
+            open_count = sum(other.offer == ask.offer for other in taken.values())
+            if not free_keys or open_count >= limit:
                 return None
             # Stand-ins that race try the same slot, so the loser counts again.
             if written := self.put(ask, free_keys[:1]):

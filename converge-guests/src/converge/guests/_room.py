@@ -94,7 +94,8 @@ class Room:
 
         # The runtime may take all its next tasks from one queue, so it gets no more than fit into the tightest.
         at_once = min((room for room in (*queues.values(), *offers.values()) if room > 0), default=0)
-        concurrency = int(max(0, min(slots - self._others.total(), self._own.total() + at_once)))
+        own_slots = max(0, slots - self._others.total())
+        concurrency = int(min(own_slots, self._own.total() + at_once))
         closed_queues = frozenset(queue for queue, room in queues.items() if room <= 0)
         has_grown = concurrency > self.concurrency or not closed_queues >= self.closed_queues
         self.concurrency = concurrency

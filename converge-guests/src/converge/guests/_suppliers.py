@@ -79,7 +79,8 @@ class Supplier:
             worker: self._rest_of(worker, function).failures + _SAME_TASK_WEIGHT * count
             for worker, count in failures.items()
         }
-        return any(failures.values()) and doubts[self._name] > min(doubts.values())
+        has_failed = any(failures.values())
+        return has_failed and doubts[self._name] > min(doubts.values())
 
     def note_failure(self, task: Task, function: str, attempt: int, asked_at: float | None) -> bool:
         """Count an attempt against the guest, unless the task is to blame. Return whether it has other workers.
