@@ -73,7 +73,8 @@ class Limits:
             raise GuestError("too many requests; try again in a second", 429)
         if self._in_progress[payer] >= MAX_AT_ONCE:
             raise GuestError(f"{MAX_AT_ONCE} requests are in progress; try again in a second", 429)
-        self._paid_at[payer] = paid_at + (1 + (len(token) + bytes_beside) // _BYTES_A_REQUEST) / rate
+        cost = 1 + (len(token) + bytes_beside) // _BYTES_A_REQUEST
+        self._paid_at[payer] = paid_at + cost / rate
         self._seen[signature] = None
         if len(self._seen) > _MAX_SEEN:
             self._seen.popitem(last=False)

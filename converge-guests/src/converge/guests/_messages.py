@@ -120,7 +120,7 @@ class Put(Request):
     sha256: Digest | None = None  # of the piece
 
     def __post_init__(self) -> None:
-        if (self.index is None) != (self.sha256 is None):
+        if [self.index, self.sha256].count(None) == 1:
             raise ValueError("a piece has both an index and a sha256")
 
 

@@ -198,7 +198,10 @@ def _open_work(records: Records, said: Get | Put, key: str, place: str | None) -
 def _check_piece(said: Put, piece: bytes) -> None:
     if said.sha256 != (hashlib.sha256(piece).hexdigest() if piece else None):
         raise GuestError("the piece does not match the sha256 in its token")
-    if said.index is not None and len(piece) != min(PIECE_BYTES, said.size - said.index * PIECE_BYTES):
+    if said.index is None:
+        return
+    remaining = said.size - said.index * PIECE_BYTES
+    if len(piece) != min(PIECE_BYTES, remaining):
         raise GuestError(f"each piece has {PIECE_BYTES:,} bytes, but for the last, which ends at `size`")
 
 
