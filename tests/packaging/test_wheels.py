@@ -79,9 +79,8 @@ def test_a_wheel_carries_the_modules_of_its_tree_and_nothing_else(one: Built) ->
     modules = {str(path.relative_to(tree)) for path in tree.rglob("*.py")}
     markers = {str(path.relative_to(tree)) for path in tree.rglob("py.typed")}
     names = ("dashboard.css", "dashboard.js", "icon.svg", "index.html")
-    names += (
-        *(f"_templates/{name}.html" for name in ["agents", "now", "pages", "pieces", "sessions", "start", "task"]),
-    )
+    templates = ["agent", "agents", "money", "now", "pages", "pieces", "sessions", "start", "task"]
+    names += (*(f"_templates/{name}.html" for name in templates),)
     assets = {f"converge/dashboard/{name}" for name in names if "converge/dashboard/__init__.py" in modules}
     if one.name == "converge-cli":
         assets = {f"converge/cli/_templates/{name}.toml" for name in ("package", *GROUPS)}

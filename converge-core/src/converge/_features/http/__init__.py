@@ -1,6 +1,6 @@
 """The HTTP server of a run: `[http]`.
 
-- `server` is a small HTTP server, and `asgi` guards the larger servers of other distributions.
+- `server` is a small HTTP server, with a minimum `pace`. `asgi` guards the larger servers of other distributions.
 - `serving` answers `/health`, `/ready` and `/metrics`, from the reports of `converge.application._health`.
 - `task_api` submits and shows tasks.
 
