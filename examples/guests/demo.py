@@ -177,7 +177,7 @@ def play(depot: Terminal, courier: Terminal, drone: Terminal | None, auditor: Te
     explain("One receipt has the depot's signature on the price, and the courier's on its acceptance.")
     depot.save(f"converge guests receipt {deal['receipt']}", auditor.folder / "deal.json")
     report = auditor.run(f"converge guests verify deal.json --host {host_id} --pin courier={courier_id}")
-    expect("'offer': 340" in report and "answered {'move': 'accept'" in report, "the receipt to show the deal")
+    expect("courier accepted the terms 340" in report, "the receipt to show the deal")
 
 
 def has_node() -> bool:

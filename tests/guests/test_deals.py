@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from converge.app import App, Member, Table, Turn, negotiate
 from converge.guests import guest
+from tests.guests.checks import receipt_of, verify
 
 
 @dataclass
@@ -42,7 +43,7 @@ async def deal(host, other, *, is_seated=False):
 
     @app.workflow
     async def buy() -> Table[Terms]:
-        return await negotiate("chairs", Terms, parties, timeout=30)
+        return await negotiate("chairs, " * 100, Terms, parties, timeout=30)
 
     async with host.visit(other, host.invite("acme")), app.workers():
         table = await buy.submit()
@@ -56,6 +57,8 @@ async def test_the_guest_confirms_after_all_others(host, is_seated, first):
     assert last.result["move"] == "accept"
     assert last.inputs["table"]["offer"] == {"euros": table.agreed.euros, "days": 7}
     assert last.inputs["table"]["accepted_by"].keys() >= {"buyer", "boss"}
+    report = verify(host, receipt_of(host, last.id))
+    assert f"acme accepted the terms {{'euros': {table.agreed.euros}, 'days': 7}}" in report
 
 
 async def test_a_guest_cannot_change_the_terms_in_its_last_word(host):

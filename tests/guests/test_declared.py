@@ -53,6 +53,7 @@ async def test_it_has_a_form_and_its_task_says_that_no_guest_is_there(converge_s
         view = StoreView(app.tasks.store)
         assert "Only guests do" in view.sentence(view.task(handle.id))
         assert offered_names(view.nodes()) == ["ocr"]
+        assert [row["name"] for row in view.functions()] == ["ocr"]
 
 
 def test_its_schedules_submit_tasks_that_the_host_leaves_alone(converge_sandbox):

@@ -1,6 +1,7 @@
 """A guest that is broken, busy or stopping fails no task that another worker can do."""
 
 import asyncio
+import sys
 from contextlib import AsyncExitStack
 
 import pytest
@@ -172,7 +173,19 @@ async def test_after_its_rest_a_guest_gets_one_task_at_a_time_until_one_succeeds
 
 
 @soak
-async def test_the_last_worker_does_not_rest_and_its_word_is_final(studio):
+async def test_a_retry_waits_for_a_healthy_guest_that_restarts(studio):
+    healthy = await studio.host.by_hand("healthy", ["render"], does=["render"])
+    await healthy.poll(leaving=True)
+    broken = await studio.hire("broken", Farm(full_disk))
+    handle = await studio.render.submit(1).stored()
+    await until(lambda: [event.event for event in studio.app.tasks.history(handle.id)].count("released") >= 2)
+    await healthy.join()
+    await healthy.answer(await healthy.next_ask(), value=7)
+    assert (await handle, broken.begun) == (7, [1])
+
+
+async def test_the_last_worker_does_not_rest_and_its_word_is_final(studio, monkeypatch):
+    monkeypatch.setattr("converge.guests._suppliers._RETURN_SEC", 0.5)
     other = await studio.host.by_hand("other", ["render"], does=["render"], slots=1)
     held = studio.render.submit(0)
     await other.next_ask()
@@ -236,3 +249,19 @@ async def test_a_guest_takes_only_what_each_function_has_room_for(studio, is_nam
     assert farm.app.tasks.list_pending_tasks() == []
     farm.may_end.set()
     assert await asyncio.gather(*handles) == [0] * 4
+
+
+async def test_an_idle_guest_with_grace_exits_at_once_on_sigterm(host):
+    (host.folder / "farm.py").write_text(
+        "from converge.app import App\napp = App()\n@app.task\nasync def render() -> None: ...\n"
+    )
+    command = ["guests", "join", "farm.py", _invitations.invite(host.store, "farm"), "--grace", "10min"]
+    farm = await asyncio.create_subprocess_exec(sys.executable, "-m", "converge.cli", *command, cwd=host.folder)
+    try:
+        await until(lambda: (host.store.get(PRESENCE + "farm") or {}).get("seen_at"), 60)
+        farm.terminate()
+        await asyncio.wait_for(farm.wait(), 30)
+    finally:
+        if farm.returncode is None:
+            farm.kill()
+    assert host.store.get(PRESENCE + "farm")["process"] is None

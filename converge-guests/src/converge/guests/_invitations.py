@@ -213,7 +213,8 @@ def overview(store: Store) -> list[dict[str, str]]:
         elif state == "connected" and (rest := guest["resting"]):
             failures = "1 failure" if rest["failures"] == 1 else f"{rest['failures']:,} failures"
             error = "" if rest["error"] is None else f": {rest['error']}"
-            state = f"resting until {when(rest['until'])} ({failures} of {rest['function']}{error})"
+            until = time.strftime("%H:%M:%S", time.localtime(rest["until"]))
+            state = f"resting until {until} ({failures} of {rest['function']}{error})"
         lacking = set() if guest["seen_at"] is None else {*guest["does"]}.difference(guest["offers"])
         does = [f"{function} (not offered)" if function in lacking else function for function in guest["does"]]
         row = {"guest": guest["name"], "state": state, "may": ", ".join(guest["may"]), "does": ", ".join(does)}

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _FIRST_REST_SEC = 2.0
 _LAST_REST_SEC = 60.0
+_RETURN_SEC = 90.0  # a retry waits so long for a guest that has gone, since that may only restart
 _SAME_TASK_WEIGHT = 2  # a failure at the task in question says more about a worker than one at another task
 _SHOWN_ERROR = 100  # characters
 
@@ -74,7 +75,8 @@ class Supplier:
     def should_leave(self, task: Task, function: str) -> bool:
         """Return whether the task has failed before, and another worker is more likely to succeed."""
         self.read_host_workers()
-        failures = self._failures_at(task, [self._name, *self._others(task.required_capabilities)])
+        others = self._others(task.required_capabilities, gone_sec=_RETURN_SEC)
+        failures = self._failures_at(task, [self._name, *others])
         doubts = {
             worker: self._rest_of(worker, function).failures + _SAME_TASK_WEIGHT * count
             for worker, count in failures.items()
@@ -88,13 +90,14 @@ class Supplier:
         `asked_at` is None if the task could not be sent. Then its retry goes elsewhere, and the guest does not rest.
         """
         self.read_host_workers()
-        others = self._failures_at(task, self._others(task.required_capabilities))
+        has_others = bool(self._others(task.required_capabilities))
+        others = self._failures_at(task, self._others(task.required_capabilities, gone_sec=_RETURN_SEC))
         if not others:
             return False
         failed = FailedAttempts(sorted({*self._attempts(task, self._name), attempt}))
         attach(self._records.store, task, _attachment_name(self._name), plain(failed))
         if asked_at is None:
-            return True
+            return has_others
 
         def lengthen(old: Rest | None) -> Rest | None:
             rest = old or Rest(function)
@@ -114,7 +117,7 @@ class Supplier:
         elif all(others.values()):  # not sooner, or two broken guests would excuse each other
             for worker in (self._name, *others):
                 self._records.change(rest_key(worker, function), Rest, excuse)
-        return True
+        return has_others
 
     def note_success(self, function: str) -> None:
         """Give the guest all its slots again."""
@@ -132,15 +135,16 @@ class Supplier:
     def _rest_of(self, worker: str, function: str) -> Rest:
         return self._watch.rests.get(worker, {}).get(rest_key(worker, function)) or Rest(function)
 
-    def _others(self, required: Collection[str]) -> list[str]:
-        """Return the other workers that are there and have these capabilities, busy or not."""
+    def _others(self, required: Collection[str], *, gone_sec: float = -math.inf) -> list[str]:
+        """Return the other workers with these capabilities, busy or not, and the guests seen within `gone_sec`."""
         needed = {*required}
         others = [agent.id for agent in self._host_workers if needed.issubset(agent.capabilities)]
         for name, guest in self._watch.guests.copy().items():
             presence = self._watch.presences.get(name)
             if name == self._name or presence is None:
                 continue
-            can_work = presence.is_connected and guest.why_ended() is None
+            may_return = time.time() - (presence.seen_at or 0.0) < gone_sec
+            can_work = (presence.is_connected or may_return) and guest.why_ended() is None
             if can_work and needed <= {*guest.does}.intersection(presence.offers):
                 others.append(name)
         return others

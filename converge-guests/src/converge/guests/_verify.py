@@ -73,6 +73,7 @@ class Verification:
                     raise GuestError(f"the host has signed two different outcomes of {outcome.about}")
         for about, answers in by_id.items():
             self.proven += map(_sentence, answers)
+            self.proven += filter(None, map(_deal, answers))
             if about in outcomes:
                 self._outcome(outcomes[about], answers)
             else:
@@ -250,6 +251,19 @@ def _sentence(signed: _Signed) -> str:
         request = f"to {ask.kind} on {_shown(ask.inputs.get('question' if ask.kind == 'vote' else 'item'))}"
     said = f"answered {_field(answer, 'value')}" if answer.error is UNSET else f"failed: {_shown(answer.error)}"
     return f"{ask.name} was asked {request}, and {said}"
+
+
+def _deal(signed: _Signed) -> str | None:
+    """Return the whole terms if the guest has accepted an offer in `negotiate`, since the inputs are shown cut."""
+    ask, answer = signed
+    if ask.objective != "negotiate" or ask.large or answer.large:  # then a part of the terms may be only a digest
+        return None
+    match ask.inputs, answer.value:
+        case {"table": {"offer": terms, "accepted_by": dict(names)}}, {"move": "accept"} if terms is not None:
+            if answer.value.get("terms") in (None, terms):
+                consent = f"the host has signed the consent of {_shown([*names])}"
+                return f"{ask.name} accepted the terms {terms!r}, and {consent}"
+    return None
 
 
 def _field(said: Ask | Answer, name: str) -> str:

@@ -64,7 +64,8 @@ class Visit:
                 try:
                     await self._resume()
                     while True:
-                        await self._poll()
+                        # In a task of its own: when `drain` ends a poll, this task must not count as cancelled.
+                        await asyncio.create_task(self._poll())
                 finally:
                     await self._stop_working()
         finally:
@@ -75,6 +76,9 @@ class Visit:
     async def drain(self, seconds: float) -> None:
         """Ask for no more work, and wait at most `seconds` until the open asks are answered. `run` has to go on."""
         self._is_draining = True
+        if not self._working:
+            return
+        _log.warning("finishing %d open tasks within %g s; a second SIGTERM stops at once", len(self._working), seconds)
         if self._polling is not None:
             self._polling.reschedule(0)
         with suppress(TimeoutError):
