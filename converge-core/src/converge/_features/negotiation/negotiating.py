@@ -48,15 +48,13 @@ async def negotiate(
 
     In a workflow, a crash loses no turn. Raises `TypeError` or `ValueError` for a wrong argument.
 
-    Args:
-        about: The matter, which all parties read.
-        kind: The type of the terms, such as a dataclass.
-        parties: Two or more task functions, added agents or guests, in the order of their turns.
-        limits: By a party's name, a function that says whether the party may offer or accept these terms.
-            No party sees a limit, or another's move that was beyond one.
-        rounds: How many turns each party has at most.
-        timeout: The seconds for the whole negotiation.
-
+    - `about`: the matter, which all parties read.
+    - `kind`: the type of the terms, such as a dataclass.
+    - `parties`: two or more task functions, added agents or guests, in the order of their turns.
+    - `limits`: by a party's name, a function that says whether the party may offer or accept these terms.
+      No party sees a limit, or another's move that was beyond one.
+    - `rounds`: how many turns each party has at most.
+    - `timeout`: the seconds for the whole negotiation.
     """
     if not isinstance(about, str):
         raise TypeError(f"negotiate: the matter must be a text, not {about!r:.80}")

@@ -27,9 +27,12 @@ _BUSY_PAGE_SEC = 0.25  # before a busy agent that skipped a full page of tasks i
 _Signature: TypeAlias = "tuple[tuple[str, TaskState, int, float | None], ...]"
 
 
-def _identity(task: Task) -> tuple[str, TaskState, int, float | None]:
-    claimed_at = None if task.constraints.get("award_only") else task.claimed_at  # the start of an award is no news
-    return task.id, task.state, task.attempt, claimed_at
+def _signature_of(tasks: Iterable[Task]) -> _Signature:
+    identities = []
+    for task in tasks:  # without a Python call for each open chat (benchmarks/agents.py)
+        claimed_at = None if task.constraints.get("award_only") else task.claimed_at  # the start of an award is no news
+        identities.append((task.id, task.state, task.attempt, claimed_at))
+    return tuple(identities)
 
 
 class TaskView:
@@ -235,7 +238,7 @@ class TaskView:
     def _signature(self, tasks: Iterable[Task]) -> _Signature:
         if self._left or self._ignores_own:
             tasks = (task for task in tasks if not self._is_ignored(task))
-        return tuple(map(_identity, tasks))
+        return _signature_of(tasks)
 
     def _is_ignored(self, task: Task) -> bool:
         if task.assigned_to == self._agent_id:
