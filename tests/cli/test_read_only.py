@@ -52,7 +52,7 @@ OTHERS = {
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
     *("schedules pause", "schedules resume", "schedules delete", "schedules backfill"),
-    *("guests serve", "guests invite", "guests revoke", "guests rotate", "guests join"),
+    *("guests serve", "guests invite", "guests renew", "guests revoke", "guests rotate", "guests join"),
     *("guests receipt", "guests verify"),  # they only read too, but need receipts; see tests/guests
 }
 HOLD_OPEN = """
