@@ -26,7 +26,8 @@ class Pipes:
     """A transport for the SDK. Unlike the SDK's own, it limits the size of a message."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self.end_reason = "exited before it finished"
         self.stray_line = ""
         """What it printed last, if that was not a message: a login prompt, for example."""

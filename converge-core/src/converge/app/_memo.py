@@ -19,7 +19,8 @@ class Memo:
     """
 
     def __init__(self, name: str, about: Plain = None) -> None:
-        call, job = current_call(), current_job.get()
+        call = current_call()
+        job = current_job.get()
         keys = (digest(call.once_key, name, about, number) for number in count())
         self.key = next(key for key in keys if call._memos.setdefault(key, self) is self)
         self._taken = call._memos

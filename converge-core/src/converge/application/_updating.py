@@ -88,7 +88,9 @@ class Updater:
 
     async def _apply_pools(self, config: ProgramConfig, names: list[str]) -> None:
         """Create these pools or apply their new settings, as the start of a run does."""
-        application, builder, plugins = self._application, self._builder, self._application._plugins
+        application = self._application
+        builder = self._builder
+        plugins = self._application._plugins
         plugins._config = evolve(self._config, pools=config.pools)  # for the tokens of new pools
         config = evolve(config, pools=[pool for pool in config.pools if pool.id in names])
         changes = PoolChanges(config, builder.pools, application._naming, builder._node.id, plugins.pool_token)
@@ -120,7 +122,8 @@ class Updater:
 
     async def _add(self, config: ProgramConfig, entry: ProgramAgent, change: Change) -> None:
         """Start the agents of a new entry, or wait until the process that has their keys has ended."""
-        application, naming = self._application, self._application._naming
+        application = self._application
+        naming = self._application._naming
         with ExitStack() as locks:
             chosen, _ = choose_members(evolve(config, agents=[entry]), locks, is_shared=self._is_shared)
             if not chosen:
@@ -146,8 +149,10 @@ class Updater:
 
     async def _update(self, config: ProgramConfig, old: Member, entry: ProgramAgent, change: Change) -> None:
         """Give a running agent its new entry. It joins pools as it runs, so that it keeps its state and its tasks."""
-        application, builder = self._application, self._builder
-        member, runtime = evolve(old, config=entry), application.runtimes[old.name]
+        application = self._application
+        builder = self._builder
+        member = evolve(old, config=entry)
+        runtime = application.runtimes[old.name]
         gets_limits = any(pool.limits for pool in config.pools if pool.id in {*entry.pools} - {*old.config.pools})
         gets_name = entry.identity != old.config.identity
         if not (change.is_replaced or gets_limits or gets_name):

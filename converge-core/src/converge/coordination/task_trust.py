@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = ["TaskOutcome", "TaskTrust", "outcomes_of"]
 
-_TASK, _FEED = "task:", "trust-feed:"
+_TASK = "task:"
+_FEED = "trust-feed:"
 _REMEMBER_EVERY = 100
 _MAX_CHANGES = 100_000
 _READ_AT_ONCE = 50
@@ -127,7 +128,9 @@ class TaskTrust:
         self._store = versioned(store)
         self._lanes = self._store.lanes(PREFIX)
         self._remembers = isinstance(store, VersionedStore)  # the versions of an adapter start again with each process
-        self._model, self._pools, self._key = model, pools, _FEED + name
+        self._model = model
+        self._pools = pools
+        self._key = _FEED + name
         self._lock = threading.Lock()
         self._cursor: int | None = None
         self._since = 0
@@ -168,7 +171,8 @@ class TaskTrust:
                     return newer, [entry.key for entry in entries if entry.key.startswith(_TASK)]
         except CursorExpired:
             self._since = _REMEMBER_EVERY  # so that the next start does not read them all again
-        newer, keys = self._store.changes()[0], self._store.list(_TASK)
+        newer = self._store.changes()[0]
+        keys = self._store.list(_TASK)
         pages = (self._store.versions_of(keys[start : start + PAGE]) for start in range(0, len(keys), PAGE))
         return newer, [key for page in pages for key, version in page.items() if version > cursor]
 

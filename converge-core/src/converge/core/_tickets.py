@@ -72,7 +72,9 @@ class Tickets:
     def _tidy(self) -> asyncio.Future[None]:
         if self._timer is not None:
             self._timer.cancel()
-        tickets, self._used, self._timer = self._used, [], None
+        tickets = self._used
+        self._used = []
+        self._timer = None
         while self._spare:
             tickets.append(self._spare.popleft())
         return self._deletions.add(tickets)

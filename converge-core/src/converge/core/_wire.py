@@ -232,11 +232,13 @@ def tree_with_paths(leaves: Sequence[bytes]) -> tuple[bytes, list[bytes]]:
 @lru_cache(maxsize=4096)
 def path_sides(index: int, size: int) -> tuple[bool, ...]:
     """For each hash of the inclusion path of leaf `index` in a tree of `size` leaves, whether it is a left sibling."""
-    sides, last = [], size - 1
+    sides = []
+    last = size - 1
     while last:
         if index & 1 or index < last:  # the last node of an odd level has no sibling
             sides.append(bool(index & 1))
-        index, last = index >> 1, last >> 1
+        index = index >> 1
+        last = last >> 1
     return tuple(sides)
 
 

@@ -255,7 +255,8 @@ class _PrivateKey:
 
             key = Ed25519PrivateKey.from_private_bytes(private_key)
             self.public_key = key.public_key().public_bytes_raw()
-            self.secret, self.sign = key.private_bytes_raw, key.sign
+            self.secret = key.private_bytes_raw
+            self.sign = key.sign
 
 
 @lru_cache(maxsize=4096)

@@ -334,7 +334,8 @@ class Message:
             "headers": dict(self.headers),
             "signature": self.signature.hex(),
         }
-        signed, public_key = self._signed, self.public_key
+        signed = self._signed
+        public_key = self.public_key
         if signed is not None and public_key is not None:
             data["public_key"] = public_key.hex()
             if self._is_unchanged(signed) and self._encode_sorted(public_key) != signed.body:
@@ -512,8 +513,10 @@ def sign_batch(messages: Iterable[_M], identity: Identity) -> list[_M]:
 
     Raises the same errors as `Message.sign`, before signing anything. Thread-safe.
     """
-    batch, sender = list(messages), identity.fingerprint
-    payloads, bodies = [], []
+    batch = list(messages)
+    sender = identity.fingerprint
+    payloads = []
+    bodies = []
     for message in batch:
         if message.sender not in ("", sender):
             raise SigningError(

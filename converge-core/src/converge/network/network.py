@@ -177,7 +177,8 @@ class AgentNetwork:
         return await signed
 
     def _sign_all(self) -> None:
-        waiting, self._to_sign = self._to_sign, None
+        waiting = self._to_sign
+        self._to_sign = None
         wanted = [each for each in waiting or () if not each[1].done()]  # the others were cancelled
         results = self._signed_together([message for message, _ in wanted])
         for (_, signed), result in zip(wanted, results, strict=True):

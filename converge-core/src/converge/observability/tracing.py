@@ -259,7 +259,8 @@ class continuing:  # noqa: N801  # used like a function, as `trace`
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        leave, self._leave = self._leave, None
+        leave = self._leave
+        self._leave = None
         if leave is not None:
             leave()
 
@@ -282,7 +283,9 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
         kind: SpanKind = "internal",
         links: Sequence[SpanContext] = (),
     ) -> None:
-        self._name, self._attributes, self._parent = name, attributes, parent
+        self._name = name
+        self._attributes = attributes
+        self._parent = parent
         self._kind: SpanKind = kind
         self._links = links
         self._open: list[tuple[Span, Callable[[], None], int]] = []
@@ -333,7 +336,8 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
 
 def _innermost() -> Span | SpanContext | None:
-    ours, theirs = _current.get(), _opentelemetry.current()
+    ours = _current.get()
+    theirs = _opentelemetry.current()
     if theirs is None or theirs is ours.covered:
         return ours.span
     return SpanContext(*_opentelemetry.ids_of(theirs))

@@ -162,7 +162,8 @@ def import_and_report(plugin: Mapping[str, str], report: str) -> None:
     info = PluginInfo(
         as_kind(plugin["kind"]), plugin["name"], plugin["distribution"], plugin["version"], plugin["target"]
     )
-    status, detail = "ok", ""
+    status = "ok"
+    detail = ""
     try:
         load(info)
     except PluginIncompatible as error:

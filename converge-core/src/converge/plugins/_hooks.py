@@ -162,7 +162,8 @@ class Hooks:
         self._manager.unregister(self._registered.pop(id(plugin)).guard)
 
     def _guard(self, plugin: object, label: str) -> _HookObject:
-        guard, known = _HookObject(), [hook_name(kind) for kind in KINDS]
+        guard = _HookObject()
+        known = [hook_name(kind) for kind in KINDS]
         for attribute in dir(plugin):
             options = self._manager.parse_hookimpl_opts(plugin, attribute)
             if options is None:

@@ -34,7 +34,8 @@ class Override:
     """A driver that replaces any other of its kind and name, until `close()` or the end of the `with` block."""
 
     def __init__(self, manager: PluginManager, plugin: object) -> None:
-        self._manager, self._plugin = manager, plugin
+        self._manager = manager
+        self._plugin = plugin
         self._open = True
 
     def close(self) -> None:

@@ -221,7 +221,8 @@ class BicameralGovernance(GovernanceModel):
             strict_majority(tally(_given(context, key, _votes_of(members, context)), key))
             for key, members in (("chamber_a_votes", self.chamber_a), ("chamber_b_votes", self.chamber_b))
         )
-        casting, fallback = _option(context, "tie_breaker"), _fallback(context)
+        casting = _option(context, "tie_breaker")
+        fallback = _fallback(context)
         if first is None or second is None:
             return fallback
         if _are_same(first, second):
@@ -259,7 +260,8 @@ class VetoGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the majority's option unless vetoed, else `fallback`, else None."""
-        winner, fallback = _majority(context), _fallback(context)
+        winner = _majority(context)
+        fallback = _fallback(context)
         return fallback if self._vetoed(context) else _first(winner, fallback)
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
@@ -307,7 +309,8 @@ class EmpiricalGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the option with the most evidence, else `fallback`, else None."""
-        votes, fallback = _given(context, "votes", ()), _fallback(context)
+        votes = _given(context, "votes", ())
+        fallback = _fallback(context)
         tally(votes)
         evidence: dict[Hashable, tuple[Option, list[float]]] = {}
         for option, weight in _weighed(votes, _given(context, "weights", self.weights or None)):
@@ -357,7 +360,8 @@ class QuorumGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the option with the majority if there is a quorum, else `fallback`, else None."""
-        votes, fallback = _given(context, "votes", ()), _fallback(context)
+        votes = _given(context, "votes", ())
+        fallback = _fallback(context)
         counted = tally(votes)
         electors = _electors(context, votes, counted)
         if counted.total == 0 or counted.total < _decimal(self.quorum) * electors:
@@ -399,7 +403,8 @@ def _first(decided: Option | None, fallback: Option | None) -> Option | None:
 
 def _majority(context: Mapping[str, object]) -> Option | None:
     """Return the option of more than half of the votes, else the casting vote for a leading option, else None."""
-    counts, casting = tally(_given(context, "votes", ())), _option(context, "tie_breaker")
+    counts = tally(_given(context, "votes", ()))
+    casting = _option(context, "tie_breaker")
     winner = strict_majority(counts)
     if winner is None and any(_are_same(casting, leader) for leader in leaders(counts)):
         return casting

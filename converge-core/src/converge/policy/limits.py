@@ -121,8 +121,10 @@ class _RateMeter:
     def __init__(self, rate: float, burst: int, text: str) -> None:
         self.text = text
         self.key = f"rate {rate!r} {burst}"
-        self._rate, self._burst = rate, burst
-        self._tokens, self._at = float(burst), -math.inf
+        self._rate = rate
+        self._burst = burst
+        self._tokens = float(burst)
+        self._at = -math.inf
 
     def wait(self, now: float) -> float:
         """See `Meter`."""
@@ -143,7 +145,8 @@ class _RateMeter:
 
     def start_with(self, used: float, now: float) -> None:
         """Take over what another limit has counted."""
-        self._tokens, self._at = max(0.0, self._burst - used), now
+        self._tokens = max(0.0, self._burst - used)
+        self._at = now
 
     def state(self) -> list[Plain]:
         """Return the count as plain data, for `restore`."""
@@ -159,8 +162,10 @@ class _BudgetMeter:
 
     def __init__(self, total: int, window_sec: float | None) -> None:
         self.text = f"{total} in all" if window_sec is None else f"{total} in {window_sec:g} s"
-        self._total, self._window_sec = total, math.inf if window_sec is None else window_sec
-        self._used, self._ends = 0, -math.inf
+        self._total = total
+        self._window_sec = math.inf if window_sec is None else window_sec
+        self._used = 0
+        self._ends = -math.inf
         self.key = f"budget {float(self._window_sec)!r}"  # the count does not depend on the total
 
     def wait(self, now: float) -> float:
@@ -235,7 +240,10 @@ class Limiter:
     def __init__(
         self, limits: Limits, owner: str, scope: str = "agent", *, clock: Callable[[], float] = SystemClock.monotonic
     ) -> None:
-        self.limits, self.owner, self.scope, self._clock = limits, owner, scope, clock
+        self.limits = limits
+        self.owner = owner
+        self.scope = scope
+        self._clock = clock
         self._meters: dict[str, list[Meter]] = {name: [*limit.meters()] for name, limit in limits.by_name().items()}
 
     def meters(self, names: Iterable[str]) -> list[tuple[str, Meter]]:

@@ -71,7 +71,9 @@ class DeadLetterQueue:
         self.dropped = 0
         self.in_use = False
         """Whether there has been a dead letter. Most agents never have one, and have nothing to look up."""
-        self._prefix, self._store, self._now = f"{_PREFIX}{agent_id}:", store, now
+        self._prefix = f"{_PREFIX}{agent_id}:"
+        self._store = store
+        self._now = now
         self._max = max_messages
         self._is_loaded = False
         self._letters: dict[str, DeadLetter] = {}
@@ -113,7 +115,8 @@ class DeadLetterQueue:
     async def add(self, message: Message, error: str, failures: int, on_store: OnStore) -> int:
         """Set `message` aside. Returns how many old letters were dropped to make room."""
         shown = error[:_MAX_ERROR_CHARS].encode(errors="backslashreplace").decode()
-        key, letter = self._key(message), DeadLetter(message, shown, failures, self._now())
+        key = self._key(message)
+        letter = DeadLetter(message, shown, failures, self._now())
         self.in_use = True
         await on_store(self._write, key, letter)
         self._requeued.pop(key, None)
@@ -138,7 +141,8 @@ class DeadLetterQueue:
         """Put requeued, unhandled messages back. A queue that has not adopted its stored letters yet reads them."""
         if not self._is_loaded:
             self.adopt(self.stored())
-        self._letters, self._requeued = {**self._requeued, **self._letters}, {}
+        self._letters = {**self._requeued, **self._letters}
+        self._requeued = {}
 
     async def handled(self, message: Message, on_store: OnStore) -> None:
         """Remove the record of a requeued `message` that the agent has handled now."""

@@ -73,13 +73,17 @@ class DecisionLimits:
             exceeded = self._take(decision)
         except BaseException as error:  # noqa: BLE001  # whatever a limit raises, it denies; nothing awaits here
             _log.warning("the limits failed on %s, so it is refused", type(decision).__name__, exc_info=True)
-            text, limit, scope = f"the limits failed: {describe(error)}", "failed", "agent"
+            text = f"the limits failed: {describe(error)}"
+            limit = "failed"
+            scope = "agent"
         else:
             if exceeded is None:
                 return None
             if isinstance(decision, ClaimTask):
                 self._claim_waits[str(decision.task_id)] = exceeded.wait_sec
-            text, limit, scope = str(exceeded), exceeded.limit, exceeded.scope
+            text = str(exceeded)
+            limit = exceeded.limit
+            scope = exceeded.scope
         if metrics is not None:
             metrics.inc(LIMITED, labels={"limit": limit, "scope": scope})
         return text

@@ -230,7 +230,8 @@ class _Run:
     """An agent in a real runtime, and what has happened to it."""
 
     def __init__(self, agent: Agent, patience: float, hooks: object = None) -> None:
-        self.agent, self._patience = agent, patience
+        self.agent = agent
+        self._patience = patience
         self.shown: list[Message] = []
         self.errors: list[Exception] = []
         self.results: dict[str, object] = {}
@@ -239,7 +240,8 @@ class _Run:
             self.lifecycle.add(hooks)
         self.lifecycle.add(self)
         self._deciding: Sequence[Message] = ()
-        self._registry, store = LocalTransportRegistry(), MemoryStore()
+        self._registry = LocalTransportRegistry()
+        store = MemoryStore()
         self.tasks = TaskManager(store)
         self.runtime = AgentRuntime(
             agent,
@@ -325,7 +327,8 @@ class HooksContract(PluginContract):
     def test_it_takes_every_event_of_two_agents_and_changes_nothing(self, subject: object) -> None:
         async def work() -> None:
             run = _Run(_Worker(Identity.generate()), self.patience, subject)
-            agent, notify = run.agent, run.lifecycle.notify
+            agent = run.agent
+            notify = run.lifecycle.notify
             async with run.runtime:
                 await run.send_messages()
                 assert await run.complete(Task(inputs=_PAYLOADS[-1])) == _PAYLOADS[-1]
@@ -391,7 +394,8 @@ class HandlersContract(PluginContract):
     @pytest.fixture
     def subject(self, plugin: Plugin) -> object:
         """The mapping from decision classes to handlers."""
-        agent, store = Agent(Identity.generate()), MemoryStore()
+        agent = Agent(Identity.generate())
+        store = MemoryStore()
         return self._build(
             plugin,
             Mapping,

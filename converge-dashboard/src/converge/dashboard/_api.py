@@ -35,7 +35,8 @@ _MAX_BODY_BYTES = 2 * 1024 * 1024  # room for 1,000 of the longest ids
 _MAX_VALUES = 50_000
 _MAX_WAITS = 100
 _THREADS = {"action": 8, "bulk": 4, "search": 4, "question": 16}
-_FIRST_POLL_SEC, _LAST_POLL_SEC = 0.01, 0.25
+_FIRST_POLL_SEC = 0.01
+_LAST_POLL_SEC = 0.25
 _ROOTS = {operation.route.split("/")[1] for operation in OPERATIONS}
 _RETRY = {"Retry-After": "1"}
 _log = logging.getLogger(__name__)
@@ -54,9 +55,12 @@ class Api:
         is_stopping: Callable[[], bool],
         after_bulk: Callable[[], None],
     ) -> None:
-        self._store, self._access = store, access
-        self._is_stopping, self._after_bulk = is_stopping, after_bulk
-        self._view, self._view_lock = StoreView(store, names=names), threading.Lock()
+        self._store = store
+        self._access = access
+        self._is_stopping = is_stopping
+        self._after_bulk = after_bulk
+        self._view = StoreView(store, names=names)
+        self._view_lock = threading.Lock()
         self._waits = asyncio.Semaphore(_MAX_WAITS)
         self.writable: Callable[[], AbstractContextManager[Store]] = open_writable or (lambda: nullcontext(store))
         self.threads = {kind: ThreadPoolExecutor(count, f"converge-{kind}") for kind, count in _THREADS.items()}
@@ -75,8 +79,10 @@ class Api:
         operation, arguments = find_operation(request.method, parts)
         is_read = operation.rights is Rights.READ
         user = "" if is_read else self._access.acting_user(request.headers, operation.rights)
-        query, body = _query(request, operation.query), await _body(request, operation.body)
-        seconds, key = getattr(query, "wait", 0), request.headers.get("idempotency-key") or None
+        query = _query(request, operation.query)
+        body = await _body(request, operation.body)
+        seconds = getattr(query, "wait", 0)
+        key = request.headers.get("idempotency-key") or None
         if seconds and self._waits.locked():
             raise Refused(503, f"{_MAX_WAITS} requests are waiting already, so nothing was done; try again", _RETRY)
         async with self._waits if seconds else nullcontext():
@@ -107,7 +113,8 @@ class Api:
 
     async def _wait(self, request: Request, task_id: str, seconds: float) -> None:
         """Wait for the end of a task. It polls a view, because a `TaskManager` may write while it waits."""
-        until, pause = time.monotonic() + seconds, _FIRST_POLL_SEC
+        until = time.monotonic() + seconds
+        pause = _FIRST_POLL_SEC
         while time.monotonic() < until and not self._is_stopping() and not await request.is_disconnected():
             task = await asyncio.to_thread(StoreView(self._store).task, task_id)
             if task is None or not task.is_open:

@@ -41,7 +41,8 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     """Return the arguments of the macro `now`."""
     groups = _groups(view, view.tasks(), view.causes())
     agents = [agent for node in view.nodes() for agent in node.agents]
-    controls, functions = view.controls(), view.functions()
+    controls = view.controls()
+    functions = view.functions()
     busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
     is_day = "day" in query
     return {
@@ -113,9 +114,11 @@ def _groups(view: StoreView, listed: list[TaskSummary], causes: list[dict[str, A
     for task in reversed(listed):
         if task.state == "assigned" or (task.is_open and view.has_all_open):
             members[_group_key(task, view.why(task))].append(task)
-    groups, blocked = [], Counter[str]()
+    groups = []
+    blocked = Counter[str]()
     for task, size in reversed(view.groups()):
-        reason, status = view.why(task), view.status(task)
+        reason = view.why(task)
+        status = view.status(task)
         tasks = members.get(_group_key(task, reason), [])
         query = tasks_query(status, name=next(iter(task.required_capabilities), ""))
         if status == "failed":

@@ -201,4 +201,6 @@ class Refused(Exception):
 
     def __init__(self, status: int, text: str, headers: dict[str, str] | None = None, **details: Any) -> None:
         super().__init__(text)
-        self.status, self.headers, self.answer = status, headers, Error(text, **details)
+        self.status = status
+        self.headers = headers
+        self.answer = Error(text, **details)

@@ -65,7 +65,8 @@ class Sessions:
         tasks.sort(key=lambda task: task.events()[0].at)
         if len(self._ended) > _MAX_CACHED:
             self._ended.clear()
-        turns, total = [], Counter[str]()
+        turns = []
+        total = Counter[str]()
         for task in tasks[-_MAX_TURNS:]:
             timeline = None if (task.id, task.changed_at) in self._ended else Timeline(view, task)
             happened = self._ended[task.id, task.changed_at] if timeline is None else _events_of(timeline)
@@ -95,7 +96,8 @@ class Sessions:
 
 
 def _events_of(timeline: Timeline) -> _Events:
-    events, agent = list[_Event](), function_of(timeline.spans[0].task)
+    events = list[_Event]()
+    agent = function_of(timeline.spans[0].task)
     steps = [span for span in timeline.spans if span.kind == "step"]
     for span in timeline.spans:
         agent = span.name if span.kind == "handoff" else agent

@@ -61,7 +61,8 @@ class Timeline:
         spans = [Span("queue", "wait", "for a worker", status, events[0].at, began or self._end_of(task), 0, task)]
         for attempt in self.work["attempts"]:
             if own := [event for event in events if event.attempt == attempt["attempt"]]:  # a long history loses some
-                last, name = own[-1], f"attempt {attempt['attempt']}"
+                last = own[-1]
+                name = f"attempt {attempt['attempt']}"
                 status = _ATTEMPT_STATUSES.get(last.event, last.event)
                 if last is events[-1] and self._view.status(task) == "declined":
                     status = "declined"
@@ -85,7 +86,8 @@ class Timeline:
         return [span for group in sorted(groups, key=lambda group: group[0].start) for span in group]
 
     def _subtask(self, task: TaskSummary, depth: int, *, unfolds: bool) -> list[Span]:
-        kind, status = "handoff" if is_handoff(task) else "subtask", self._view.status(task)
+        kind = "handoff" if is_handoff(task) else "subtask"
+        status = self._view.status(task)
         span = Span(task.id, kind, function_of(task), status, task.events()[0].at, self._end_of(task), depth, task)
         work = self._view.describe_work(task, limit=_MAX_ITEMS) if unfolds else None
         whole = task.to_task()
@@ -97,7 +99,8 @@ class Timeline:
         return [span, *self._inside(task, work, depth + 1)]
 
     def _step(self, task: TaskSummary, step: dict[str, Any], traceback: str | None, depth: int) -> Span:
-        start, end = step["at"] or task.events()[0].at, step["ended_at"] or self._end_of(task)
+        start = step["at"] or task.events()[0].at
+        end = step["ended_at"] or self._end_of(task)
         span = Span(f"{task.id} {step['number']}", step["kind"], step["name"], step["status"], start, end, depth, task)
         match step:
             case {"kind": "question", "result": list() | dict() as arguments}:
@@ -108,12 +111,14 @@ class Timeline:
             case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()} as reply}:
                 _describe_reply(span, reply)
             case {"result": {"status": str(), "value": _, "error": str(error)}}:  # of a model's tool
-                span.status, span.texts = "failed", {"Error": error}
+                span.status = "failed"
+                span.texts = {"Error": error}
             case {"result": {"status": "done", "value": result, "error": None}} | {"result": result}:
                 span.texts = {} if result is None else {"Result": _text(result)}
         poll, _, pool = span.name.partition(" in ")
         if span.kind == "step" and poll in ("vote", "auction") and pool:
-            span.kind, span.name = poll, pool
+            span.kind = poll
+            span.name = pool
         return span
 
     def _end_of(self, task: TaskSummary) -> float:

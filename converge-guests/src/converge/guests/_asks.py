@@ -27,7 +27,9 @@ class Asks:
     """The asks of the guest `name`."""
 
     def __init__(self, records: Records, tasks: TaskManager, name: str) -> None:
-        self._records, self._store, self._tasks = records, records.store, tasks
+        self._records = records
+        self._store = records.store
+        self._tasks = tasks
         self.prefix = f"{ASK}{name}:"
 
     def put(self, ask: OpenAsk, keys: Iterable[str]) -> tuple[str, Any, int] | None:

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 
 def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
     """Return the file for the task, ballot or auction whose id is `start`, or begins with it. Raises `GuestError`."""
-    records, tasks = Records(store), TaskManager(store)
+    records = Records(store)
+    tasks = TaskManager(store)
     host = host_of(records)
     signer = current_signer(host, key_file)
     polls = {poll["id"]: poll for poll in StoreView(store).describe_polls(limit=sys.maxsize // 2)}

@@ -50,7 +50,10 @@ class Gateway:
     """Answers the requests of guests, and signs with the key in `key_file`. Use it on one event loop."""
 
     def __init__(self, watch: Watch, tasks: TaskManager, key_file: Path) -> None:
-        self._watch, self._records, self._tasks, self._key_file = watch, watch.records, tasks, key_file
+        self._watch = watch
+        self._records = watch.records
+        self._tasks = tasks
+        self._key_file = key_file
         self._limits = Limits()
         self._signer: Signer | None = None
         self._has_warned_of_key = False
@@ -58,7 +61,8 @@ class Gateway:
     async def handle(self, request: Any) -> Response:  # noqa: ANN401  # of an `HttpServer`
         """Serve `POST KIND`, whose body is a token of that kind. That of a put may have a piece as its second line."""
         began_at = time.time()
-        kind, body = "/".join(request.segments), await self._limits.read(request.read_body)
+        kind = "/".join(request.segments)
+        body = await self._limits.read(request.read_body)
         try:
             if request.method != "POST" or kind not in _SHAPES:
                 raise GuestError(f"post to {', '.join(_SHAPES)}", 404)
@@ -67,10 +71,12 @@ class Gateway:
             status, answer = refusal.status, {"error": str(refusal)}
         except (StoreError, OSError) as error:
             _log.warning("could not answer a %s: %s", kind, error)
-            status, answer = 503, {"error": "the host's store is not available; try again"}
+            status = 503
+            answer = {"error": "the host's store is not available; try again"}
         except Exception:  # noqa: BLE001  # the guest learns nothing of it
             _log.exception("could not answer a %s", kind)
-            status, answer = 500, {"error": "the gateway has failed; its log says why"}
+            status = 500
+            answer = {"error": "the gateway has failed; its log says why"}
         return Response(json.dumps(answer | {"now": time.time()}), status, "application/json")
 
     async def _serve(self, kind: str, body: bytes, began_at: float) -> dict[str, Any]:
@@ -112,7 +118,8 @@ class Gateway:
         """Return what a request says, if it is for this host and not old."""
         if has_too_many_values(payload, MAX_REQUEST_VALUES):
             raise GuestError(f"the {kind} has more than {MAX_REQUEST_VALUES:,} values", 413)
-        said, host = parse(payload, kind, _SHAPES[kind]), self._watch.host
+        said = parse(payload, kind, _SHAPES[kind])
+        host = self._watch.host
         if host is None:  # it is starting
             raise GuestError("this gateway has not read the host's key yet; try again", 503)
         if said.host not in host.keys:
@@ -124,9 +131,12 @@ class Gateway:
 
     async def _poll(self, said: Poll, key: str, capacity: dict[str, int]) -> dict[str, Any]:
         """Wait until the guest has something to begin or to drop."""
-        watch, holding, until = self._watch, {*said.holding}, time.monotonic() + POLL_SEC
+        watch = self._watch
+        holding = {*said.holding}
+        until = time.monotonic() + POLL_SEC
         while True:
-            changed, presence = watch.next_change(said.name), watch.presences.get(said.name)
+            changed = watch.next_change(said.name)
+            presence = watch.presences.get(said.name)
             if presence is None or presence.process != said.process or not self._is_admitted(said.name, key):
                 # This raises, unless the copy lags.
                 await asyncio.to_thread(_requests.heartbeat, self._records, said, key, capacity)
@@ -179,7 +189,8 @@ class Gateway:
         assert host is not None  # `_parse` has checked
         if self._signer is None or self._signer.id != host.keys[-1]:
             try:
-                self._signer, self._has_warned_of_key = current_signer(host, self._key_file), False
+                self._signer = current_signer(host, self._key_file)
+                self._has_warned_of_key = False
             except ConvergeError as error:
                 if not self._has_warned_of_key:
                     _log.error("this gateway answers no guest: %s", error)

@@ -81,7 +81,8 @@ def chain_of(host_id: str, rotations: Sequence[tuple[str, str]]) -> list[str]:
     """Return the ids of all keys of the host, oldest first; only `host_id` if these rotations do not mention it."""
     chains: list[list[str]] = []  # another begins where a key was lost
     for by_old, by_new in rotations:
-        first, second = open_token(by_old, "rotation", Rotation), open_token(by_new, "rotation", Rotation)
+        first = open_token(by_old, "rotation", Rotation)
+        second = open_token(by_new, "rotation", Rotation)
         said: Rotation = first.said
         if (first.key, second.key, second.said) != (said.old, said.new, said):
             raise GuestError("a rotation of the host's key is not signed by both of its keys")

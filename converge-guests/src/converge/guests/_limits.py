@@ -67,7 +67,8 @@ class Limits:
         """Enclose the work on a request whose signature is good. Raises `GuestError` if `name` asks too much."""
         signature = token.rpartition(".")[2]
         # Whoever has a receipt can send its answer again. That must not use up the guest's own share.
-        payer, now = f"{name} again" if signature in self._seen else name, time.monotonic()
+        payer = f"{name} again" if signature in self._seen else name
+        now = time.monotonic()
         paid_at = max(self._paid_at.get(payer, now), now)
         if paid_at - now > _BURST_SEC:
             raise GuestError("too many requests; try again in a second", 429)

@@ -24,7 +24,11 @@ from converge.guests._messages import Kind
 from converge.guests._tokens import digest
 
 HOST = "guests.host:key"
-GUEST, PRESENCE, ASK, VOTE, JOB = "guests.guest:", "guests.presence:", "guests.ask:", "guests.vote:", "guests.job:"
+GUEST = "guests.guest:"
+PRESENCE = "guests.presence:"
+ASK = "guests.ask:"
+VOTE = "guests.vote:"
+JOB = "guests.job:"
 REST = "guests.rest:"
 SILENT_SEC = 30.0
 """A guest that has not polled for so long is away."""

@@ -123,7 +123,8 @@ def heartbeat(records: Records, said: Poll, key: str, capacity: dict[str, int]) 
 
 def signed_asks(records: Records, signer: Signer, asks: Iterable[OpenAsk], takes_pieces: bool = False) -> list[str]:
     """Return the tokens of those of `asks` that are unanswered."""
-    tokens, size = [], 0
+    tokens = []
+    size = 0
     for ask in asks:
         receipt = records.get(ask.receipt, StoredReceipt) if size < MAX_POLL_BYTES else None
         may_have_pieces = receipt is not None and '"large":' in (receipt.payload or "")  # saves parsing the others
@@ -209,14 +210,16 @@ def seal_answer(
     records: Records, tasks: TaskManager, signer: Signer, *, said: Answer, token: str, key: str, place: str | None
 ) -> tuple[str, list[tuple[str, Any, int]]]:
     """Store the first answer to an ask. Return its seal, and the key, value and version of the ask if that changed."""
-    guest, changed = admitted(records.get(GUEST + said.name, Guest), key), []
+    guest = admitted(records.get(GUEST + said.name, Guest), key)
+    changed = []
     while True:
         found = _find(records, said.name, said.id, key, place)
         receipt_key = _receipt_key(tasks, said, key) if found is None else found[1].receipt
         stored, version = (receipt_key and records.store.get_versioned(receipt_key)) or (None, 0)
         if receipt_key is None or stored is None:
             raise GuestError(_NOT_ASKED, 404)
-        receipt, writes = typed(receipt_key, stored, StoredReceipt), []
+        receipt = typed(receipt_key, stored, StoredReceipt)
+        writes = []
         if (tokens := receipt.tokens) is None:
             if found is None or time.time() >= (found[1].deadline or math.inf):
                 raise GuestError(_NOT_ASKED, 404)

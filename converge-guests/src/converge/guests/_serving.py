@@ -74,7 +74,8 @@ class _StandIns:
     """Runs a stand-in for the tasks of each guest outside pools. One that has ended keeps its own, for `why`."""
 
     def __init__(self, builder: RuntimeBuilder, watch: Watch) -> None:
-        self._builder, self._watch = builder, watch
+        self._builder = builder
+        self._watch = watch
         self._running: dict[tuple[str, ...], AsyncExitStack] = {}  # by capabilities
         self._submitter = TaskSubmitter(builder.tasks)
         self._functions: dict[str, Capability] = {}  # as the host's workers have last published them
@@ -110,20 +111,23 @@ class _StandIns:
         """A process applies the limits that its own agents had at their start, so stop those whose limits are old."""
         self._read_at = time.monotonic()
         for name in names:
-            found, known = await asyncio.to_thread(self._submitter.capability, name), self._functions.get(name)
+            found = await asyncio.to_thread(self._submitter.capability, name)
+            known = self._functions.get(name)
             if found is not None and (known is None or known.constraints != found.constraints):
                 self._functions[name] = found
                 for capabilities in [capabilities for capabilities in self._running if name in capabilities]:
                     await self._running.pop(capabilities).aclose()
 
     def _capabilities(self, name: str) -> tuple[str, ...]:
-        guest, presence = self._watch.guests[name], self._watch.presences.get(name)
+        guest = self._watch.guests[name]
+        presence = self._watch.presences.get(name)
         offers = guest.does if presence is None or presence.seen_at is None else presence.offers
         does = [] if guest.why_ended() else [function for function in guest.does if function in offers]
         return f"guest:{name}", *does
 
     async def _start(self, capabilities: tuple[str, ...]) -> None:
-        agent, stack = StandIn(Identity.generate()), AsyncExitStack()
+        agent = StandIn(Identity.generate())
+        stack = AsyncExitStack()
         agent.name, agent.shared_watch = capabilities[0], self._watch
         agent.capabilities = [self._functions.get(name, name) for name in capabilities]
         await stack.enter_async_context(self._builder.runtime(agent, claim_ttl_interval_sec=None))  # see `release`

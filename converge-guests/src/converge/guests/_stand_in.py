@@ -79,7 +79,8 @@ class StandIn(Member):
 
     async def on_start(self) -> None:
         """Begin to follow the guest."""
-        store, tasks = self.context.store, self.context.tasks
+        store = self.context.store
+        tasks = self.context.tasks
         assert store is not None and tasks is not None  # noqa: PT018  # a worker has them
         self.concurrency, self._guest = 0, self.name.removeprefix("guest:")
         self._watch = self.shared_watch or await self._opened.enter_async_context(Watch(store, self._guest))
@@ -189,11 +190,13 @@ class StandIn(Member):
 
     async def _open(self, task: Task, function: str | None) -> tuple[str, OpenAsk]:
         """Write the ask for a task into a free slot. The guest sees no parent, budget, trace or submitter."""
-        guest, host = self._watch.guests.get(self._guest), self._watch.host
+        guest = self._watch.guests.get(self._guest)
+        host = self._watch.host
         if self._why_unable() is not None or guest is None or guest.key is None or host is None:
             raise Retry(_RETRY_SEC)
         limit = await self._admit(task)
-        session, ask_id = task.constraints.get("session"), secrets.token_hex(16)
+        session = task.constraints.get("session")
+        ask_id = secrets.token_hex(16)
         said = Ask(ask_id, "work", guest.name, guest.key, task.id, plain_inputs(task.inputs), function)
         said.objective, said.outputs, said.once = task.objective, task.outputs, salt_of(host, current_call().once_key)
         said.session = None if session is None else salt_of(host, f"{guest.name}:{session!r}")
@@ -256,8 +259,10 @@ class StandIn(Member):
 
         def terms(poll_id: str, pool_id: str) -> dict[str, Any]:
             assert self.context.pools is not None  # as above
-            records, pool = self._watch.records, self.context.pools.get_pool(pool_id)
-            auction, threshold = BiddingProtocol.open(records.store, poll_id), pool.trust_threshold if pool else 0.0
+            records = self._watch.records
+            pool = self.context.pools.get_pool(pool_id)
+            auction = BiddingProtocol.open(records.store, poll_id)
+            threshold = pool.trust_threshold if pool else 0.0
             return auction_terms(auction, host_of(records), pool=pool_id, trust_threshold=threshold)
 
         return await self._ask_poll("bid", {"item": item}, terms)
@@ -266,7 +271,9 @@ class StandIn(Member):
         self, kind: Literal["vote", "bid"], inputs: dict[str, Any], read_terms: Callable[[str, str], dict[str, Any]]
     ) -> Any:  # noqa: ANN401  # as above
         """Ask for a vote or a bid. Any replica of the seat writes the same ask, and finds an answer that was given."""
-        poll, guest, store = current_poll(), self._watch.guests.get(self._guest), self._watch.records.store
+        poll = current_poll()
+        guest = self._watch.guests.get(self._guest)
+        store = self._watch.records.store
         if poll.pool is None or poll.deadline is None:
             raise GiveUp("a guest answers only the votes and auctions of an app's pool")
         if guest is not None and kind not in guest.may:
@@ -310,7 +317,8 @@ class StandIn(Member):
     async def _answer_to(self, key: str, ask: OpenAsk) -> Any:  # noqa: ANN401  # plain data
         """Return the value that the guest answers. Raises its error, or why there will be no answer."""
         while True:
-            changed, now = self._watch.next_change(self._guest), self._watch.asks[self._guest].get(key)
+            changed = self._watch.next_change(self._guest)
+            now = self._watch.asks[self._guest].get(key)
             if now is None or now.id != ask.id:  # the copy may lag behind the store
                 now = await self._on_store(partial(self._watch.records.get, key, OpenAsk))
             if now is None or now.id != ask.id:
@@ -336,7 +344,8 @@ class StandIn(Member):
 
     def _check_guest(self, ask: OpenAsk) -> None:
         """Raise `Retry` or `GiveUp` if waiting for the guest is of no use."""
-        guest, presence = self._watch.guests.get(self._guest), self._watch.presences.get(self._guest)
+        guest = self._watch.guests.get(self._guest)
+        presence = self._watch.presences.get(self._guest)
         if not _is_for(ask, guest):
             raise Retry(_RETRY_SEC) if ask.kind == "work" else self._no_answer()
         is_away = presence is None or not presence.is_connected
@@ -356,7 +365,8 @@ class StandIn(Member):
         look_at = 0.0
         was_able = False
         while True:
-            changed, now = self._watch.next_change(self._guest), time.monotonic()
+            changed = self._watch.next_change(self._guest)
+            now = time.monotonic()
             if rests := self._supplier.rests():
                 await self._on_store(self._supplier.read_host_workers)
             rest_ends = [rest.until for rest in rests if rest.until > time.time()]
@@ -426,7 +436,8 @@ class StandIn(Member):
 
     async def _report(self) -> None:
         """A guest may well be away. That is a problem only while a task waits for it."""
-        reason, guest = self._why_unable(), self._watch.guests.get(self._guest)
+        reason = self._why_unable()
+        guest = self._watch.guests.get(self._guest)
         if reason is not None:
             assert self.context.tasks is not None  # as above
             names = [getattr(offer, "name", str(offer)) for offer in self.capabilities]
@@ -436,7 +447,8 @@ class StandIn(Member):
         report_blocked(reason, for_sec=None if may_return else math.inf, is_temporary=may_return, agent=self)
 
     def _why_absent(self) -> str | None:
-        guest, presence = self._watch.guests.get(self._guest), self._watch.presences.get(self._guest)
+        guest = self._watch.guests.get(self._guest)
+        presence = self._watch.presences.get(self._guest)
         if guest is None:
             return f"no guest is named {self._guest}; run `converge guests invite {self._guest}`"
         if (ended := guest.why_ended()) is not None:

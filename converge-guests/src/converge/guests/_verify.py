@@ -52,7 +52,8 @@ class Verification:
         """What the signatures and the recounts show."""
         self.assumed: list[str] = []
         """What rests on the host's word."""
-        self._pins, self._unmentioned = pins, {*pins}
+        self._pins = pins
+        self._unmentioned = {*pins}
         chains = [chain_of(host, file.rotations) for file in files]
         self._host_keys = {key for chain in chains for key in chain}
         self._retired = {key for chain in chains for key in chain[:-1]}
@@ -188,7 +189,8 @@ class Verification:
         self.proven.append(f"the recount of ballot {ballot.id} gives {decided}, as the host has announced")
 
     def _auction(self, outcome: AuctionOutcome, signed: list[_Signed]) -> None:
-        terms, item = outcome.terms, signed[0].ask.inputs
+        terms = outcome.terms
+        item = signed[0].ask.inputs
         is_reserve_kept = terms["reserve"] == reserve_hash(outcome.salt, outcome.reserve_price)
         if not is_reserve_kept or not all(same(ask.terms, terms) and same(ask.inputs, item) for ask, _ in signed):
             raise GuestError("the auction has other terms than those that a guest has bid under")

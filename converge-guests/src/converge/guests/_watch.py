@@ -86,7 +86,8 @@ class Watch:
         self._apply([Change(key, stored, version)])
 
     def _follow(self, loop: asyncio.AbstractEventLoop, cursor: int) -> None:
-        store, notices = self.records.store, None
+        store = self.records.store
+        notices = None
         with suppress(StoreError):
             notices = store.notices_under("guests.")
         try:
@@ -138,7 +139,8 @@ class Watch:
             return
         table: dict[str, Any] = self.rests[name] if key.startswith(REST) else self.asks[name]
         if not key.startswith((ASK, REST)):
-            table, key = self.guests if key.startswith(GUEST) else self.presences, name
+            table = self.guests if key.startswith(GUEST) else self.presences
+            key = name
         if record is None:
             table.pop(key, None)
         else:

@@ -70,7 +70,8 @@ def check(
 
 async def _misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
     """Return how many workflows were checked, and those that do not fit."""
-    count, misfits = 0, []
+    count = 0
+    misfits = []
     async for verdict in verdicts:
         count += 1
         if verdict["misfit"] is not None:

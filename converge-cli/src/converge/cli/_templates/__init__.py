@@ -34,7 +34,8 @@ def render(kind: Kind, name: str) -> dict[str, str]:
     """Return the text of each file, by path. Raises `ValueError` for an unusable name."""
     if not re.fullmatch(r"[a-z][a-z0-9]*([-_][a-z0-9]+)*", name) or len(name) > 40:
         raise ValueError(f"{name!r} is not valid; use up to 40 lowercase letters, digits and hyphens, as in my-plugin")
-    template, distribution = _read(kind), distribution_name(kind, name)
+    template = _read(kind)
+    distribution = distribution_name(kind, name)
     class_name = "".join(word.capitalize() for word in re.split("[-_]", name)) + kind.split("_")[-1].capitalize()
     if re.search(rf"\b{class_name}\b", template["module"]):
         raise ValueError(f"Converge already has a class {class_name}; choose another name")

@@ -31,7 +31,9 @@ class Body:
     """The asyncio tasks and the timers of one attempt. `owner` is the value of `current_replay` in them."""
 
     def __init__(self, owner: object, timers: Timers, is_own_file: Callable[[str], bool]) -> None:
-        self.owner, self.timers, self._is_own_file = owner, timers, is_own_file
+        self.owner = owner
+        self.timers = timers
+        self._is_own_file = is_own_file
         self.root = Branch()
         self.branches: dict[asyncio.Task[Any], Branch] = {}
         self.depth = 0

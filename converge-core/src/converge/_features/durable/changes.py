@@ -22,7 +22,8 @@ class Changes:
     """Finds the recorded answer for each occurrence of a name in a branch, or works one out."""
 
     def __init__(self, marks: Mapping[str, Entry], facts: Facts, body: Body) -> None:
-        self._facts, self._body = facts, body
+        self._facts = facts
+        self._body = body
         self.made: Collection[str] = ()
         """The changes to take as made wherever no answer is recorded; see `change_in`."""
         self._unasked = {slot: bool(mark["is"]) for slot, mark in marks.items() if slot.startswith(CHANGED)}

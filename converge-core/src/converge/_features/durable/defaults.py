@@ -25,7 +25,8 @@ def earlier_forms(function: TypedFunction, inputs: dict[str, Plain]) -> Iterator
 
     The last fields of each class come first, as those are the likeliest to be new.
     """
-    plain, defaults = plain_inputs(inputs), function.defaults()
+    plain = plain_inputs(inputs)
+    defaults = function.defaults()
     try:
         values = function.arguments(inputs)
     except TypeError:  # the call itself reports it
@@ -84,7 +85,8 @@ def _without(
 
 def _fields_of(value: Any) -> dict[str, tuple[object, bool]]:  # noqa: ANN401  # a model of any library
     """Return the value of each field of a model by the keys that it may have, and whether that is its default."""
-    kind, found = type(value), dict[str, tuple[object, bool]]()
+    kind = type(value)
+    found = dict[str, tuple[object, bool]]()
 
     def add(name: str, default: object, is_made: bool, *aliases: str | None) -> None:
         own = getattr(value, name, None)

@@ -134,7 +134,8 @@ class _DryReplay(Recording):
         fetch: Callable[[Entry], Awaitable[None]] | None = None,
     ) -> Plain:
         """Return a result whose turn it is without a round of the event loop, to shorten a check."""
-        entry, is_alone = self.entries.get(call.slot, {}), not self.may_race and len(self.entries) <= _MAX_AT_ONCE
+        entry = self.entries.get(call.slot, {})
+        is_alone = not self.may_race and len(self.entries) <= _MAX_AT_ONCE
         if is_alone and entry.get(SEEN) and "result" in entry and is_done(entry) and self.order.try_turn(call.slot):
             return copied(entry["result"])
         return await super().result(call, perform, error_of, fetch)

@@ -90,7 +90,8 @@ def _only_waits(task: asyncio.Task[Any], branches: Container[object], is_own_fil
     frames = _frames(task.get_coro())
     if not frames or not _module_of(frames[-1]).startswith(("asyncio.", "anyio.")):
         return False
-    name, local = frames[-1].f_code.co_qualname, frames[-1].f_locals
+    name = frames[-1].f_code.co_qualname
+    local = frames[-1].f_locals
     if name in ("_wait", "wait_for"):
         awaited = local["fs"] if name == "_wait" else [local["fut"]]
         return all(each.done() or _is_join(each, branches) for each in awaited)
@@ -100,7 +101,8 @@ def _only_waits(task: asyncio.Task[Any], branches: Container[object], is_own_fil
     callers = [each for each in frames if not _module_of(each).startswith("asyncio.")]
     if not callers:
         return True
-    caller, primitive = callers[-1], local.get("self")
+    caller = callers[-1]
+    primitive = local.get("self")
     if _module_of(caller).startswith("anyio."):
         return caller.f_code.co_qualname.startswith(_ANYIO_PRIMITIVES)
     is_known = is_own_file(caller.f_code.co_filename) or _module_of(caller).startswith("converge.")
@@ -116,7 +118,9 @@ def _frames(awaited: Any) -> list[FrameType]:  # noqa: ANN401  # any awaitable
     if type(awaited).__name__ in _GENERATOR_STEPS:  # no attribute leads to its generator
         awaited = gc.get_referents(awaited)[0]
     if inspect.isasyncgen(awaited):
-        frame, inner = awaited.ag_frame, awaited.ag_await
+        frame = awaited.ag_frame
+        inner = awaited.ag_await
     else:
-        frame, inner = getattr(awaited, "cr_frame", None), getattr(awaited, "cr_await", None)
+        frame = getattr(awaited, "cr_frame", None)
+        inner = getattr(awaited, "cr_await", None)
     return [] if frame is None else [frame, *_frames(inner)]

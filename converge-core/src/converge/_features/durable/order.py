@@ -26,7 +26,8 @@ CANCEL = "#cancel"
 """The mark for the place at which a cleanup has cancelled the body."""
 
 _TICKS, _TICKS_PER_LEVEL = 4, 3  # of the event loop, in which a result passes through gather, wait or a queue
-_POLL_SEC, _MAX_POLL_SEC = 0.005, 0.5
+_POLL_SEC = 0.005
+_MAX_POLL_SEC = 0.5
 _PATIENCE_SEC, _SAME_CODE_PATIENCE_SEC = 10.0, 60.0  # with a busy body, beyond the time that a fact once took
 _LOOK_SEC = 5.0  # for reading whether other waits have ended earlier
 REFUSAL_SEC = 3.0
@@ -49,8 +50,11 @@ class Order:
         fail: Callable[[Exception], object],
         misfit: Callable[[Fact], Exception],
     ) -> None:
-        self._facts, self._body, self._held = facts, body, held
-        self._fire, self._fail = fire, fail
+        self._facts = facts
+        self._body = body
+        self._held = held
+        self._fire = fire
+        self._fail = fail
         self._misfit: Callable[[Fact], Exception] | None = misfit
         self.is_dry = False
         """Whether this replay only finds out if the code fits: no call takes effect, and no sleep takes time."""
@@ -98,7 +102,8 @@ class Order:
 
     def turn_to_end(self, slot: str, branch: Branch, mark: Entry) -> Turn:
         """Return a future that is done when `branch` may end."""
-        turn, head = self._loop.create_future(), self._facts.head
+        turn = self._loop.create_future()
+        head = self._facts.head
         if self._facts.is_ahead(slot, SEEN):
             self._held.turns.setdefault(slot, []).append(turn)
             self._facts.ask(slot, SEEN, branch.name)
@@ -141,7 +146,8 @@ class Order:
 
     def close(self) -> None:
         """Hand out nothing more, and let go of the replay."""
-        self._is_closed, self._cancel = True, None
+        self._is_closed = True
+        self._cancel = None
         if self._job is not None:
             self._job.cancel()
         self._fire = self._fail = _ignore
@@ -155,7 +161,9 @@ class Order:
         return bool(self._held or self._late or self._cancel)
 
     async def _hand_out(self) -> None:
-        pause, waited, head = _POLL_SEC, 0.0, self._facts.head
+        pause = _POLL_SEC
+        waited = 0.0
+        head = self._facts.head
         has_moved = self._cancel is not None
         try:
             while True:
@@ -164,7 +172,9 @@ class Order:
                 if not self._has_work():
                     return
                 if has_moved or head is not self._facts.head:
-                    pause, waited, head = _POLL_SEC, 0.0, self._facts.head
+                    pause = _POLL_SEC
+                    waited = 0.0
+                    head = self._facts.head
                 self._is_resting = False
                 if has_moved := self._move_on(waited) if head is None else self._replay(head, waited):
                     continue
@@ -186,7 +196,8 @@ class Order:
     def _move_on(self, waited: float) -> bool:
         """Let something go on, and return whether there was anything."""
         held = self._held
-        late, self._late = self._late, []
+        late = self._late
+        self._late = []
         for timer in late:
             if timer.timeout is not None and timer.timeout.is_sleep:
                 self.time_out(timer)
@@ -226,7 +237,9 @@ class Order:
 
     def _replay(self, head: Fact, waited: float) -> bool:
         """Bring about the next fact, or find a way round it. Return whether anything has gone on."""
-        held, facts, body = self._held, self._facts, self._body
+        held = self._held
+        facts = self._facts
+        body = self._body
         if held.fresh and (held.fresh[0].due < 0 or held.fresh[0].turn.done()):  # seen before, or not wanted
             return finish([heapq.heappop(held.fresh).turn])
         if head.what == SEEN and head.slot in held.turns:
@@ -263,7 +276,8 @@ class Order:
 
     def _is_stuck(self) -> bool:
         """Return whether the body gets no further by itself. Its timeouts are left to the order of facts."""
-        head, timers = self._facts.head, self._body.timers
+        head = self._facts.head
+        timers = self._body.timers
         is_ordered = head is not None and head.age is not None
         are_held = (each.timeout and (each.is_due or not each.timeout.is_sleep) for each in timers.pending)
         return all(is_ordered and each for each in are_held) and self._body.waits_or_sleeps()
@@ -320,7 +334,8 @@ class Order:
 
         Returns whether anything has gone on, or None if no failed call is in the way.
         """
-        held, facts = self._held, self._facts
+        held = self._held
+        facts = self._facts
         failed = {call.slot for call in held.calls() if facts.is_reopened(call.slot)}
         new_in = {call.branch.name for call in held.calls() if not facts.is_recorded(call.slot, MADE)}
         if head.entry.get("branch") in new_in:

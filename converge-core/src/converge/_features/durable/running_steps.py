@@ -90,7 +90,8 @@ class RunningSteps:
             self._reporting = asyncio.create_task(self._report(writer), context=outside_replay())
 
     async def _report(self, writer: JournalWriter) -> None:
-        until, lease_sec = writer.log.marks[_RUNNING]["until"], _lease_sec(writer)
+        until = writer.log.marks[_RUNNING]["until"]
+        lease_sec = _lease_sec(writer)
         try:
             while until is not None and time.time() < until:
                 await asyncio.sleep(_POLL_SEC)
@@ -108,7 +109,8 @@ class RunningSteps:
 
     def _page(self, writer: JournalWriter) -> list[tuple[str, Entry]]:
         """Return the mark, and for their compensations the results of the steps that have ended too late."""
-        task, until = writer.attempt.task, time.time() + _lease_sec(writer) if self._any_runs() else None
+        task = writer.attempt.task
+        until = time.time() + _lease_sec(writer) if self._any_runs() else None
         page: list[tuple[str, Entry]] = [(_RUNNING, {"by": [task.id, task.attempt], "until": until})]
         of_threads = {each.once_key: each.result for each in self._abandoned if each.result is not None}
         for slot, entry in writer.log.calls.items():

@@ -154,10 +154,12 @@ def project_of(function: Callable[..., object], *, with_imports: bool = False) -
     is `with_imports`: it has all imported modules that are not installed, and the name of the build.
     """
     function = inspect.unwrap(getattr(function, "__func__", function))
-    code, module = getattr(function, "__code__", None), str(getattr(function, "__module__", ""))
+    code = getattr(function, "__code__", None)
+    module = str(getattr(function, "__module__", ""))
     if code is None or module.startswith("converge."):
         return _project((), ())
-    file, package = Path(code.co_filename), getattr(function, "__globals__", {}).get("__package__") or ""
+    file = Path(code.co_filename)
+    package = getattr(function, "__globals__", {}).get("__package__") or ""
     if package and len(file.parents) > package.count("."):
         names = [*islice(_modules_in(str(file.parents[package.count(".")])), _MAX_FILES)]
     elif code.co_filename.startswith(_libraries()):

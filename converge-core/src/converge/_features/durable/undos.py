@@ -32,7 +32,8 @@ def with_left_out(begun: Sequence[Begun], entries: Mapping[str, Entry]) -> list[
     A deploy may have removed such a call, or moved it behind the one that failed. Its effect was there all the same.
     """
     undos = {name: each.call for each in begun if each.call.slot in entries for name in each.call.undoes or ()}
-    made, merged = {each.call.slot for each in begun}, [*begun]
+    made = {each.call.slot for each in begun}
+    merged = [*begun]
     numbers = {slot: number for number, slot in enumerate(entries)}  # in the order in which they were recorded
     for slot, entry in entries.items():
         undo = undos.get(entry["name"])
@@ -95,7 +96,8 @@ def _check_target(call: Call, undo: Call, entries: Mapping[str, Entry]) -> None:
     """Raise `GiveUp` unless a retry can make `call` again, now that `undo` has run."""
     if call.kind == "task" and not call.is_guarded:
         raise _no_retry(f"{call.name} was undone, and its key keeps it from running again")
-    entry, later = entries[call.slot], entries[undo.slot]
+    entry = entries[call.slot]
+    later = entries[undo.slot]
     was_seen = entry.get("seen") and later.get("place") and entry["seen"] < later["place"]
     if not was_seen and not entry.get("cancelled") and entry.get("ended_at", math.inf) > later["at"]:
         raise _no_retry(f"{undo.name} began before {call.name} had ended, so it may not have undone that")
@@ -103,7 +105,8 @@ def _check_target(call: Call, undo: Call, entries: Mapping[str, Entry]) -> None:
 
 def _check_reach(undo: Call, earlier: list[Call]) -> None:
     """Raise `GiveUp` if what `undo` takes back has probably been done by a subtask."""
-    names, subtasks = undo.undoes or (), [call.name for call in earlier if call.kind == "task"]
+    names = undo.undoes or ()
+    subtasks = [call.name for call in earlier if call.kind == "task"]
     is_near = undo.site is not None and any(name in each.function.text for each in undo.site.stack for name in names)
     if subtasks and not is_near and not any(call.name in names for call in earlier):
         raise _no_retry(
@@ -117,7 +120,8 @@ def _target(undo: Begun, calls: dict[int, Begun], entries: Mapping[str, Entry]) 
     given = {*undo.arguments.values()}
 
     def likeness(each: Begun) -> tuple[bool, bool, int]:
-        result, shared = entries[each.call.slot].get("result"), each.arguments.keys() & undo.arguments.keys()
+        result = entries[each.call.slot].get("result")
+        shared = each.arguments.keys() & undo.arguments.keys()
         is_given = result is not None and digest(plain_part(result)) in given
         agrees = all(each.arguments[name] == undo.arguments[name] for name in shared)
         return is_given, agrees, len(given.intersection(each.arguments.values()))

@@ -71,7 +71,10 @@ class AsgiGuard:
         *,
         open_paths: Collection[str] = (),
     ) -> None:
-        self._app, self._tokens, self._open_paths, self._idle = app, tokens, open_paths, _IdleConnections()
+        self._app = app
+        self._tokens = tokens
+        self._open_paths = open_paths
+        self._idle = _IdleConnections()
         self._max_requests = max(MAX_REQUESTS // (len(tokens) or 1), _MIN_SHARE)
         self._max_bytes = max(MAX_TOTAL_BYTES // (len(tokens) or 1), MAX_BODY_BYTES)
         self._requests, self._bytes = Counter[str](), Counter[str]()  # in progress, by client
@@ -139,11 +142,13 @@ class AsgiGuard:
         if self._requests[client] >= self._max_requests:
             return _too_many(f"{self._max_requests} requests")
         scope["state"]["client"] = client
-        connection, body = scope["state"]["connection"], bytearray()
+        connection = scope["state"]["connection"]
+        body = bytearray()
         self._idle.discard(connection)
         self._latest[connection] = scope
         self._requests[client] += 1
-        streams, is_get = self._streams[client], scope["method"] == "GET"
+        streams = self._streams[client]
+        is_get = scope["method"] == "GET"
         if is_get:
             streams.append(connection)
             if len(streams) > self._max_requests // 2:  # they never end, and all peers without a token are one client

@@ -150,9 +150,12 @@ class HttpServer:
                 "other machines reach it and could read what agents do; listen on 127.0.0.1, behind an "
                 "authenticating proxy, or declare that the network is trusted (public)",
             )
-        self._routes, self._address = dict(routes), address
-        self._mounts, self._public = dict(mounts or {}), public
-        self._requests, self._responses = Timeouts(MAX_CONNECTIONS), Timeouts(MAX_CONNECTIONS)
+        self._routes = dict(routes)
+        self._address = address
+        self._mounts = dict(mounts or {})
+        self._public = public
+        self._requests = Timeouts(MAX_CONNECTIONS)
+        self._responses = Timeouts(MAX_CONNECTIONS)
         self._closing = Timeouts(MAX_CONNECTIONS)  # apart, so that idle clients do not displace a long response
         self._route_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._server: asyncio.Server | None = None
@@ -183,7 +186,8 @@ class HttpServer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             server.close()
             for connection in self._connections:
@@ -251,7 +255,8 @@ class HttpServer:
         headers = {name.decode(): value.decode(errors="replace") for name, value in request.headers}
         if not self._public and not all(_is_local(headers[name]) for name in ("host", "origin") if name in headers):
             return Response("Host or Origin is not this machine; use 127.0.0.1, or make the server public\n", 403)
-        method, (path, _, query) = request.method.decode(), request.target.decode(errors="replace").partition("?")
+        method = request.method.decode()
+        (path, _, query) = request.target.decode(errors="replace").partition("?")
         for prefix, handler in self._mounts.items():
             if path.startswith(prefix) and (rest := path.removeprefix(prefix)):
                 segments = [unquote(each) for each in rest.split("/")]
@@ -259,7 +264,8 @@ class HttpServer:
                 counts = Counter(name for name, _ in pairs)
                 repeated = frozenset(name for name, count in counts.items() if count > 1)
                 peer = _peer_of(writer)
-                wait_closed, start = partial(_wait_closed, reader), partial(_start_stream, writer)
+                wait_closed = partial(_wait_closed, reader)
+                start = partial(_start_stream, writer)
                 return await handler(
                     Request(method, segments, dict(pairs), headers, read_body, wait_closed, start, peer, repeated)
                 )

@@ -135,7 +135,8 @@ class NegotiationSession:
 
     def same_session_as(self, other: NegotiationSession) -> bool:
         """Return whether both were opened with the same arguments."""
-        mine, theirs = self.proposals[0], other.proposals[0]
+        mine = self.proposals[0]
+        theirs = other.proposals[0]
         return (
             (self.participants, self.deadline, self.max_rounds)
             == (other.participants, other.deadline, other.max_rounds)
@@ -233,7 +234,8 @@ class NegotiationSession:
         active = {*self.accepted_by, *(proposal.agent_id for proposal in self.proposals)}
         if len(self.participants) < 2 or not active <= {*self.participants}:
             raise ValueError("an agent in it is not a participant")
-        is_open, is_accepted = self.state is NegotiationState.PROPOSED, self.state is NegotiationState.ACCEPTED
+        is_open = self.state is NegotiationState.PROPOSED
+        is_accepted = self.state is NegotiationState.ACCEPTED
         if is_open != (self.ended_at is None) or is_accepted == bool(self.missing):
             raise ValueError("its state does not match its acceptances")
         times = [self.opened_at, *(proposal.at for proposal in self.proposals)]

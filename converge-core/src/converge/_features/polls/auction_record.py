@@ -30,7 +30,9 @@ MAX_HISTORY = 100
 MAX_CONTENT_BYTES = 16 * 1024
 """The maximum encoded size of a bid's content."""
 
-_OPEN, _SOLD, _UNSOLD = "open", "sold", "unsold"
+_OPEN = "open"
+_SOLD = "sold"
+_UNSOLD = "unsold"
 _OF_AN_APP = (
     "pool_id",
     "item",
@@ -60,8 +62,10 @@ class AuctionType(Enum):
     """The price falls with time; the first bid that reaches it wins at that price."""
 
 
-_FIRST_PRICE, _SECOND_PRICE = AuctionType.FIRST_PRICE_SEALED_BID, AuctionType.SECOND_PRICE_SEALED_BID
-_ENGLISH, _DUTCH = AuctionType.ENGLISH, AuctionType.DUTCH
+_FIRST_PRICE = AuctionType.FIRST_PRICE_SEALED_BID
+_SECOND_PRICE = AuctionType.SECOND_PRICE_SEALED_BID
+_ENGLISH = AuctionType.ENGLISH
+_DUTCH = AuctionType.DUTCH
 _COMMON_RULES = ("type", "seller", "closes_at", "bidders")
 RULES = {
     _FIRST_PRICE: (*_COMMON_RULES, "reserve_price", "reverse"),

@@ -45,7 +45,8 @@ class _Worker:
     """A process, and the guard's end of its lifeline."""
 
     def __init__(self, pid: int, lifeline: socket.socket) -> None:
-        self.pid, self.lifeline = pid, lifeline
+        self.pid = pid
+        self.lifeline = lifeline
 
 
 class _Guard:

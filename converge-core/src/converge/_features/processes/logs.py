@@ -79,7 +79,8 @@ class LogSender(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one record."""
-        fields, call = _portable(record), self.call
+        fields = _portable(record)
+        call = self.call
         if call is not None and call.task_id is not None:
             fields.setdefault("task_id", call.task_id)
         data = json.dumps([fields, (call and call.traceparent) or "", call and (call.task_id, call.epoch)]).encode()

@@ -47,7 +47,8 @@ class ToolPool:
     def __init__(self, workers: int = DEFAULT_WORKERS, *, settings: TaskProcesses | None = None) -> None:
         if workers < 1:
             raise ValueError(f"a pool has at least one worker, not {workers}")
-        self._size, self._settings = workers, settings or TaskProcesses()
+        self._size = workers
+        self._settings = settings or TaskProcesses()
         self._slots = asyncio.Semaphore(workers)
         self._idle: list[ToolWorker] = []  # the latest at the end
         self._reserved: set[ToolWorker] = set()
@@ -108,9 +109,12 @@ class ToolPool:
         if self._sweep is not None:
             self._sweep.cancel()
             self._sweep = None
-        idle, self._idle = self._idle, []
-        reserved, self._reserved = self._reserved, set()
-        backend, self._backend = self._backend, None
+        idle = self._idle
+        self._idle = []
+        reserved = self._reserved
+        self._reserved = set()
+        backend = self._backend
+        self._backend = None
         for worker in idle:
             self._end(worker)
         if ending := [*self._ending, *(asyncio.create_task(worker.stop()) for worker in reserved)]:

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 EXIT_NO_HEARTBEAT = 75
 _ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def main(lifeline: int, grace_sec: float, command: list[str], handed: Sequence[int] = (), *, adopts: bool) -> int:

@@ -76,7 +76,10 @@ class _Server:
         settings: TaskProcesses,
     ) -> None:
         limits.apply()
-        self._channel, self._flags, self._limits, self._settings = channel, flags, limits, settings
+        self._channel = channel
+        self._flags = flags
+        self._limits = limits
+        self._settings = settings
         self._tickets = tickets
         self._pid = os.getpid()
         self._log = LogSender(log)
@@ -99,7 +102,8 @@ class _Server:
                 answer = () if self._flags[CANCELLED] else self._answer(named, fields, params, *options, loggers)
                 if self._flags[CANCELLED]:
                     return
-                is_reusable, loggers = self._is_reusable(), None
+                is_reusable = self._is_reusable()
+                loggers = None
                 goes_on = number < len(calls) and is_reusable and time.monotonic() < until and self._take_ticket()
                 self._channel.sendall(encode_answer(*answer, is_reusable, goes_on))
                 try:  # after the answer, so that no caller waits for it
@@ -184,7 +188,8 @@ class _Server:
         return "failed", text[:_MAX_ERROR].encode(errors="backslashreplace").decode()
 
     def _is_reusable(self) -> bool:
-        max_tasks, max_memory_mb = self._settings.max_tasks, self._settings.max_memory_mb
+        max_tasks = self._settings.max_tasks
+        max_memory_mb = self._settings.max_memory_mb
         if max_tasks is not None and self._calls >= max_tasks:
             return False
         if max_memory_mb is not None and resident_mb() > max_memory_mb:

@@ -23,7 +23,9 @@ class TaskNotes:
     """Numbered values that never change, and are deleted with their task, which must exist. Thread-safe."""
 
     def __init__(self, tasks: TaskManager, task_id: str) -> None:
-        self._tasks, self._task_id, self._prefix = tasks, task_id, layout.owned(layout.EVENTS, task_id)
+        self._tasks = tasks
+        self._task_id = task_id
+        self._prefix = layout.owned(layout.EVENTS, task_id)
 
     def read(self) -> list[Plain]:
         """Return the notes, from number 0."""
@@ -39,7 +41,9 @@ class TaskNotes:
         if event is not None:
             refuse_exact(dict([event]))
             check_event(event[0], split_digits(event[1])[0], None)
-        store, key, own_id = self._tasks._tasks.store, f"{self._prefix}note:{number}", f"note:{number}"
+        store = self._tasks._tasks.store
+        key = f"{self._prefix}note:{number}"
+        own_id = f"note:{number}"
         _create(store, {f"{self._prefix}0": {}, key: {"id": own_id, "value": note, "at": self._tasks._clock.time()}})
         is_stored = same((_get(store, key) or {}).get("value"), note)
         if is_stored and event is not None:

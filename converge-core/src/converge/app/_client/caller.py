@@ -31,7 +31,9 @@ class Caller:
     """
 
     def __init__(self, app_store: AppStore, runs: OpenRuns, names_store: Callable[[], bool]) -> None:
-        self.app_store, self.runs, self._names_store = app_store, runs, names_store
+        self.app_store = app_store
+        self.runs = runs
+        self._names_store = names_store
         self._is_own: weakref.WeakKeyDictionary[TaskManager, bool] = weakref.WeakKeyDictionary()  # by a job's manager
         self._is_own_agent: dict[str, bool] = {}  # in a task process, which knows only the id of the job's agent
         self.unlocated: dict[str, AgentContext] = {}  # the unlocated job that submitted a task, by the task's id
@@ -127,7 +129,8 @@ class Caller:
 
     def require_agent(self) -> Agent:
         """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
-        loop, job_agent = running_loop(), self.job_agent()
+        loop = running_loop()
+        job_agent = self.job_agent()
         if job_agent is not None and job_agent.context.node.loop is loop:
             return job_agent
         here = [agent for agent, its_loop in self.runs.agents.copy().items() if its_loop is loop]

@@ -40,21 +40,24 @@ class OpenRuns:
 
     def forget(self) -> None:
         """Drop all runs without stopping them: after a fork, they are the parent's."""
-        self.with_workers, self.agents = set(), {}
+        self.with_workers = set()
+        self.agents = {}
 
 
 class AppStore:
     """Calls `open_store` when the store is first needed, and opens it again after `forget` or monkey-patching."""
 
     def __init__(self, open_store: Callable[[], Store], runs: OpenRuns) -> None:
-        self._open_store, self._runs = open_store, runs
+        self._open_store = open_store
+        self._runs = runs
         self._store: Store | None = None
         self.forget()
 
     def forget(self) -> None:
         """Drop what has connections or locks. A memory store stays, because it cannot be opened again."""
         if self._store is not None and getattr(self._store, "shared", False):
-            self._open_store, self._store = reopener(self._store) or self._open_store, None
+            self._open_store = reopener(self._store) or self._open_store
+            self._store = None
         self.tasks_if_open: TaskManager | None = None
         self.stranded: StrandedTasks | None = None  # only for a memory store, whose tasks end with the process
         self._opening, self._make_lock = threading.Lock(), threading.Lock

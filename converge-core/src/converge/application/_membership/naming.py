@@ -128,7 +128,9 @@ class Naming:
         self._could_replace = may_replace
         shared = [record for record in self._records.values() if len(record.replicas) > 1]
         heard = self._last_heard() if shared else {}
-        due, returned, mail = [], [], []
+        due = []
+        returned = []
+        mail = []
         for name, named in self.here.items():
             own = self._records[name].replicas.get(named.key) if name in self._records else None
             if own is None or own.heir is not None:  # this process was taken for dead
@@ -174,7 +176,9 @@ class Naming:
         self.names.stop(stopped, self._node_id, alone=members is not None)
 
     def _named(self, member: Member, runtime: AgentRuntime) -> Named:
-        agent, name, entry = runtime.agent, self._name_for(member), member.config
+        agent = runtime.agent
+        name = self._name_for(member)
+        entry = member.config
         is_program = isinstance(entry, ProgramAgent)
         # A model votes by a task. That requires its seat, so that a pause of its name does not hold it back.
         is_model = bool(entry.pools) and bool(getattr(agent, "answers_by_task", None))
@@ -220,14 +224,16 @@ class Naming:
 
     def _last_heard(self) -> dict[str, float]:
         """Return the seconds of silence of each node, also of those whose stop the records here may not show."""
-        heard, now = self.nodes._last_heard(), time.time()
+        heard = self.nodes._last_heard()
+        now = time.time()
         self._left_at |= dict.fromkeys(self._alive - heard.keys(), now)
         self._alive = {node for node, seconds in heard.items() if seconds < SILENT_SEC}
         return {node: max(SILENT_SEC, now - at) for node, at in self._left_at.items()} | heard
 
     def _look_at_replicas(self, named: Named, record: NameRecord, heard: Mapping[str, float]) -> frozenset[str]:
         """Replace the replicas that are gone, and return all keys that `named` has replaced."""
-        own, alive = record.replicas[named.key], {node for node, seconds in heard.items() if seconds < SILENT_SEC}
+        own = record.replicas[named.key]
+        alive = {node for node, seconds in heard.items() if seconds < SILENT_SEC}
         for key, other in record.replicas.items():
             if key == named.key or other.heir is not None or other.origin != own.origin:
                 continue

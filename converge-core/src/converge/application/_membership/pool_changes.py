@@ -69,7 +69,8 @@ class PoolChanges:
     def apply(self, members: Sequence[Member], *, is_quiet: bool) -> None:
         """Apply the settings of each pool, for a run of these `members`. Raises `ConfigError`."""
         for index, pool in enumerate(self._config.pools):
-            wanted, stored = self._pools._described(spec_of(pool)), self._pools._records.get(pool.id)
+            wanted = self._pools._described(spec_of(pool))
+            stored = self._pools._records.get(pool.id)
             own = [member for member in members if pool.id in member.config.pools]
             note = self._apply(self._config.place(f"[[pools]] {index}"), wanted, stored, own)
             if note is not None and not is_quiet:
@@ -136,7 +137,8 @@ class PoolChanges:
     def _check_governance(
         self, place: str, pool_id: str, table: dict[str, Any], agents: Sequence[tuple[Member, Agent]]
     ) -> None:
-        model, stored = self._pools.governance(pool_id, table), self._pools._records.get(pool_id)
+        model = self._pools.governance(pool_id, table)
+        stored = self._pools._records.get(pool_id)
         named = named_in(model, table)
         for member, agent in agents:
             spellings = {member.name, name_of(member.config, member.number), member.identity.fingerprint}
@@ -145,7 +147,8 @@ class PoolChanges:
                 raise ConfigError(member.config.place, text)
         others = [text for text in model.extra_options() if text not in named and text not in stored.members]
         if texts := [text for text in (*named, *others) if not is_fingerprint(text)]:
-            declared, seats = self._declared(stored.id, with_machines=False), Seats(self._pools.store, stored)
+            declared = self._declared(stored.id, with_machines=False)
+            seats = Seats(self._pools.store, stored)
             known = sorted(declared | {shorten_ids(seat.shown) for seat in seats.all.values()})
             for text in texts:
                 if text in others:
@@ -158,7 +161,8 @@ class PoolChanges:
 
     def _apply(self, place: str, wanted: PoolRecord, stored: PoolRecord, members: Sequence[Member]) -> str | None:
         """Apply what differs, and return what to log."""
-        pool, token = stored.id, self._token_of(stored.id)
+        pool = stored.id
+        token = self._token_of(stored.id)
         if not (changes := _differences(wanted, stored.settings, token)):
             return None
         options = [_OPTIONS.get(name, name) for name in changes]

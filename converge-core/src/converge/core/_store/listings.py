@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 LISTINGS_FORMAT: Final = 3
 """From this format on, every descriptor of a store is listed."""
 
-CAPABILITY, NAMESPACE, NODE, LEASE = "capability", "namespace", "node", "lease"
+CAPABILITY = "capability"
+NAMESPACE = "namespace"
+NODE = "node"
+LEASE = "lease"
 
 
 def listing(kind: str, name: str = "") -> str:

@@ -56,7 +56,8 @@ class Records(Generic[_R]):
         self.store: VersionedStore = versioned(MemoryStore() if store is None else store)
         self.prefix = prefix
         self.format = FormatGate(self.store)
-        self._kind, self._unknown = kind, unknown
+        self._kind = kind
+        self._unknown = unknown
 
     def find(self, record_id: str) -> _R | None:
         """Return the record from the store, or None if there is none."""
@@ -177,7 +178,8 @@ class Follower:
     """The changes under one prefix of a store, for a manager that caches what is there. For one thread at a time."""
 
     def __init__(self, store: VersionedStore, prefix: str) -> None:
-        self._store, self._prefix = store, prefix
+        self._store = store
+        self._prefix = prefix
         self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) reports no deletions
 
     def may_have_changed(self) -> bool:

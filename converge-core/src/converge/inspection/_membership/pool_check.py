@@ -105,9 +105,13 @@ def _quorum(
     able = [each for each in members if VOTE not in each["cannot"] and each["state"] != "key revoked"]
     present = [each for each in able if not _is_absent(each)]
     if len(able) < needed:
-        counted, verb, advice = able, "can vote", "let more of them vote"
+        counted = able
+        verb = "can vote"
+        advice = "let more of them vote"
     elif is_up and len(present) < needed:
-        counted, verb, advice = present, "can vote and run", "start them"
+        counted = present
+        verb = "can vote and run"
+        advice = "start them"
     else:
         return
     ids = {each["id"] for each in counted}

@@ -73,10 +73,14 @@ class Roster:
         members = []
         for seat in seats:
             if seat.record is None:
-                name, holder, ways = name_of(seat.id), None, dict[str, str]()
+                name = name_of(seat.id)
+                holder = None
+                ways = dict[str, str]()
                 replicas = self._described([Key(seat.id, None, seat.id)])
             else:
-                name, holder, ways = seat.shown, seat.record.holders.get(pool.id), seat.record.ways
+                name = seat.shown
+                holder = seat.record.holders.get(pool.id)
+                ways = seat.record.ways
                 replicas = sorted((keys[key] for key in seat.keys), key=lambda key: key["since"] or 0)
             is_running = any(key["running"] for key in replicas)
             state = "running" if is_running else "not running"
@@ -108,7 +112,8 @@ class Roster:
         described = []
         for key in keys:
             record = None if key.name is None else self._names.get(key.name)
-            replica, node = None if record is None else record.replicas.get(key.id), self._node_of.get(key.id)
+            replica = None if record is None else record.replicas.get(key.id)
+            node = self._node_of.get(key.id)
             if key.ending is not None:
                 state = key.ending.state
             elif key.name is not None and (replica is None or replica.heir is not None):

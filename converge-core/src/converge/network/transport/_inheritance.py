@@ -44,7 +44,8 @@ class Inheritance:
 
         Those that one of the `others` has handled stay.
         """
-        store, cursor = self._store, self._follower.cursor
+        store = self._store
+        cursor = self._follower.cursor
         try:
             if not (items := await _call(store, self._lacking, topics, others)):
                 return 0

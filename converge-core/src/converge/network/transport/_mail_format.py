@@ -9,7 +9,9 @@ from converge.core.message import new_id
 from converge.core.store import DELETED
 from converge.core.topic import Topic
 
-_MAIL, _BOX, _READ = "mail:", "mailbox:", "read:"
+_MAIL = "mail:"
+_BOX = "mailbox:"
+_READ = "read:"
 _log = logging.getLogger("converge.network.transport._mailboxes")  # the name that users may have configured
 
 

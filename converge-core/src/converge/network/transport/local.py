@@ -67,7 +67,8 @@ class LocalTransportRegistry:
 
     def unsubscribe(self, agent_id: str, topic: Topic) -> None:
         """Undo `subscribe`. Does nothing if not subscribed."""
-        agents, topics = self._subscribers.get(topic, {}), self._topics_of.get(agent_id, set())
+        agents = self._subscribers.get(topic, {})
+        topics = self._topics_of.get(agent_id, set())
         agents.pop(agent_id, None)
         topics.discard(topic)
         if not agents:
@@ -81,7 +82,8 @@ class LocalTransportRegistry:
 
     def audience(self, message: Message) -> list[_Mailbox]:
         """Return the mailboxes of a topic message's subscribers, or all of them for a broadcast; never the sender's."""
-        mailboxes, sender = self._mailboxes, message.sender
+        mailboxes = self._mailboxes
+        sender = message.sender
         agents: Iterable[str] = mailboxes
         if message.topics:
             agents = self._subscribers.get(message.topics[0], ())
@@ -142,7 +144,8 @@ class LocalTransport(Transport):
 
     async def stop(self) -> None:
         """Leave the registry; messages not yet received are counted as `dropped_at_stop`, and `receive` ends."""
-        mailbox, self._mailbox = self._mailbox, None
+        mailbox = self._mailbox
+        self._mailbox = None
         if mailbox is not None:
             self._registry.unregister(self.agent_id, mailbox)
             if dropped := mailbox.close():

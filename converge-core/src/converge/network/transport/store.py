@@ -90,7 +90,9 @@ class StoreTransport(Transport):
         # Mailbox quotas are per transport: a message can name any sender, and a new key costs nothing.
         self._tag = hashlib.blake2b(agent_id.encode(), digest_size=8).hexdigest()
         self._shared = StoreMailboxes(store, now) if mailboxes is None else mailboxes
-        self._maxsize, self._max_bytes, self._retention = maxsize, max_bytes, retention_sec
+        self._maxsize = maxsize
+        self._max_bytes = max_bytes
+        self._retention = retention_sec
         self._mailboxes: StoreMailboxes | None = None
         self._items: Mailbox[Item] | None = None
         self._held: dict[Message, str] = {}  # received and not acknowledged, and the keys of their items
@@ -113,11 +115,14 @@ class StoreTransport(Transport):
             return
         mailboxes = self._shared
         items: Mailbox[Item] = Mailbox(sys.maxsize)
-        self._items, self._mailboxes, self._early = items, mailboxes, []
+        self._items = items
+        self._mailboxes = mailboxes
+        self._early = []
         try:
             waiting = await mailboxes.open(self)
             self._read = await mailboxes.read_before(self.agent_id)
-            early, self._early = self._early, None
+            early = self._early
+            self._early = None
             for item in (*waiting, *early):
                 self.deliver(item)
             await mailboxes.keep_box(self)
@@ -127,7 +132,8 @@ class StoreTransport(Transport):
 
     async def stop(self) -> None:
         """Close the mailbox. Unacknowledged messages are redelivered after the next start."""
-        mailboxes, items = self._mailboxes, self._items
+        mailboxes = self._mailboxes
+        items = self._items
         written = None if self._late_timer is None else self._write_left()
         self._mailboxes = self._items = self._early = None
         if mailboxes is None or items is None:
@@ -261,7 +267,8 @@ class StoreTransport(Transport):
 
     def _has_room(self, mailboxes: StoreMailboxes, agent_id: str, size: int) -> bool:
         items, used = mailboxes.load(agent_id)
-        count_fits, size_fits = items < self._maxsize, used + size <= self._max_bytes
+        count_fits = items < self._maxsize
+        size_fits = used + size <= self._max_bytes
         if count_fits and size_fits:
             return True
         own_items, own_bytes = mailboxes.load_from(self._tag, agent_id)
@@ -335,7 +342,10 @@ class StoreTransport(Transport):
     def _write_left(self) -> asyncio.Future[None]:
         if self._late_timer is not None:
             self._late_timer.cancel()
-        items, self._left, self._late_bytes, self._late_timer = self._left, {}, 0, None
+        items = self._left
+        self._left = {}
+        self._late_bytes = 0
+        self._late_timer = None
         return self._forget(items)
 
     async def discard(self, message: Message) -> None:

@@ -31,7 +31,9 @@ class CrashRecord:
     """
 
     def __init__(self, agent_id: str, store: Store | None, on_store: OnStore) -> None:
-        self._key, self._store, self._on_store = f"deliveries:{agent_id}", store, on_store
+        self._key = f"deliveries:{agent_id}"
+        self._store = store
+        self._on_store = on_store
         self._counts: dict[str, int] = {}  # by digest
         self._is_open = self._is_stored = False
         self._started_ms: float | None = None  # only after a crash

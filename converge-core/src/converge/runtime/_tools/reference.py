@@ -86,7 +86,8 @@ class ToolReference:
 
 def _function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a Tool with optional attributes
     """Locate a decorated function by its qualified name."""
-    module, path = getattr(tool, "__module__", None), getattr(tool, "__qualname__", None)
+    module = getattr(tool, "__module__", None)
+    path = getattr(tool, "__qualname__", None)
     if isinstance(module, str) and isinstance(path, str) and _at(module, path) is tool:
         return module, path, False
     return None

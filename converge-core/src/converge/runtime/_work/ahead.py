@@ -82,7 +82,8 @@ class ClaimsAhead:
 
     def begin_wait(self, now: float) -> float:
         """Record that claims are stored, and return when they are overdue: sooner if their commit has stalled."""
-        asked_at, self.asked_at = self.asked_at, math.inf
+        asked_at = self.asked_at
+        self.asked_at = math.inf
         return min(now + MAX_WAIT_SEC, asked_at + _MIN_LEASE_SEC)
 
     def note_job(self, began_at: float, now: float) -> None:

@@ -46,7 +46,8 @@ class TaskView:
     """
 
     def __init__(self, agent_id: str, clock: Callable[[], float] = loop_time) -> None:
-        self._agent_id, self._clock = agent_id, clock
+        self._agent_id = agent_id
+        self._clock = clock
         self._known: _Signature | None = None  # of the last call; None: whatever there is, is new
         self._trials: list[tuple[str, ...]] = []  # ids of tasks to be shown without anything else
         self.is_trial = False
@@ -55,7 +56,8 @@ class TaskView:
         self._skipped: dict[str, tuple[int, float]] = {}  # not shown at this attempt, and until then
         self._refusals: dict[str, int] = {}  # how often the agent was not allowed to claim a task
         self._left: set[str] = set()  # from the top of the list: the agent could have taken them
-        self._place, self.passed = 0, 0
+        self._place = 0
+        self.passed = 0
         self._resume_at, self._has_seen_all = 0, False  # the place to go on from after a refresh
         self._page_at = 0.0  # when a busy agent is shown what is behind
         self._look_at = 0.0  # after a refused claim, which changes no task and so wakes nobody
@@ -65,7 +67,8 @@ class TaskView:
         self._news: list[Task] = []  # what was new at the last look
         self._known_held: _Signature = ()
         self._ignores_own = False
-        self._fed, self._calm_until = 0, 0.0
+        self._fed = 0
+        self._calm_until = 0.0
 
     @property
     def has_more(self) -> bool:
@@ -100,8 +103,11 @@ class TaskView:
 
     def _begin_again(self, resume_at: int = 0) -> None:
         self._left.clear()
-        self.passed, self._resume_at, self._has_seen_all = 0, resume_at, False
-        self._page_at, self._passed_while_busy = 0.0, False
+        self.passed = 0
+        self._resume_at = resume_at
+        self._has_seen_all = False
+        self._page_at = 0.0
+        self._passed_while_busy = False
 
     def has_left(self, pending: Sequence[Task]) -> bool:
         """Return whether the agent could have taken each of `pending` and did not."""
@@ -113,13 +119,16 @@ class TaskView:
         `place` is the position of the last of `pending`, if they come from a later page.
         """
         if not (held or pending or self._known) and self.due_in() is None:  # as for an agent that only answers messages
-            is_new, self._known = self._known is None, ()
+            is_new = self._known is None
+            self._known = ()
             self._trials.clear()
             self.is_trial = self._may_have_more = False
             return [], is_new
-        now, self._look_at = self._clock(), 0.0
+        now = self._clock()
+        self._look_at = 0.0
         if self._refresh_at and now >= self._refresh_at:
-            self._refresh_at, self._known = 0.0, None
+            self._refresh_at = 0.0
+            self._known = None
         self._may_have_more, self._is_full, self._place = False, len(pending) >= MAX_TASKS_SHOWN, place
         if self._skipped:
             self._skipped = {task_id: skipped for task_id, skipped in self._skipped.items() if skipped[1] > now}
@@ -127,14 +136,18 @@ class TaskView:
             self._calm_until = 0.0
         shown = [task for task in pending if not self._skipped or not self._is_skipped(task)]
         if place and all(task.id in self._left for task in shown):
-            self.passed, self._may_have_more = place, True
+            self.passed = place
+            self._may_have_more = True
         self._has_seen_all = not place and self.has_left(pending)
         if self._passed_while_busy and not {each[0] for each in self._known_held} <= {task.id for task in held}:
             self._begin_again()  # it has room again for what it has passed
             if place:
-                shown, self._place, self._may_have_more = [], 0, True
+                shown = []
+                self._place = 0
+                self._may_have_more = True
         if self._page_at and now >= self._page_at:
-            self._page_at, self._passed_while_busy = 0.0, True
+            self._page_at = 0.0
+            self._passed_while_busy = True
             self._pass(pending)
         tasks = [*held, *shown]
         while self._trials:
@@ -143,14 +156,16 @@ class TaskView:
                 self.is_trial = True
                 return on_trial, True
         self.is_trial = False
-        signature, of_held = self._signature(tasks), self._signature(held)
+        signature = self._signature(tasks)
+        of_held = self._signature(held)
         is_calm = self._known is not None and self._calm_until > 0 and of_held == self._known_held
         if signature == self._known or is_calm:
             self._news = []
             return tasks, False
         known = {task_id for task_id, *_ in self._known or ()}
         self._news = [task for task in tasks if task.id not in known]
-        self._known, self._known_held = signature, of_held
+        self._known = signature
+        self._known_held = of_held
         return tasks, True
 
     def decided(self, tasks: Sequence[Task], decisions: Iterable[Decision]) -> None:
@@ -162,7 +177,8 @@ class TaskView:
             return
         decisions = [*decisions]
         if any(issubclass(kind, ClaimTask) for kind in {*map(type, decisions)}):
-            self._fed, self._ignores_own = 0, False
+            self._fed = 0
+            self._ignores_own = False
             return
         holds = any(task.assigned_to == self._agent_id for task in tasks)
         if not any(isinstance(decision, SubmitTask) for decision in decisions):
@@ -183,12 +199,14 @@ class TaskView:
     def _pass(self, tasks: Iterable[Task]) -> None:
         """Advance to the page after `tasks`, if there is one."""
         if self._place:
-            self.passed, self._may_have_more = self._place, True
+            self.passed = self._place
+            self._may_have_more = True
         elif self._is_full:
             if len(self._left) >= _MAX_LEFT:
                 self._left.clear()
             self._left.update(task.id for task in tasks)
-            self.passed, self._resume_at = max(self.passed, self._resume_at), 0
+            self.passed = max(self.passed, self._resume_at)
+            self._resume_at = 0
             self._may_have_more = True
 
     def suspects(self, tasks: Sequence[Task], *, with_messages: bool) -> list[Task]:

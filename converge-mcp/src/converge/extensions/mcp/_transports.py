@@ -119,7 +119,9 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
     """Ends responses above `limit` bytes with an error; for event streams the SDK limits each event."""
 
     def __init__(self, inner: httpx2.AsyncBaseTransport, limit: int, diagnostics: Diagnostics) -> None:
-        self._inner, self._limit, self._diagnostics = inner, limit, diagnostics
+        self._inner = inner
+        self._limit = limit
+        self._diagnostics = diagnostics
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         request.headers["accept-encoding"] = "identity"  # a small compressed response could expand to any size
@@ -144,7 +146,8 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
 
 async def _with_status(response: httpx2.Response, diagnostics: Diagnostics) -> httpx2.Response:
     """Convert an error response to a JSON-RPC error with its status and text, which the SDK would drop."""
-    status, body = response.status_code, b""
+    status = response.status_code
+    body = b""
     try:
         with suppress(httpx2.HTTPError, TimeoutError):  # the status is worth reporting without a body
             async with asyncio.timeout(_ERROR_BODY_SEC):
@@ -166,7 +169,9 @@ async def _with_status(response: httpx2.Response, diagnostics: Diagnostics) -> h
 
 class _LimitedStream(httpx2.AsyncByteStream):
     def __init__(self, inner: httpx2.AsyncByteStream, limit: int) -> None:
-        self._inner, self._left, self._limit = inner, limit, limit
+        self._inner = inner
+        self._left = limit
+        self._limit = limit
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         async for chunk in self._inner:

@@ -57,16 +57,19 @@ class _Watcher(threading.Thread):
 
     def __init__(self, why_lost: Callable[[], str | None]) -> None:
         super().__init__(name="converge-fence", daemon=True)
-        self._why_lost, self._stopping = why_lost, threading.Event()
+        self._why_lost = why_lost
+        self._stopping = threading.Event()
         self._lost: str | None = None
-        self._confirmed_at, self._failure = time.monotonic(), "timed out"
+        self._confirmed_at = time.monotonic()
+        self._failure = "timed out"
 
     def run(self) -> None:
         while self._lost is None and not self._stopping.wait(_CHECK_INTERVAL_SEC):
             asked_at = time.monotonic()
             try:
                 self._lost = self._why_lost()
-                self._confirmed_at, self._failure = asked_at, "timed out"
+                self._confirmed_at = asked_at
+                self._failure = "timed out"
             except Exception as error:  # noqa: BLE001  # retried; `reason` reports it if it lasts
                 self._failure = str(error)
 

@@ -58,13 +58,15 @@ class RelayAgent(Agent):
     @outcomes.setter
     def outcomes(self, outcomes: tuple[Outcome, ...]) -> None:
         # Not left for the next `decide`: a turn that cannot read the store discards them.
-        known, self._outcomes = self._outcomes, outcomes
+        known = self._outcomes
+        self._outcomes = outcomes
         for outcome in outcomes:
             if not any(outcome is each for each in known):
                 self._resolve(outcome)
 
     def _resolve(self, outcome: Outcome) -> None:
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         self.on_outcome(outcome, is_late=running is None)
         if running is not None and not running[1].cancelled():
             running[1].set_result(outcome)

@@ -40,10 +40,12 @@ class _RemoteSession(Session):
 
     def __init__(self, team: Team, owner: str) -> None:
         super().__init__(team)
-        self.id, self.owner = secrets.token_hex(16), owner
+        self.id = secrets.token_hex(16)
+        self.owner = owner
         self.patience_sec = team.idle_sec
         self.ended = asyncio.Event()
-        self._requests, self._seen_at = 0, time.monotonic()
+        self._requests = 0
+        self._seen_at = time.monotonic()
 
     @contextmanager
     def connected(self) -> Iterator[None]:
@@ -73,7 +75,9 @@ class TeamServer(Server[dict[str, Any]]):
 
     def __init__(self, team: Team, stop: asyncio.Event, *, reconnect_sec: float = 30.0) -> None:
         super().__init__("converge")
-        self._team, self._stop, self._reconnect_sec = team, stop, reconnect_sec
+        self._team = team
+        self._stop = stop
+        self._reconnect_sec = reconnect_sec
         self._tasks = TaskManager(team.pools.store)
         self._sessions: dict[str, _RemoteSession] = {}
         self._jobs: set[asyncio.Task[None]] = set()

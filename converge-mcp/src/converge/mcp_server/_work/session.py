@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 MAX_REQUEST_BYTES: Final = 1024 * 1024
 MAX_CALLS: Final = 32
-PARSE_ERROR, INVALID_REQUEST, METHOD_NOT_FOUND, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
+PARSE_ERROR = -32700
+INVALID_REQUEST = -32600
+METHOD_NOT_FOUND = -32601
+INVALID_PARAMS = -32602
+INTERNAL_ERROR = -32603
 _VERSIONS: Final = ("2024-11-05", "2025-03-26", "2025-06-18", "2025-11-25")
 _LOAD_AT_ONCE: Final = {"anthropic/alwaysLoad": True}  # without it, Claude Code shows the model only the names
 _FINISH_SEC: Final = 1.0
@@ -39,7 +43,8 @@ class Session:
 
     def __init__(self, team: Team) -> None:
         self.worker: Worker | None = None
-        self._team, self._stack = team, AsyncExitStack()
+        self._team = team
+        self._stack = AsyncExitStack()
         self._joining = asyncio.Lock()
         self._calls: dict[str | int, asyncio.Task[dict[str, Any]]] = {}
 

@@ -141,11 +141,14 @@ class Worker(RelayAgent):
 
     def __init__(self, identity: Identity, name: str, team: Team, tasks: TaskManager, *, votes: bool) -> None:
         super().__init__(identity)
-        self.name, self.tasks, self.capabilities = name, tasks, team.capabilities
+        self.name = name
+        self.tasks = tasks
+        self.capabilities = team.capabilities
         methods: list[Callable[..., Any]] = [self.next_task, self.report, self.tell, *([self.vote] if votes else [])]
         self.offered = {method.__name__: tool(method) for method in methods}
         self._team = team
-        self._nodes, self._ballots = NodeDirectory(tasks.store), PoolBallots(team.pools)
+        self._nodes = NodeDirectory(tasks.store)
+        self._ballots = PoolBallots(team.pools)
         self._given: dict[ClaimName, str] = {}  # what the client has not reported yet, with the objectives
         self._claiming = asyncio.Lock()  # subagents of one client must not get the same task
         self._refusals = Counter[str]()  # by task, since the last claim; those tasks are tried last
@@ -393,7 +396,9 @@ class Worker(RelayAgent):
 
     def _pending_tasks(self, pool_ids: set[str]) -> Iterator[Task]:
         """Yield the pending tasks, refused ones last. Reads further only when the caller has passed over the first."""
-        seen, refused, limit = set[str](), [], _FIRST_PAGE
+        seen = set[str]()
+        refused = []
+        limit = _FIRST_PAGE
         while True:
             page = self.tasks.list_pending_tasks_for_agent("", pool_ids, self.capabilities.names(), limit=limit)
             for task in (each for each in page if each.id not in seen):
@@ -426,7 +431,8 @@ class Worker(RelayAgent):
         ballots = await self.context.run(self._open_ballots)
         senders = await self.context.run(self._senders, [*self._unread], team)
         # Nothing is awaited from here on, so a cancelled call loses no message.
-        messages, size = [], 0
+        messages = []
+        size = 0
         while self._unread and self._unread[0] in senders and size < MAX_MESSAGE_BYTES:
             message = self._unread.popleft()
             messages.append({**message.payload, "from": senders[message]})
@@ -454,7 +460,8 @@ class Worker(RelayAgent):
 
     def _senders(self, messages: list[Message], team: dict[str, str]) -> dict[Message, str]:
         """Return the name of each sender, based on the signature rather than the payload."""
-        names, store = team, self._team.pools.store
+        names = team
+        store = self._team.pools.store
         if any(message.sender not in team for message in messages):  # it may have left since
             owners = store.get_many(store.list(_NAME))
             names = {str(owner): key.removeprefix(_NAME) for key, (owner, _) in owners.items()} | team
@@ -508,7 +515,8 @@ class _Wait:
     """The time that one call may wait."""
 
     def __init__(self, seconds: float) -> None:
-        self.news, self._deadline = asyncio.Event(), time.monotonic() + seconds
+        self.news = asyncio.Event()
+        self._deadline = time.monotonic() + seconds
 
     async def for_news(self) -> bool:
         """Wait until something may have changed. Return False if the time is up."""

@@ -165,7 +165,10 @@ class OpenTelemetry:
         (10 s).
         """
         with self._lock:
-            spans, metrics, self._spans, self._metrics = self._spans, self._metrics, None, None
+            spans = self._spans
+            metrics = self._metrics
+            self._spans = None
+            self._metrics = None
         if spans is not None:
             unregister_span_exporter(spans)
         _close(spans, metrics, self._options.flush_timeout_sec)
@@ -210,9 +213,11 @@ class OpenTelemetry:
     def _open(self) -> None:
         from converge.extensions.otel._resource import resource_of, scope_of_converge  # the SDK takes 150 ms to import
 
-        options, headers = self._options, {key: value.reveal() for key, value in self._options.headers.items()}
+        options = self._options
+        headers = {key: value.reveal() for key, value in self._options.headers.items()}
         endpoint = None if options.endpoint is None else options.endpoint.rstrip("/")
-        resource, scope = resource_of(options), scope_of_converge()
+        resource = resource_of(options)
+        scope = scope_of_converge()
         if options.traces and self._spans is None:
             from converge.extensions.otel._spans import SpanPipeline
 

@@ -78,7 +78,8 @@ KINDS = {
     "client": SpanKind.CLIENT,
     "server": SpanKind.SERVER,
 }
-_SAMPLED, _NOT_SAMPLED = TraceFlags(TraceFlags.SAMPLED), TraceFlags(TraceFlags.DEFAULT)
+_SAMPLED = TraceFlags(TraceFlags.SAMPLED)
+_NOT_SAMPLED = TraceFlags(TraceFlags.DEFAULT)
 _UNSET = Status(StatusCode.UNSET)
 _MAX_ERROR = 1_000
 
@@ -98,7 +99,8 @@ class Conversion:
     """Converts spans to those of the SDK, within the limits of its environment variables `OTEL_SPAN_…_LIMIT`."""
 
     def __init__(self, resource: Resource, scope: InstrumentationScope) -> None:
-        self._resource, self._scope = resource, scope
+        self._resource = resource
+        self._scope = scope
         self._limits = SpanLimits()
 
     def __call__(self, span: Span) -> ReadableSpan:
@@ -149,7 +151,9 @@ class _ConvertingExporter(SpanExporter):
     """Converts the spans that leave the queue, and counts the results."""
 
     def __init__(self, exporter: SpanExporter, convert: Conversion, counts: Counts) -> None:
-        self._exporter, self._convert, self._counts = exporter, convert, counts
+        self._exporter = exporter
+        self._convert = convert
+        self._counts = counts
         self._lock = threading.Lock()
         self.exported = 0
 

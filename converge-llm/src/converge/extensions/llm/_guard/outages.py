@@ -21,7 +21,8 @@ def report_outage(failure: ProviderError | None, agent: Agent | None = None) -> 
     """Report `failure`, unless other requests may well succeed."""
     if failure is None or failure._fault == "request":
         return
-    status, is_temporary = f" (HTTP {failure.status})" if failure.status else "", False
+    status = f" (HTTP {failure.status})" if failure.status else ""
+    is_temporary = False
     if has_no_credit(failure):
         reason = f"its account with the model's vendor has no credit left{status}; add credit"
     elif isinstance(failure, KeyMissing):
@@ -31,9 +32,11 @@ def report_outage(failure: ProviderError | None, agent: Agent | None = None) -> 
     elif failure._fault == "model" or failure.status == 404:
         reason = f"the vendor does not know its model{status}; check the model's name and the base URL"
     elif isinstance(failure, RateLimited):
-        reason, is_temporary = f"it has reached the rate limit of the model's vendor{status}", True
+        reason = f"it has reached the rate limit of the model's vendor{status}"
+        is_temporary = True
     elif isinstance(failure, Overloaded):
-        reason, is_temporary = f"the model's vendor is overloaded or cannot be reached{status}", True
+        reason = f"the model's vendor is overloaded or cannot be reached{status}"
+        is_temporary = True
     else:
         return
     wait_sec = getattr(failure, "retry_after", None)

@@ -29,7 +29,8 @@ def with_extra(body: Mapping[str, Any], extra_body: Mapping[str, Any]) -> dict[s
     """Return the fields of `extra_body`, each combined with what the call has in `body` under its name."""
     fields = dict(extra_body)
     for name in fields.keys() & body.keys():
-        own, extra = body[name], fields[name]
+        own = body[name]
+        extra = fields[name]
         if isinstance(own, dict) and isinstance(extra, dict):
             fields[name] = extra | own
         elif isinstance(own, list) and isinstance(extra, list):

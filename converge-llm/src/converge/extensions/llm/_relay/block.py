@@ -57,8 +57,10 @@ class Relay:
             raise RuntimeError("a relay serves one block; call relay() again for the next")
         self._token = called_tools.set(called_tools.get(set()))
         self._left: Future[BaseException | None] = Future()  # has the error of the block
-        listener, secret_path = socket.create_server(("127.0.0.1", 0)), RELAY_PATH + secrets.token_hex(16)
-        url, loop = f"http://127.0.0.1:{listener.getsockname()[1]}{secret_path}", blocking_loop()
+        listener = socket.create_server(("127.0.0.1", 0))
+        secret_path = RELAY_PATH + secrets.token_hex(16)
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}{secret_path}"
+        loop = blocking_loop()
         assert loop is not None
         self._serving = asyncio.run_coroutine_threadsafe(self._serve(listener, secret_path), loop)
         return url

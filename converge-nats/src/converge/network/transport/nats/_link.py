@@ -61,7 +61,8 @@ class Link:
             self._users -= 1
             async with self._lock:
                 if not self._users and self._job is not None:
-                    job, self._job = self._job, None
+                    job = self._job
+                    self._job = None
                     await cancel(job)
                     await self.connection.close()
 
@@ -123,7 +124,8 @@ class Link:
                 _log.warning("the mailbox of %s is full, and it misses messages; start it, or raise maxsize", box[:8])
 
     async def _maintain(self) -> None:
-        renewed_at, is_failing = time.monotonic(), False
+        renewed_at = time.monotonic()
+        is_failing = False
         swept_at = time.monotonic()
         sweep_sec = min(_SWEEP_SEC, self._renew_sec / 2)
         while True:

@@ -121,7 +121,8 @@ class Streams:
         await self._create(self._read, "read", max_age=retention, max_msgs_per_subject=1)
 
     async def _create(self, name: str, kind: str, **settings: object) -> dict[str, Any]:
-        subjects, replicas = [f"{self._prefix}.{kind}.>"], self._options.replicas
+        subjects = [f"{self._prefix}.{kind}.>"]
+        replicas = self._options.replicas
         wanted: dict[str, Any] = {"name": name, "subjects": subjects, "num_replicas": replicas, **settings}
         advice = f"replicas = {replicas} needs a cluster of {replicas} running servers; start them, or lower it"
         try:

@@ -77,7 +77,8 @@ class NatsTransport(Transport):
     async def start(self) -> None:
         if self._reader is not None:
             return
-        link, reader = self._link, Reader(self._link.streams, self._box, self._options, self.counters)
+        link = self._link
+        reader = Reader(self._link.streams, self._box, self._options, self.counters)
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(link.opened())
             stack.push_async_callback(link.connection.stop_listening, reader.bell.ring)
@@ -89,7 +90,8 @@ class NatsTransport(Transport):
             self._reader, self._started = reader, stack.pop_all()
 
     async def stop(self) -> None:
-        reader, self._reader = self._reader, None
+        reader = self._reader
+        self._reader = None
         if reader is None:
             return
         reader.inbox.close()
@@ -213,7 +215,9 @@ class NatsTransport(Transport):
         peers: Collection[str] = (),
         into: Callable[[list[Message]], Awaitable[None]] | None = None,
     ) -> int:
-        link, former, peers = self._link, token_of(former_id), [token_of(peer) for peer in peers]
+        link = self._link
+        former = token_of(former_id)
+        peers = [token_of(peer) for peer in peers]
         if self._reader is None or into is not None:
             async with link.opened():
                 await link.streams.join(REPLACED, former)

@@ -70,7 +70,8 @@ def own_certificate_hash(context: ssl.SSLContext | None) -> bytes:
     """
     if context is None:
         return NO_CERTIFICATE
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     probe = ssl.create_default_context()
     probe.check_hostname = False
     probe.verify_mode = ssl.CERT_NONE
