@@ -41,6 +41,7 @@ SLOW = (
     "cli/test_sessions.py",
     "cli/test_spreadsheets.py",
     "cli/test_store_*",
+    "cli/test_task_options.py",
     "core/app/test_batches.py",
     "core/app/test_bounds.py",
     "core/app/test_callables.py",

@@ -25,7 +25,8 @@ def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: b
     """
     entries = [*config.agents_elsewhere, *config.agents, asker]  # of two with one name, the later counts
     known: dict[str, object] = {entry.name: entry for entry in entries}
-    for program in dict.fromkeys(entry.source._program for entry in entries if isinstance(entry, ProgramAgent)):
+    programs = [entry.source._program for entry in entries if isinstance(entry, ProgramAgent)]
+    for program in dict.fromkeys(programs):
         known |= program._registered
     if name not in known and may_be_gone:
         return _elsewhere(name, [], None)

@@ -1,10 +1,13 @@
-"""`@app.task(by="guests")`: the app publishes a function's types and limits, and leaves its tasks to guests."""
+"""`@app.task(by="guests")`: the app publishes a function's types and limits, and leaves its tasks to guests.
+
+A *guest* is a worker of another organisation. It has no access to the store, and takes tasks through a *gateway*.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack, cast
 
 from converge.app._functions import TaskFunction
 from converge.core._shapes import DECLARES, Shape, schema_of
@@ -16,6 +19,7 @@ if TYPE_CHECKING:
 
     from converge.app._client import Client
     from converge.app._functions import MakeTimetable, Timetable
+    from converge.coordination._task_options import TaskOptions
     from converge.core.decisions import Decision
     from converge.core.identity import Identity
     from converge.core.message import Message
@@ -37,9 +41,14 @@ class GuestFunction(TaskFunction[..., Any, Any]):
     by = "guests"
 
     def __init__(
-        self, client: Client, function: Callable[..., Any], schedule: MakeTimetable | None, *, by: str, **options: Any
+        self,
+        client: Client,
+        function: Callable[..., Any],
+        schedule: MakeTimetable | None,
+        **options: Unpack[TaskOptions],
     ) -> None:
         name = getattr(function, "__name__", "a task")
+        by = options.get("by")
         if by != self.by:
             raise ValueError(f'{name}: by must be "guests" or None, not {by!r}')
         for option, remedy in _REMEDIES.items():
@@ -71,6 +80,7 @@ class GuestFunction(TaskFunction[..., Any, Any]):
         return schema_of(cast("Shape", self.typed.describe_result())) or None
 
     def _refuse_pool(self) -> None:
+        """Raise `TypeError` if the function has been added to a pool."""
         if self._pool_id is not None:
             raise TypeError(
                 f'{self.name} has by="guests", so it cannot be in the pool {self._pool_id}; '

@@ -1,4 +1,9 @@
-"""Finding the hidden values that a task or a question has been handed, to keep them out of the log."""
+"""Finding the hidden values that a task or a question has been handed, to keep them out of the log.
+
+An agent can *hide* inputs, such as a token, from its model. Its tools get those values, and may pass them to subtasks
+under any name. So an attempt collects the hidden values of its own task and of the tasks above it, and Converge's
+loggers replace them. `HiddenInputs` is what this process knows: who hides which inputs, and the values of recent tasks.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ def _is_shared(context: AgentContext) -> bool:
 
 
 def _hide(known: HiddenInputs, task: Task, values: HiddenValues) -> None:
+    """Keep `values` out of what the running code logs, and remember them for the subtasks of `task`."""
     if values:
         known.note(task, values)
         hidden_now.set(values)
@@ -129,8 +135,9 @@ async def _inherited(context: AgentContext, task: Task, known: HiddenInputs) -> 
 
 
 def _suspects(task: Task, known: HiddenInputs) -> HiddenValues:
-    """Return the inputs of `task` that any agent hides."""
-    return HiddenValues.among(task.inputs, frozenset[str]().union(*known.names.values()))
+    """Return the inputs of `task` that any agent hides. For a task whose origin cannot be read."""
+    hidden_anywhere = frozenset[str]().union(*known.names.values())
+    return HiddenValues.among(task.inputs, hidden_anywhere)
 
 
 async def _discovered(context: AgentContext) -> HiddenInputs:

@@ -21,12 +21,15 @@ class Memo:
     def __init__(self, name: str, about: Plain = None) -> None:
         call = current_call()
         job = current_job.get()
-        keys = (digest(call.once_key, name, about, number) for number in count())
-        self.key = next(key for key in keys if call._memos.setdefault(key, self) is self)
         self._taken = call._memos
-        self._access = (
-            partial(job.request, "memo") if isinstance(job, RemoteJob) else partial(access_memo, Attempt.current())
-        )
+        for number in count():  # take the first key that no other memo of this attempt has
+            self.key = digest(call.once_key, name, about, number)
+            if self._taken.setdefault(self.key, self) is self:
+                break
+        if isinstance(job, RemoteJob):  # a task process reaches the store through its worker
+            self._access = partial(job.request, "memo")
+        else:
+            self._access = partial(access_memo, Attempt.current())
 
     def get(self) -> Any:  # noqa: ANN401  # what was put
         """Return the value, or None if there is none."""

@@ -1,4 +1,9 @@
-"""Who is calling: the job or agent that the calling code acts for, and whose store that job has."""
+"""Who is calling: the job or agent that the calling code acts for, and whose store that job has.
+
+A *job* is a piece of an agent's work, such as an attempt at a task. Code in a job acts as the job's agent, and submits
+to that agent's store. But a job may call a function of another app, which names a store of its own. So the two stores
+are compared once, and until then the job is *unlocated*. Code outside any job acts as the app's own agent.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,8 @@ class Caller:
             return job.agent
         if context.tasks is self.app_store.tasks_if_open or not self._names_store():  # there is nothing to compare
             return job.agent
-        return job.agent if self.unlocated_job() is None and self._compare_stores(context) else None
+        has_own_store = self.unlocated_job() is None and self._compare_stores(context)
+        return job.agent if has_own_store else None
 
     def unlocated_job(self) -> AgentContext | None:
         """Return the context of the running job, if finding out whose store it has would block this event loop."""
@@ -69,7 +75,10 @@ class Caller:
         if (context := self.unlocated_job()) is not None:
             compare = partial(call_in_thread, "converge-open", partial(self._compare_stores, context))
             attempt = Attempt.current()
-            await (compare() if attempt is None else outlast_outage(attempt.held.id, compare))
+            if attempt is None:
+                await compare()
+            else:
+                await outlast_outage(attempt.held.id, compare)
 
     def drop_foreign_parents(self, moves: Sequence[Move]) -> None:
         """Locate the jobs that made these moves. A task loses its parent if that is in another store. May block."""
@@ -134,8 +143,11 @@ class Caller:
         if job_agent is not None and job_agent.context.node.loop is loop:
             return job_agent
         here = [agent for agent, its_loop in self.runs.agents.copy().items() if its_loop is loop]
+        for agent in here:
+            if agent is block_agent.get():  # that of the enclosing `async with app:`
+                return agent
         if here:
-            return next((agent for agent in here if agent is block_agent.get()), here[0])
+            return here[0]
         if self.runs.with_workers and not self.app_store.is_shared:
             raise NotOpen(
                 "the agents of this app run in another event loop; to reach them, create it with "

@@ -1,4 +1,8 @@
-"""What an app has open in this process: its runs and its store."""
+"""What an app has open in this process: its runs and its store.
+
+A *run* is the set of agents that one event loop has started for the app. Each run has an agent of the app's own, which
+sends what the program asks, and a run may have workers too.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +64,11 @@ class AppStore:
             self._store = None
         self.tasks_if_open: TaskManager | None = None
         self.stranded: StrandedTasks | None = None  # only for a memory store, whose tasks end with the process
-        self._opening, self._make_lock = threading.Lock(), threading.Lock
+        self._opening = threading.Lock()
+        self._make_lock = threading.Lock  # monkey-patching replaces it
 
     def _follow_patching(self) -> None:
+        """Open the store anew if gevent has patched `threading` since, unless a run still uses the store."""
         # A greenlet that waits for a lock from before the patching blocks its thread, and so the holder of the lock.
         if self._make_lock is not threading.Lock and not self._runs.agents:
             self.forget()
@@ -85,6 +91,7 @@ class AppStore:
         return self.tasks_if_open
 
     def _open_tasks(self) -> TaskManager:
+        """Create the task manager, unless another thread has just done so."""
         from converge.coordination.task_manager import TaskManager  # the processes of functions import this module
 
         store = self.store

@@ -1,0 +1,150 @@
+"""The options of a task function. Each is declared once, as a field of `TaskOptions`.
+
+Only the function's worker reads an option such as `concurrency`. An option that is marked `Stored` travels with each
+task instead, as *constraints*, so that any process can apply the option. The mark serves every way to submit:
+
+- A call from Python copies the constraints of its function.
+- The command and HTTP cannot import the function, so they copy the constraints that its workers publish.
+- A task that was submitted while no worker ran gets the constraints from the worker that claims it.
+
+To add an option, add its field here, and read the option or its constraint where it takes effect. Tests then ask for
+its line in the docstring of `App.task`, and for a scenario in `tests/cli/test_task_options.py`.
+"""
+
+import inspect
+import math
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from datetime import timedelta
+from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDict, TypeVar, cast
+
+from converge.coordination._limit_options import Function, Limit, index_constraints, limit_constraints
+from converge.core._budgets import check_budget
+from converge.core.plain import MAX_INT, Plain
+
+DEFAULT_MAX_ATTEMPTS: Final = 20
+"""The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
+
+_DEFAULT_BACKOFF_SEC: Final = 1.0
+_Mark = TypeVar("_Mark")
+_Taker = TypeVar("_Taker", bound=Callable[..., object])
+
+
+class Owner(Protocol):
+    """The function or agent that was given an option. An error about the option begins with its name."""
+
+    name: str
+
+
+class Default(NamedTuple):
+    """Marks an option whose default is not None."""
+
+    value: object
+
+
+class Stored(NamedTuple):
+    """Marks an option that is stored with each task."""
+
+    convert: Callable[[Any, Any], dict[str, Plain]]
+    """Takes the owner and the value, and returns the constraints. Raises `TypeError` or `ValueError` for a bad one."""
+    constraints: tuple[str, ...]
+    """The names of all the constraints that `convert` may return."""
+
+
+def check_number(name: str, option: str, value: object, *, least: float, is_count: bool = False) -> None:
+    """Raise `ValueError` unless the `option` of `name` is a number of seconds or, if it `is_count`, an int."""
+    kinds = int if is_count else (int, float)
+    is_number = isinstance(value, kinds) and not isinstance(value, bool)
+    if not is_number or not least <= cast("float", value) < math.inf:
+        what = "an int" if is_count else "a finite number of seconds"
+        raise ValueError(f"{name}: {option} must be {what} of at least {least}, not {value!r}")
+
+
+def retry_constraints(retries: int) -> dict[str, Plain]:
+    """Return the constraints under which a failed task is retried this many times."""
+    # Only failures use up retries; attempts lost with their worker, as in a deploy, do not.
+    attempts = min(retries + DEFAULT_MAX_ATTEMPTS, MAX_INT)
+    return {"max_retries": retries, "max_attempts": attempts}
+
+
+def _retries(owner: Owner, retries: int) -> dict[str, Plain]:
+    check_number(owner.name, "retries", retries, least=0, is_count=True)
+    return retry_constraints(retries) | {"retry_backoff_sec": _DEFAULT_BACKOFF_SEC}
+
+
+def _backoff(owner: Owner, seconds: float) -> dict[str, Plain]:
+    check_number(owner.name, "backoff", seconds, least=0)
+    return {"retry_backoff_sec": seconds}
+
+
+def _timeout(owner: Owner, timeout: float | timedelta | None) -> dict[str, Plain]:
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if seconds is not None:
+        check_number(owner.name, "timeout", seconds, least=0.1)
+    return {"timeout_sec": seconds}
+
+
+def _budget(_owner: Owner, budget: Plain) -> dict[str, Plain]:
+    if budget is not None:
+        check_budget(budget)
+    return {"budget": copy(budget)}
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task`, whose docstring describes them."""
+
+    name: str
+    isolation: Literal["process", "thread"]
+    retries: Annotated[int, Default(0), Stored(_retries, ("max_retries", "max_attempts", "retry_backoff_sec"))]
+    backoff: Annotated[float, Default(_DEFAULT_BACKOFF_SEC), Stored(_backoff, ("retry_backoff_sec",))]
+    timeout: Annotated[float | timedelta | None, Stored(_timeout, ("timeout_sec",))]
+    concurrency: int | None
+    budget: Annotated[dict[str, float] | None, Stored(_budget, ("budget",))]
+    durable: Annotated[bool | Literal["strict"], Default(False)]
+    compensate: object
+    limits: Annotated[Sequence[Limit], Default(()), Stored(limit_constraints, ("limits",))]
+    index: Annotated[Sequence[str], Default(()), Stored(index_constraints, ("index",))]
+    by: Literal["guests"] | None
+
+
+def _marked(kind: type[_Mark]) -> dict[str, _Mark]:
+    """Return the marks of this kind, by option, in the order of the fields."""
+    marks = {}
+    for option, hint in TaskOptions.__annotations__.items():
+        for mark in getattr(hint, "__metadata__", ()):
+            if isinstance(mark, kind):
+                marks[option] = mark
+    return marks
+
+
+DEFAULTS: Final = {option: default.value for option, default in _marked(Default).items()}
+STORED_OPTIONS: Final = _marked(Stored)
+OPTION_CONSTRAINTS: Final = tuple(name for stored in STORED_OPTIONS.values() for name in stored.constraints)
+"""The constraints that the options of a function may give to its tasks."""
+
+
+def constraints_for(function: Function, options: Mapping[str, object]) -> dict[str, Plain]:
+    """Return the constraints that `options` give to each task of `function`. A default needs none.
+
+    Raises `TypeError` or `ValueError` for an invalid value.
+    """
+    constraints: dict[str, Plain] = {}
+    for option, stored in STORED_OPTIONS.items():
+        if option not in options:
+            continue
+        value = options[option]
+        converted = stored.convert(function, value)
+        replaces_earlier = not constraints.keys().isdisjoint(converted)  # as `backoff` does after `retries`
+        if value != DEFAULTS.get(option) or replaces_earlier:
+            constraints |= converted
+    return constraints
+
+
+def show_options(function: _Taker) -> _Taker:
+    """Let `help` and `inspect.signature` show each option with its default, in place of a function's `**options`."""
+    signature = inspect.signature(function)
+    *parameters, _options = signature.parameters.values()
+    for option in TaskOptions.__annotations__:
+        parameters.append(inspect.Parameter(option, inspect.Parameter.KEYWORD_ONLY, default=DEFAULTS.get(option)))
+    vars(function)["__signature__"] = signature.replace(parameters=parameters)
+    return function
