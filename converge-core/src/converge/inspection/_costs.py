@@ -20,7 +20,7 @@ def costliest_open_task(view: StoreView, name: str) -> str | None:
     It compares up to 100 tasks that the view lists: the running ones first, and the oldest of them.
     """
     replicas = {agent.id for node in view.nodes() for agent in node.agents if agent.name == name}
-    begun = [task for task in view._load().values() if task.is_open and task.attempt]
+    begun = [task for task in view._listing.load().values() if task.is_open and task.attempt]
     own = [task for task in begun if task.assigned_to in replicas or name in task.required_capabilities]
     compared = heapq.nsmallest(_MAX_COMPARED, own, key=attrgetter("is_pending", "submitted_at"))
     costs = {task.id: total_usage(view.store, [task])["cost"] for task in compared}
