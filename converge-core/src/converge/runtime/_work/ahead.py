@@ -1,6 +1,9 @@
 """The short tasks that a worker claims before it has a slot for them. No I/O; times are given.
 
-Without them, a worker with two slots pays for a commit every two tasks: see the plain functions in
+The worker wants as many tasks ahead as it has ended short jobs in its last `AHEAD_SEC` of work. A task that has waited
+too long for a slot is *overdue*, and is released.
+
+Without these tasks, a worker with two slots pays for a commit every two tasks: see the plain functions in
 docs/reference/capacity.md.
 """
 
@@ -27,7 +30,8 @@ MAX_AHEAD = 100
 _MIN_LEASE_SEC = 2 * MAX_WAIT_SEC
 _HICCUP_SEC = 0.1  # a busy host delays any job this long now and then, which must not reset the estimate
 _MAX_INPUT_BYTES = 16_384
-_WARM_UP, _MAX_WARM_UP = 16, 4_096  # short jobs before anything is claimed ahead
+_WARM_UP = 16  # short jobs before anything is claimed ahead
+_MAX_WARM_UP = 4_096
 _task_of = itemgetter(0)
 
 
@@ -72,10 +76,13 @@ class ClaimsAhead:
     @property
     def overdue_at(self) -> float:
         """When the oldest task will have waited too long; infinite without one."""
-        return next(iter(self.queue.values()))[1] if self.queue else math.inf
+        if not self.queue:
+            return math.inf
+        _, overdue_at = next(iter(self.queue.values()))
+        return overdue_at
 
     def room(self, now: float) -> int:
-        """Return how many more tasks to claim ahead."""
+        """Return how many more tasks to claim ahead: none during the warm-up, or if no job has ended lately."""
         if self._short_jobs < self._warm_up or now - self._ended_at > MAX_WAIT_SEC:
             return 0
         return max(0, len(self._ends) - len(self.queue))
@@ -87,11 +94,12 @@ class ClaimsAhead:
         return min(now + MAX_WAIT_SEC, asked_at + _MIN_LEASE_SEC)
 
     def note_job(self, began_at: float, now: float) -> None:
-        """Record that a job has ended."""
-        seconds = now - max(began_at, self._ended_at)
+        """Record that a job has ended, and keep in `_ends` the short jobs of the last `AHEAD_SEC` of work."""
+        seconds = now - max(began_at, self._ended_at)  # jobs overlap, and their common time counts once
         is_hiccup = AHEAD_SEC <= seconds < _HICCUP_SEC
         self._busy_sec += AHEAD_SEC / 4 if is_hiccup else seconds
         self._ended_at = now
+
         if now - began_at < AHEAD_SEC:
             self._short_jobs += 1
             self._ends.append(self._busy_sec)
@@ -101,7 +109,8 @@ class ClaimsAhead:
     def pop(self, task_ids: list[str]) -> list[Held]:
         """Remove and return tasks that start, or are lost."""
         self.ids.difference_update(task_ids)
-        return [*map(_task_of, map(self.queue.pop, task_ids))]
+        entries = map(self.queue.pop, task_ids)
+        return list(map(_task_of, entries))
 
     def put_first(self, tasks: list[Held], overdue_at: float) -> None:
         """Undo `pop` for tasks that have not started after all."""

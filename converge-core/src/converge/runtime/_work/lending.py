@@ -1,4 +1,9 @@
-"""The slots of jobs that await other tasks, and the tasks that may borrow them. No I/O."""
+"""The slots of jobs that await other tasks, and the tasks that may borrow them. No I/O.
+
+If every job of a worker awaited a subtask for the same worker, no slot would be left for those subtasks. So a waiting
+job *lends* its slot, and an awaited task *borrows* it. A task is *limited* if its capability has limits, such as a
+rate. `slots.py` defines slots and jobs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,9 @@ class Lending:
 
     def waiting(self) -> int:
         """Return how many jobs await other tasks."""
-        return sum(slot.future in self._awaited for slot in self._running) if self._awaited else 0
+        if not self._awaited:
+            return 0
+        return len([slot for slot in self._running if slot.future in self._awaited])
 
     def busy(self) -> int:
         """Return how many jobs await no other task."""
@@ -34,11 +41,12 @@ class Lending:
         """Return how many jobs await limited tasks. Any task may borrow their slots, as the limit decides the order."""
         if not self._limited or not self._awaited:
             return 0
-        waits_by_job = [self._awaited[slot.future] for slot in self._running if slot.future in self._awaited]
-        return sum(
-            any(self._limited.intersection(task.required_capabilities) for task in waits.values())
-            for waits in waits_by_job
-        )
+        count = 0
+        for slot in self._running:
+            awaited_tasks = self._awaited.get(slot.future, {}).values()
+            if any(self._limited.intersection(task.required_capabilities) for task in awaited_tasks):
+                count += 1
+        return count
 
     def borrowers(self, capabilities: Container[str], claimed_ahead: Container[str]) -> Iterator[Task]:
         """Yield the tasks awaited in this process that a worker with `capabilities` could start, newest first."""
