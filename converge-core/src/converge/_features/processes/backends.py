@@ -1,8 +1,9 @@
 """The two ways to start a worker: forked by a guard on Linux, or as a fresh interpreter on any Unix.
 
-Either puts a supervisor at the far end of the worker's lifeline. It writes two lines there: the worker's process id,
-and its exit code once its descendants are gone too. When the lifeline is closed, as when this process dies, it kills
-them all.
+A *worker* is a process that runs calls. Its *lifeline* is a socket from this process to its *supervisor*, which is the
+guard (`guard.py`) or a reaper (`reaper.py`). The supervisor writes two lines there: the worker's process id, and its
+exit code once its descendants are gone too. When the lifeline is closed, as when this process dies, the supervisor
+kills them all.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 END_TIMEOUT_SEC = 2.0
+_POLL_SEC = 0.01
 _BOOT = (
     "import json, sys; path, argv, *arguments = json.loads(sys.argv[1]); sys.path[:] = path; sys.argv[:] = argv; "
     "from converge._features.processes.{} import main; main(*arguments)"
@@ -49,10 +51,12 @@ class ForkBackend:
             control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs:
                 try:
-                    self._guard = _launch(_python("guard", theirs.fileno()), [theirs.fileno()]), control
+                    guard = _launch(_python("guard", theirs.fileno()), [theirs.fileno()])
+                    self._guard = guard, control
                 except OSError:
                     control.close()
                     raise
+
         guard, control = self._guard
         try:
             socket.send_fds(control, [options.encode()], [lifeline, *descriptors])
@@ -81,8 +85,10 @@ class SpawnBackend:
         """Start a reaper, which starts the worker."""
         self._reapers = [reaper for reaper in self._reapers if reaper.poll() is None]
         portable = "--portable=" + ",".join(map(str, descriptors))
-        reaper = [sys.executable, "-I", "-S", _reaper.__file__, portable, str(lifeline), "0"]
-        self._reapers.append(_launch(reaper + _python("serving", options, *descriptors), [lifeline, *descriptors]))
+        grace_sec = "0"
+        reaper_command = [sys.executable, "-I", "-S", _reaper.__file__, portable, str(lifeline), grace_sec]
+        worker_command = _python("serving", options, *descriptors)
+        self._reapers.append(_launch(reaper_command + worker_command, [lifeline, *descriptors]))
 
     async def close(self) -> None:
         """Wait for the reapers."""
@@ -96,6 +102,7 @@ def _python(module: str, *arguments: object) -> list[str]:
 
 
 def _launch(command: list[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+    """Start a supervisor that inherits `descriptors`, with no input, and with our standard error as its output."""
     try:
         output = sys.stderr.fileno()
     except (AttributeError, OSError, ValueError):  # replaced, or closed
@@ -110,9 +117,10 @@ def _launch(command: list[str], descriptors: Sequence[int]) -> subprocess.Popen[
 
 
 async def _wait(process: subprocess.Popen[bytes]) -> None:
-    for _ in range(int(END_TIMEOUT_SEC / 0.01)):
+    """Wait for `process` to exit, and kill it after `END_TIMEOUT_SEC`."""
+    for _ in range(int(END_TIMEOUT_SEC / _POLL_SEC)):
         if process.poll() is not None:
             return
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(_POLL_SEC)
     process.kill()
     process.wait()

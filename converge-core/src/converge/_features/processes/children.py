@@ -1,5 +1,9 @@
 """Child processes that end with their parent, even a killed one, and leave no process behind.
 
+Each command runs under a *reaper* (`reaper.py`), which is connected to this process by a socket, the *lifeline*. When
+that is closed, or *cut*, the reaper ends the command. It *reports* two numbers on the lifeline: the process id, which
+is also the process group, and later the exit code. If the command cannot start, it reports only the negated errno.
+
 Needs Linux or macOS. Only on Linux are descendants ended that have left the process group of the child.
 """
 
@@ -65,6 +69,7 @@ async def open_process(
             )
         assert reaper.stdin is not None
         assert reaper.stdout is not None
+
         watching = asyncio.create_task(_watch(reaper, lifeline, diagnostics, on_stderr))
         try:
             await lifeline.started.wait()
@@ -124,6 +129,7 @@ class _Lifeline:
         self.reaper_command = [*script, str(self.far_end.fileno()), str(grace_sec), *command]
 
     def send_heartbeat(self, next_within_sec: int) -> None:
+        """Tell the reaper to stop the command unless another heartbeat follows within that time."""
         with suppress(OSError):  # the reaper has ended, or is not reading
             self._socket.send(bytes([next_within_sec]))
 
@@ -142,9 +148,10 @@ class _Lifeline:
             self.started.set()
 
     def check_start(self) -> None:
+        """Raise `OSError` if the reaper has reported that the command could not start."""
         if self._report.startswith(b"-"):
-            number = -int(self._report)
-            raise OSError(number, os.strerror(number), self._program)
+            errno = -int(self._report)
+            raise OSError(errno, os.strerror(errno), self._program)
 
     def conclude(self) -> int:
         """Return the exit code of the command. If the reaper has not finished its work, kill the process group."""
@@ -197,13 +204,14 @@ async def _watch(
 async def _read_stderr(
     stderr: asyncio.StreamReader, diagnostics: Diagnostics, on_line: Callable[[bytes], object] | None
 ) -> None:
-    """Read to the end, splitting lines longer than 64 KiB."""
+    """Pass all of `stderr` to `diagnostics`, and its lines to `on_line`. Lines longer than 64 KiB are split."""
     pending = b""
     while True:
         chunk = await stderr.read(_CHUNK_BYTES - len(pending))
         diagnostics.add_stderr(chunk)
         pending += chunk
-        if not chunk or chunk.endswith(b"\n") or len(pending) == _CHUNK_BYTES:
+        ends_line = not chunk or chunk.endswith(b"\n")
+        if ends_line or len(pending) == _CHUNK_BYTES:
             if on_line is not None:
                 for line in pending.splitlines():
                     on_line(line)

@@ -29,18 +29,21 @@ class ProcessExecutor(StandardExecutor):
 
 
 def _check(registry: ToolRegistry | None) -> None:
+    """Raise `ToolNotImportable` unless this system can run each tool of `registry` in a process."""
     if not can_isolate():
         raise ToolNotImportable(
             'the executor "process" runs tools in processes that can be killed, which requires Unix; '
             'here, executor = "standard" runs plain ones in threads'
         )
     tools = [] if registry is None else [registry.get(name) for name in registry.list_names()]
-    problems = [problem for tool in tools if tool is not None and (problem := _problem(tool)) is not None]
+    findings = [_problem(tool) for tool in tools if tool is not None]
+    problems = [problem for problem in findings if problem is not None]
     if problems:
         raise ToolNotImportable("; ".join(problems))
 
 
 def _problem(tool: Tool) -> str | None:
+    """Return why another process could not import `tool`, or None if it can, or if the tool needs no process."""
     if is_inline(tool):
         return None
     try:

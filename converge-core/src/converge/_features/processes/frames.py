@@ -31,10 +31,10 @@ MAX_FRAME_BYTES: Final = 2**30
 """The maximum length of a frame. Results have a limit of their own, far below this one."""
 FLAG_BYTES: Final = 2
 STARTED: Final = 0
-"""How many calls of the present request the worker has begun."""
+"""The index of the flag that says how many calls of the present request the worker has begun."""
 MAX_CALLS: Final = 255  # in one request, as a flag is one byte
 CANCELLED: Final = 1
-"""The flag that the runtime sets when it has given up the call."""
+"""The index of the flag that the runtime sets when it has given up the call."""
 
 _LENGTH = struct.Struct(">I")
 
@@ -68,6 +68,7 @@ def take_frame(received: bytearray, maximum: int = MAX_FRAME_BYTES) -> list[Any]
     end = HEADER_BYTES + length
     if len(received) < end:
         return None
+
     body = bytes(memoryview(received)[HEADER_BYTES:end])
     del received[:end]
     try:

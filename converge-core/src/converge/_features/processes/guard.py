@@ -4,6 +4,8 @@ The guard has one thread and never imports a tool. Its runtime controls it by so
 lifeline and the other descriptors of a new worker. When the runtime closes a lifeline, or ends in any way, the guard
 kills that worker with its process group, and then every process the worker has left anywhere: the guard is their
 subreaper, so they become its children. It closes the lifeline when nothing is left.
+
+A *lifeline* is a socket to the runtime, on which the guard reports the process id and the exit code of one worker.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _MAX_MESSAGE = 65_536
-_DESCRIPTORS = 5
+_DESCRIPTORS = 5  # the lifeline, and then the four that `serving.main` takes
 
 
 def main(control: int) -> None:
@@ -55,11 +57,12 @@ class _Guard:
         self._selector = selectors.DefaultSelector()
         self._selector.register(control, selectors.EVENT_READ)
         self._workers: dict[int, _Worker] = {}  # by process id
-        self._wakeup, child = socket.socketpair()  # gets a byte for each signal
+
+        # Python writes a byte to `_signalled` for each signal that has a handler, so a child's end wakes the selector.
+        self._wakeup, self._signalled = socket.socketpair()
         self._wakeup.setblocking(False)
-        child.setblocking(False)
-        self._signalled = child
-        signal.set_wakeup_fd(child.fileno(), warn_on_full_buffer=False)
+        self._signalled.setblocking(False)
+        signal.set_wakeup_fd(self._signalled.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         self._selector.register(self._wakeup, selectors.EVENT_READ)
 
@@ -75,17 +78,20 @@ class _Guard:
                     with suppress(BlockingIOError):
                         self._wakeup.recv(4096)
                     self._reap()
-                elif key.data.pid in self._workers:
+                elif key.data.pid in self._workers:  # the runtime has closed this worker's lifeline
                     self._end([key.data])
 
     def _fork_one(self) -> bool:
+        """Fork the worker that the next message asks for. Return False if the runtime has closed `control` instead."""
         options, descriptors, _, _ = socket.recv_fds(self._control, _MAX_MESSAGE, _DESCRIPTORS)
         guard = os.getpid()
         with suppress(OSError):  # out of processes, memory or files: the runtime sees the channel close, and retries
             if len(descriptors) == _DESCRIPTORS:
                 if (pid := os.fork()) == 0:
-                    self._become_worker(options.decode(), descriptors, guard)
-                worker = self._workers[pid] = _Worker(pid, socket.socket(fileno=descriptors.pop(0)))
+                    self._become_worker(options.decode(), descriptors, guard)  # never returns
+                lifeline = socket.socket(fileno=descriptors.pop(0))
+                worker = _Worker(pid, lifeline)
+                self._workers[pid] = worker
                 self._selector.register(worker.lifeline, selectors.EVENT_READ, worker)
                 report(worker.lifeline.fileno(), pid)
         for descriptor in descriptors:
@@ -96,12 +102,13 @@ class _Guard:
         """In the child: close what belongs to the guard, then run calls."""
         try:
             signal.set_wakeup_fd(-1)
-            for one in (self._control, self._wakeup, self._signalled):
-                one.close()
+            for connection in (self._control, self._wakeup, self._signalled):
+                connection.close()
             for worker in self._workers.values():
                 worker.lifeline.close()
             self._selector.close()
-            os.close(descriptors.pop(0))
+            os.close(descriptors.pop(0))  # its own lifeline
+
             die_with_parent(guard)
             os.setsid()
             adopt_orphans()  # so that it sees what a tool leaves behind; when it is killed, the guard inherits that
@@ -133,9 +140,11 @@ class _Guard:
                 with suppress(ProcessLookupError):
                     kill(worker.pid, signal.SIGKILL)
         for worker in ending:
-            self._forget(worker, os.waitpid(worker.pid, 0)[1])
+            _, status = os.waitpid(worker.pid, 0)
+            self._forget(worker, status)
 
     def _forget(self, worker: _Worker, status: int) -> None:
+        """Kill what an ended worker has left, report its exit code, and close its lifeline."""
         del self._workers[worker.pid]
         end_orphans(self._workers)
         self._selector.unregister(worker.lifeline)

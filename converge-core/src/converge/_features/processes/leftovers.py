@@ -1,4 +1,9 @@
-"""What a call can leave behind in its worker: changed process state, child processes, and memory."""
+"""What a call can leave behind in its worker: changed process state, child processes, and memory.
+
+A *worker* is a process that runs one call after another. Its state is restored after each call. It is replaced if a
+call has left a process running, or too much memory in use. The *helpers* of `multiprocessing` may stay: the processes
+of its pools and managers, its resource tracker and its fork server.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +15,14 @@ import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from converge._features.processes.reaper import child_processes
 
 _TIMERS = signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF
 _SIGNALS = signal.SIGINT, signal.SIGPIPE, signal.SIGCHLD  # cancelling, sockets and subprocesses rely on their handlers
 _LIMITS = resource.RLIMIT_CPU, resource.RLIMIT_AS, resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE
+_ANY_CHILD = -1  # as a process id for waitpid(2)
 _ALL_CHILDREN = 0x40000000 if sys.platform == "linux" else 0  # __WALL of waitpid(2): also those that send no SIGCHLD
 
 
@@ -26,7 +33,7 @@ class ProcessState:
         self._folder: str | None = None
         with suppress(FileNotFoundError):
             self._folder = os.getcwd()  # noqa: PTH109  # chdir is faster with text
-        self._umask = os.umask(0o077)
+        self._umask = os.umask(0o077)  # it can only be read by setting it
         os.umask(self._umask)
         self._limits = [(kind, resource.getrlimit(kind)) for kind in _LIMITS]
         self._blocked = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
@@ -34,7 +41,7 @@ class ProcessState:
         self._streams = sys.stdout, sys.stderr
 
     def restore(self) -> None:
-        """Go back to it, and cancel alarms. Raises `OSError` or `ValueError` if only a new process will do."""
+        """Restore the state, and cancel alarms. Raises `OSError` or `ValueError` if only a new process will do."""
         for timer in _TIMERS:
             signal.setitimer(timer, 0)
         _signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
@@ -56,8 +63,8 @@ class ProcessState:
 class Children:
     """Tells the processes that a call has left from those that serve later calls.
 
-    Those are the ones that imports have started, and the pools and helpers of `multiprocessing`. Without `can_list`,
-    which needs /proc, other children go unnoticed while there are such processes.
+    Later calls are served by the processes that imports have started, and by the helpers of `multiprocessing`. Without
+    `can_list`, which needs /proc, other children go unnoticed while there are such processes.
     """
 
     def __init__(self, *, can_list: bool) -> None:
@@ -66,9 +73,12 @@ class Children:
         self._keeps_any = False
 
     def keep(self) -> None:
-        """Accept the present children."""
-        self._keeps_any = _may_have_children() and bool(_multiprocessing_children()[0] or _is_running(-1))
-        self._kept = {*child_processes()} if self._can_list else _multiprocessing_children()[0]
+        """Accept the present children, which an import has started, so that `are_left` ignores them."""
+        if _may_have_children():
+            self._keeps_any = bool(_multiprocessing_children().started) or _is_running(_ANY_CHILD)
+        else:
+            self._keeps_any = False
+        self._kept = set(child_processes()) if self._can_list else _multiprocessing_children().started
 
     def are_left(self) -> bool:
         """Return whether a call has left a process running. Those that have ended are reaped."""
@@ -77,13 +87,16 @@ class Children:
         started, helpers = _multiprocessing_children()
         if started - helpers - self._kept:
             return True
-        if not helpers and not self._keeps_any:
-            return _is_running(-1)
-        return self._can_list and any(map(_is_running, {*child_processes()} - helpers - self._kept))
+        if not helpers and not self._keeps_any:  # then any child is a leftover
+            return _is_running(_ANY_CHILD)
+        if not self._can_list:
+            return False
+        unexpected = set(child_processes()) - helpers - self._kept
+        return any(map(_is_running, unexpected))
 
 
 def _may_have_children() -> bool:
-    """Look without reaping, which would take an exit code from its owner."""
+    """Return False if there is certainly no child. This reaps none, which would take an exit code from its owner."""
     if hasattr(os, "waitid"):  # on macOS since Python 3.13
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT | _ALL_CHILDREN)
@@ -93,7 +106,7 @@ def _may_have_children() -> bool:
 
 
 def _is_running(pid: int) -> bool:
-    """Return whether the child `pid`, or with -1 any child, runs; reaps it otherwise."""
+    """Return whether the child `pid`, which may be `_ANY_CHILD`, still runs. Those that have ended are reaped."""
     try:
         while os.waitpid(pid, os.WNOHANG | _ALL_CHILDREN)[0]:
             pass
@@ -102,10 +115,15 @@ def _is_running(pid: int) -> bool:
     return True
 
 
-def _multiprocessing_children() -> tuple[set[int], set[int]]:
+class _MultiprocessingIds(NamedTuple):
+    started: set[int]  # includes the helpers
+    helpers: set[int]
+
+
+def _multiprocessing_children() -> _MultiprocessingIds:
     """Return the ids of the running processes of `multiprocessing`, and of those that are its pools and helpers."""
     if (multiprocessing := sys.modules.get("multiprocessing")) is None:
-        return set(), set()
+        return _MultiprocessingIds(set(), set())
     started = multiprocessing.active_children()
     helpers = {child.pid for child in started if "PoolWorker-" in child.name or "Manager-" in child.name}
     for thread in threading.enumerate():  # the standard library has no public way to the rest
@@ -115,12 +133,15 @@ def _multiprocessing_children() -> tuple[set[int], set[int]]:
         helper = getattr(sys.modules.get(f"multiprocessing.{name}"), f"_{name}", None)
         helpers.add(getattr(helper, attribute, None))
     helpers.discard(None)
-    return {child.pid for child in started} | helpers, helpers
+    return _MultiprocessingIds({child.pid for child in started} | helpers, helpers)
 
 
 def resident_mb() -> float:
     """Return the resident memory of this process in MiB; without /proc, its peak."""
     try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize() / 2**20
+        statm = Path("/proc/self/statm").read_bytes()
     except OSError:
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
+        units_per_mb = 2**20 if sys.platform == "darwin" else 2**10  # macOS counts bytes, and others KiB
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / units_per_mb
+    resident_pages = int(statm.split()[1])
+    return resident_pages * resource.getpagesize() / 2**20

@@ -31,14 +31,16 @@ _READ_BYTES = 2**20  # all that a pipe holds
 
 def describe_loggers() -> dict[str, tuple[int, list[str]]]:
     """Return the level and the handlers of each logger that has either."""
-    return {
-        logger.name: (logger.level, [*map(_kind, logger.handlers)])
-        for logger in _loggers()
-        if logger.level or logger.handlers or logger is logging.root
-    }
+    described = {}
+    for logger in _loggers():
+        if logger.level or logger.handlers or logger is logging.root:
+            kinds = [_kind(handler) for handler in logger.handlers]
+            described[logger.name] = (logger.level, kinds)
+    return described
 
 
 def _kind(handler: logging.Handler) -> str:
+    """Return the class and the file of a handler, by which its twin in the other process is recognised."""
     return f"{type(handler).__name__} {getattr(handler, 'baseFilename', '')!a}"
 
 
@@ -50,8 +52,8 @@ class LogSender(logging.Handler):
         self.call: ToolCall | None = None
         """The call that runs, whose task and trace each record names."""
         self._pipe = pipe
-        self._theirs: dict[str, tuple[int, list[str]]] = {}
-        self._root: tuple[list[logging.Handler], int] = [], logging.root.level
+        self._theirs: dict[str, tuple[int, list[str]]] = {}  # `describe_loggers` of the runtime
+        self._root: tuple[list[logging.Handler], int] = [], logging.root.level  # for `restore`
 
     def follow(self, loggers: dict[str, tuple[int, list[str]]] | None = None) -> None:
         """Take the levels of the runtime's `loggers` (default: the last ones), and drop the handlers that it has too.
@@ -64,7 +66,8 @@ class LogSender(logging.Handler):
             if logger.level != level:
                 logger.setLevel(level)
             logger.handlers = [handler for handler in logger.handlers if _kind(handler) not in kinds]
-            if logger is logging.root or (kinds and not logger.propagate):
+            is_handled_apart = kinds and not logger.propagate  # its records never reach the root logger
+            if logger is logging.root or is_handled_apart:
                 logger.addHandler(self)
         self._root = [*logging.root.handlers], logging.root.level
 
@@ -78,19 +81,23 @@ class LogSender(logging.Handler):
             logging.root.setLevel(level)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write one record."""
+        """Write one record to the pipe, in pieces, with the trace and the attempt of the running call."""
         fields = _portable(record)
         call = self.call
         if call is not None and call.task_id is not None:
             fields.setdefault("task_id", call.task_id)
-        data = json.dumps([fields, (call and call.traceparent) or "", call and (call.task_id, call.epoch)]).encode()
+        traceparent = None if call is None else call.traceparent
+        attempt = None if call is None else (call.task_id, call.epoch)
+        data = json.dumps([fields, traceparent or "", attempt]).encode()
+
         size = select.PIPE_BUF - _HEADER.size
         with suppress(OSError):  # the runtime has ended
             for start in range(0, len(data), size):
                 piece = data[start : start + size]
-                os.write(
-                    self._pipe, _HEADER.pack(os.getpid(), len(piece), not start, start + size >= len(data)) + piece
-                )
+                is_first = start == 0
+                is_last = start + size >= len(data)
+                header = _HEADER.pack(os.getpid(), len(piece), is_first, is_last)
+                os.write(self._pipe, header + piece)
 
 
 class LogReceiver:
@@ -121,7 +128,7 @@ class LogReceiver:
         os.close(self._pipe)
 
     def read(self) -> None:
-        """Log what has arrived."""
+        """Join the pieces that have arrived, and log each record that is complete."""
         if self._is_closed:
             return
         try:
@@ -131,9 +138,11 @@ class LogReceiver:
         if not part:
             self._loop.remove_reader(self._pipe)
         self._received += part
+
         while len(self._received) >= _HEADER.size:
             pid, length, is_first, is_last = _HEADER.unpack_from(self._received)
-            if len(self._received) < (end := _HEADER.size + length):
+            end = _HEADER.size + length
+            if len(self._received) < end:
                 return
             before = self._records.pop(pid, b"")
             record = (b"" if is_first else before) + self._received[_HEADER.size : end]
@@ -144,10 +153,13 @@ class LogReceiver:
             with suppress(json.JSONDecodeError):  # a signal handler has logged in the middle of it
                 Context().run(self._log, *json.loads(record))
 
-    def _log(self, fields: dict[str, Any], traceparent: str, call: list[Any] | None) -> None:
+    def _log(self, fields: dict[str, Any], traceparent: str, attempt: list[Any] | None) -> None:
+        """Handle a record as if its agent had logged it here, in its job and its trace. Call it in a new context."""
         record = logging.makeLogRecord(fields)
         logged_agent.set(self._agent)
-        if call is not None and self._slots is not None and (slots := self._slots()) is not None:
-            current_job.set(slots.job_of(*call))
+        slots = None if self._slots is None else self._slots()
+        if attempt is not None and slots is not None:
+            task_id, number = attempt
+            current_job.set(slots.job_of(task_id, number))
         with continuing(traceparent):
             logging.getLogger(record.name).handle(record)

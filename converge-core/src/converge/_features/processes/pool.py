@@ -1,4 +1,9 @@
-"""The processes that run tools, as their runtime sees them: a pool of workers."""
+"""The processes that run tools, as their runtime sees them: a pool of workers.
+
+A *worker* (`worker.py`) is one process, which a *backend* (`backends.py`) starts. It is *reserved* while a caller uses
+it, then *idle* until the next call, and at last *ending*. The calls *behind* are those that a worker was sent together
+with its running call, and has still to answer.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +99,8 @@ class ToolPool:
                     await self.release(worker)
             except NotStarted as error:
                 _log.info("a call moves to another process: %s", error)
-                if worker is None or not worker.idle_since:  # a new one
+                is_new_process = worker is None or not worker.idle_since
+                if is_new_process:
                     if failures == len(_START_PAUSES_SEC):
                         raise
                     await asyncio.sleep(_START_PAUSES_SEC[failures])
@@ -102,7 +108,9 @@ class ToolPool:
 
     def cleanups(self, task_id: str | None) -> list[asyncio.Task[None]]:
         """Return what to wait for until the cancelled calls of a task have ended."""
-        return [ending for ending, of_task in self._ending.items() if of_task == task_id] if task_id else []
+        if not task_id:
+            return []
+        return [ending for ending, of_task in self._ending.items() if of_task == task_id]
 
     async def close(self) -> None:
         """Interrupt running tools, wait for their clean-up, and end all processes. The pool can be used again."""
@@ -115,9 +123,12 @@ class ToolPool:
         self._reserved = set()
         backend = self._backend
         self._backend = None
+
         for worker in idle:
             self._end(worker)
-        if ending := [*self._ending, *(asyncio.create_task(worker.stop()) for worker in reserved)]:
+        ending = list(self._ending)
+        ending += [asyncio.create_task(worker.stop()) for worker in reserved]
+        if ending:
             await asyncio.wait(ending)
         if backend is not None:
             await backend.close()
@@ -159,21 +170,25 @@ class ToolPool:
         self._end(worker)
 
     def _start(self, limits: ToolLimits) -> ToolWorker:
+        """Start a process with `limits`, and the backend if this is the first. Raises `NotStarted`."""
         name = self._settings.backend or ("fork" if sys.platform == "linux" else "spawn")
         if self._backend is None:
             check_main_guard()
             self._backend = ForkBackend() if name == "fork" else SpawnBackend()
-        options = json.dumps([asdict(limits), asdict(evolve(self._settings, backend=name))])
+        settings = evolve(self._settings, backend=name)
+        options = json.dumps([asdict(limits), asdict(settings)])
         try:
             return ToolWorker(self._backend, options, limits)
         except OSError as error:
             raise NotStarted(f"cannot start a process for it: {error}") from error
 
     def _sweep_later(self) -> None:
+        """Set the timer for the moment at which the oldest idle worker has to end, unless it is set."""
         if self._sweep is None and self._idle:
             self._sweep = asyncio.get_running_loop().call_at(self._idle[0].idle_since + IDLE_SEC, self._end_idle)
 
     def _end_idle(self) -> None:
+        """End the workers that have been idle for `IDLE_SEC`."""
         self._sweep = None
         limit = asyncio.get_running_loop().time() - IDLE_SEC
         while self._idle and self._idle[0].idle_since <= limit:
@@ -181,6 +196,7 @@ class ToolPool:
         self._sweep_later()
 
     def _end(self, worker: ToolWorker) -> asyncio.Task[None]:
+        """End `worker` in the background, in an asyncio task that `close` and `cleanups` can find."""
         task = asyncio.create_task(worker.end())
         self._ending[task] = None if worker.running is None else worker.running.task_id
         task.add_done_callback(self._ending.pop)

@@ -36,12 +36,18 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 def main(lifeline: int, grace_sec: float, command: list[str], handed: Sequence[int] = (), *, adopts: bool) -> int:
-    """Run `command` with the standard streams and the environment of this process."""
+    """Run `command` with the standard streams and the environment of this process.
+
+    The command inherits the `handed` descriptors. With `adopts`, this process becomes the parent of the command's
+    *orphans*, the descendants whose own parent has ended, and kills them at the end. Returns the exit code of the
+    script.
+    """
     signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
     signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
     for number in (signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # the command would inherit SIG_IGN
+
     if adopts:
         adopt_orphans()
     prepare = partial(die_with_parent, os.getpid()) if adopts else None
@@ -56,8 +62,10 @@ def main(lifeline: int, grace_sec: float, command: list[str], handed: Sequence[i
     for descriptor in handed:
         os.close(descriptor)
     report(lifeline, process.pid)
+
     in_time = _wait(process, lifeline, signals, adopts=adopts)
-    exit_code = process.poll() or 0
+    exit_code = process.poll() or 0  # 0 if it still runs, and is stopped now
+
     signal_group(process.pid, signal.SIGTERM)
     with suppress(subprocess.TimeoutExpired):
         process.wait(grace_sec)
@@ -75,7 +83,7 @@ def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int, *, adop
     with suppress(ConnectionError):  # the holder was killed before it had read our report
         while process.poll() is None:
             timeout = None if deadline is None else max(0, deadline - time.monotonic())
-            ready = select.select([lifeline, signals], [], [], timeout)[0]
+            ready, _, _ = select.select([lifeline, signals], [], [], timeout)
             if lifeline in ready:
                 if not (heartbeats := os.read(lifeline, 4096)):
                     break
@@ -84,8 +92,9 @@ def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int, *, adop
                 return False
             if signals in ready:
                 os.read(signals, 4096)
-                for orphan in {*child_processes()} - {process.pid} if adopts else ():
-                    os.waitpid(orphan, os.WNOHANG)
+                if adopts:  # the adopted processes that have ended would stay as zombies
+                    for orphan in set(child_processes()) - {process.pid}:
+                        os.waitpid(orphan, os.WNOHANG)
     return True
 
 
@@ -134,11 +143,13 @@ def child_processes() -> list[int]:
 
 
 def _parent_of(pid: int) -> int:
+    """Return the id of the parent of a process, or 0 if the process has ended."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:  # it has ended
         return 0
-    return int(stat.rpartition(b")")[2].split()[1])  # after the name, which may contain anything: state, parent
+    _, _, after_name = stat.rpartition(b")")  # the name may contain anything
+    return int(after_name.split()[1])  # the state comes first, and then the parent
 
 
 def die_with_parent(parent: int) -> None:
@@ -157,13 +168,23 @@ def adopt_orphans() -> None:
 
 
 def _prctl(option: int, value: int) -> None:
+    """Set an option of this process by prctl(2), which the standard library does not offer."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), f"prctl({option}) failed")
 
 
+def _run_script(arguments: list[str]) -> int:
+    """Call `main` with the command line that the module describes."""
+    handed = []
+    is_portable = arguments[0].startswith("--portable=")
+    if is_portable:
+        listed = arguments.pop(0).removeprefix("--portable=")
+        handed = [int(descriptor) for descriptor in listed.split(",")]
+    lifeline, grace_sec, *command = arguments
+    adopts = sys.platform == "linux" and not is_portable
+    return main(int(lifeline), float(grace_sec), command, handed, adopts=adopts)
+
+
 if __name__ == "__main__":
-    is_portable = sys.argv[1].startswith("--portable=")
-    descriptors = [*map(int, sys.argv.pop(1).partition("=")[2].split(","))] if is_portable else []
-    is_linux = sys.platform == "linux" and not is_portable
-    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:], descriptors, adopts=is_linux))
+    sys.exit(_run_script(sys.argv[1:]))

@@ -2,6 +2,10 @@
 
 It has no store, no keys and no sockets but its own channel. Its standard output goes to standard error, and its input
 is empty. Its runtime cancels a call with SIGINT, which raises `KeyboardInterrupt` in it.
+
+The *channel* is the socket to the runtime. A *request* on it brings one call, or several of the same tool. Before each
+further call the process takes a *ticket* from a pipe; if none is left, the runtime has taken the call back. Two *flags*
+in shared memory say how many calls have begun, and whether the call is cancelled. `frames.py` has the protocol.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ if TYPE_CHECKING:
 
 _MAX_ERROR = 10_000
 _BATCH_SEC = 0.1  # no call begins later than this after its request: a frozen runtime cannot take it back
-_Answer = tuple[str, str | bytes]
+_Answer = tuple[str, str | bytes]  # "done" and the packed result, or "failed" and the reason
 _NO_SPAN = nullcontext()
 
 
@@ -94,18 +98,26 @@ class _Server:
         """Serve until the channel is closed, a call is cancelled, or one leaves the process unfit for the next."""
         while (request := receive(self._channel)) is not None:
             named, fields, params, max_bytes, is_import, loggers, more = request
-            options = max_bytes, is_import
-            calls = [(fields, params)] if more is None else [(fields, params), *unpack_own(more)]
-            until = time.monotonic() + _BATCH_SEC
+            calls = [(fields, params)]
+            if more is not None:
+                calls += unpack_own(more)
+            begin_by = time.monotonic() + _BATCH_SEC
+
             for number, (fields, params) in enumerate(calls, 1):
                 self._flags[STARTED] = number
-                answer = () if self._flags[CANCELLED] else self._answer(named, fields, params, *options, loggers)
+                is_cancelled_already = self._flags[CANCELLED]
+                if is_cancelled_already:
+                    return
+                answer = self._answer(named, fields, params, max_bytes, is_import, loggers)
                 if self._flags[CANCELLED]:
                     return
+                loggers = None  # the first call has applied them
+
                 is_reusable = self._is_reusable()
-                loggers = None
-                goes_on = number < len(calls) and is_reusable and time.monotonic() < until and self._take_ticket()
+                can_go_on = number < len(calls) and is_reusable and time.monotonic() < begin_by
+                goes_on = can_go_on and self._take_ticket()
                 self._channel.sendall(encode_answer(*answer, is_reusable, goes_on))
+
                 try:  # after the answer, so that no caller waits for it
                     self._state.restore()
                 except (OSError, ValueError):
@@ -115,6 +127,7 @@ class _Server:
                     break
 
     def _take_ticket(self) -> bool:
+        """Take the ticket for the next call. Return False if the runtime has taken that call back."""
         try:
             return bool(os.read(self._tickets, 1))
         except OSError:  # none is left, or the call has closed the pipe
@@ -129,14 +142,23 @@ class _Server:
         is_import: bool,
         loggers: dict[str, Any] | None,
     ) -> _Answer:
-        call = self._log.call = ToolCall(*fields)
-        self._calls += not is_import
+        """Run one call, and return its result or its failure as an answer. Nothing that the tool raises escapes.
+
+        `named` is the number of a loaded tool, or the reference of one to load. `fields` are those of the `ToolCall`.
+        With `is_import`, the call imports a task function, and what it sets up stays for later calls.
+        """
+        call = ToolCall(*fields)
+        self._log.call = call
+        if not is_import:
+            self._calls += 1
         try:
             if loggers is not None:
                 self._log.follow(loggers)
             self._limits.begin_call()
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
-            job, token = ChannelJob(self._channel, self._flags, self._pid), _current.set(call)
+
+            job = ChannelJob(self._channel, self._flags, self._pid)
+            token = _current.set(call)
             try:
                 is_metered = (call.budgets or call._grants) and not is_import
                 with _metered_span_of(call) if is_metered else _span_of(call):
@@ -145,10 +167,11 @@ class _Server:
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
                         value = asyncio.run(_awaited(value))
             finally:
-                if os.getpid() != self._pid:
+                if os.getpid() != self._pid:  # the tool has forked, and its child must not answer too
                     _end_fork(sys.exception())
                 job.end()
                 _current.reset(token)
+
             if is_import:
                 self._keep_imported()
             return self._result(value, max_bytes)
@@ -156,6 +179,7 @@ class _Server:
             return self._failure(describe(as_exception(error)))
 
     def _load(self, reference: ToolReference) -> Tool:
+        """Import a tool, and tell the runtime, which starts the timeout of the call then."""
         tool = reference.resolve()
         if isinstance(tool, FunctionTool):
             _ = tool.parameters  # built at first use, which must not count towards the timeout
@@ -172,6 +196,7 @@ class _Server:
         self._log.follow()
 
     def _result(self, value: object, max_bytes: int) -> _Answer:
+        """Return the answer with `value`, or a failure if it cannot be made plain data or exceeds `max_bytes`."""
         try:
             try:
                 packed = pack(value, "the result")
@@ -185,9 +210,11 @@ class _Server:
         return "done", packed
 
     def _failure(self, text: str) -> _Answer:
+        """Return the answer of a failed call, with its text shortened and made valid UTF-8."""
         return "failed", text[:_MAX_ERROR].encode(errors="backslashreplace").decode()
 
     def _is_reusable(self) -> bool:
+        """Return whether this process may run another call: it is within its limits, and no call has left a child."""
         max_tasks = self._settings.max_tasks
         max_memory_mb = self._settings.max_memory_mb
         if max_tasks is not None and self._calls >= max_tasks:
@@ -198,12 +225,16 @@ class _Server:
 
 
 def _interrupt(*_: object) -> NoReturn:
-    """Unlike Python's own handler, `asyncio.run` leaves this one in place, so it interrupts a blocking coroutine."""
+    """Handle SIGINT by raising `KeyboardInterrupt`.
+
+    `asyncio.run` replaces Python's own handler, but leaves this one in place. So it interrupts a blocking coroutine.
+    """
     raise KeyboardInterrupt
 
 
 @contextmanager
 def _metered_span_of(call: ToolCall) -> Iterator[None]:
+    """Like `_span_of`, and the model calls in the block are held to the budgets and grants of the task."""
     with _span_of(call), metered():
         yield
 
@@ -218,4 +249,5 @@ def _span_of(call: ToolCall) -> AbstractContextManager[None]:
 
 
 async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable
+    """Wrap any awaitable in a coroutine, which `asyncio.run` requires."""
     return await value
