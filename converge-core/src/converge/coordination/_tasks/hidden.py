@@ -1,6 +1,9 @@
 """Which inputs the agents hide, and the values that the log lines of this process's tasks must not show.
 
 Nothing of this is stored with a task, as an older release would not keep to it.
+
+An agent *declares* the names of the inputs that it hides. When a task begins here, their values are *noted*, so that
+they can be redacted from any text about the task.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ _MAX_TASKS: Final = 10_000  # more than run at once in one process
 class _Noted(NamedTuple):
     asker: str | None  # the agent that signs its questions, if that is known
     values: HiddenValues
-    call: str
+    call: str  # the task as a log line shows it, without those values
 
 
 class HiddenInputs:
@@ -38,7 +41,9 @@ class HiddenInputs:
 
     def declare(self, keys: Iterable[str], hidden: Collection[str]) -> None:
         """Note that the agent with this id or these capabilities hides the inputs `hidden`."""
-        for key in keys if hidden else ():
+        if not hidden:
+            return
+        for key in keys:
             self.names[key] = self.names.get(key, frozenset()).union(hidden)
 
     def own_values(self, task: Task) -> HiddenValues:

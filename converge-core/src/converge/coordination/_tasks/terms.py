@@ -1,4 +1,11 @@
-"""The constraints that the agents of this process bring to the tasks that they claim."""
+"""The constraints that the agents of this process bring to the tasks that they claim.
+
+An agent publishes each function as a capability, with options such as its retries and its timeout. A submitter may not
+know those. So the claimant *offers* them, and the task *adopts* the ones that it lacks.
+
+The *journal kind* of a task names the kind of worker that has begun its journal, and any versions of the code that do
+not fit that journal. Only a matching agent can resume the task.
+"""
 
 from __future__ import annotations
 
@@ -68,8 +75,10 @@ class Terms:
         """Note an agent that starts."""
         self.journal_kinds[agent_id] = journal_kind
         capabilities = [*capabilities]
-        self._parameters |= {each.name: each.constraints.get(PARAMETERS) for each in capabilities}
-        self._functions[agent_id] = {each.name: function_constraints(each.constraints) for each in capabilities}
+        self._parameters |= {capability.name: capability.constraints.get(PARAMETERS) for capability in capabilities}
+        self._functions[agent_id] = {
+            capability.name: function_constraints(capability.constraints) for capability in capabilities
+        }
         self.version += 1
 
     def remove(self, agent_id: str) -> None:
@@ -86,9 +95,11 @@ class Terms:
 
     def has_only_unfit_code(self, function: str, journal_kind: str | None) -> bool:
         """Return whether workflows of this kind wait for other code than that of all its agents here."""
-        agents = (agent_id for agent_id, functions in self._functions.copy().items() if function in functions)
         is_waiting = journal_kind != for_any_code(journal_kind)
-        return is_waiting and not any(can_resume(self.journal_kinds.get(each), journal_kind) for each in agents)
+        if not is_waiting:
+            return False
+        agents = (agent_id for agent_id, functions in self._functions.copy().items() if function in functions)
+        return not any(can_resume(self.journal_kinds.get(agent_id), journal_kind) for agent_id in agents)
 
     def limits(self) -> dict[str, Limits]:
         """Return the limits, possibly none, of each capability that an agent here has."""
@@ -117,6 +128,7 @@ class Terms:
         return record.relabelled(constraints=offered | record.constraints, adopted=adopted)
 
     def _offer(self, _version: int, agent_id: str, is_of_app: bool, *required: str) -> dict[str, Any]:
+        """Return the constraints that an agent has for such tasks. `_version` only outdates the cache `_offered`."""
         functions = self._functions.get(agent_id, {})
         offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if is_of_app else {}
         for name in required:
