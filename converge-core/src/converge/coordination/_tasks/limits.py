@@ -2,6 +2,9 @@
 
 Limits are plain data: a list of dicts with `running`, `per_second`, `per`, and the `default` of that parameter.
 A control may add the digests of the values that a limit is `only` for, or that it is for all `but`.
+
+A limit with `per` applies to each value of that parameter. The tasks with the same such values share a *queue*, whose
+name has their digests. A task leaves its queue when it gets a *slot*; `admission` gives those out.
 """
 
 from __future__ import annotations
@@ -37,14 +40,26 @@ class Slot(NamedTuple):
     withdrawals: int = 0  # those of the task when it got the slot; the next one makes the slot void
 
 
+class _Quota(NamedTuple):
+    """One number of a limit, and how much of it is used."""
+
+    per: str  # the parameter, or "" for the whole function
+    most: int
+    used: Counter[str | None]  # by the digest of the value; None without one
+    limit: Mapping[str, Any]
+
+
 def check_limits(limits: object, capabilities: list[str]) -> Limits:
     """Return the limits of a new task that requires `capabilities`. Raises `ValueError` if they name no queue."""
     match limits:
-        case [*rules] if capabilities and all(
-            type(each) is dict and type(each.get("per", "")) is str for each in rules
-        ):
+        case [*rules] if capabilities and all(map(_names_queue, rules)):
             return cast("Limits", rules)
     raise ValueError(f"the constraint {LIMITS} is invalid; set it with @app.task(limits=[Limit(…)])")
+
+
+def _names_queue(limit: object) -> bool:
+    """Return whether a limit is a dict whose `per`, if it has one, is a name."""
+    return type(limit) is dict and type(limit.get("per", "")) is str
 
 
 @lru_cache(1024)
@@ -55,9 +70,13 @@ def queues_of(function: str) -> str:
 
 def queue_for(function: str, limits: Limits, inputs: Mapping[str, Plain], before: str | None = None) -> str:
     """Return the queue of a call. It keeps the values of `before`, so two versions of a function can agree on one."""
-    found = {each["per"]: field_of(inputs, {LIMITS: limits}, each["per"]) for each in limits if "per" in each}
-    values = {name: digest_of(None if value is MISSING else value) for name, value in found.items()}
-    return queues_of(function) + urlencode(sorted((values | values_of(before or "")).items()))
+    values = {}
+    for limit in limits:
+        if "per" in limit:
+            value = field_of(inputs, {LIMITS: limits}, limit["per"])
+            values[limit["per"]] = digest_of(None if value is MISSING else value)
+    values |= values_of(before or "")
+    return queues_of(function) + urlencode(sorted(values.items()))
 
 
 def digest_of(value: Plain) -> str:
@@ -73,7 +92,8 @@ def values_of(queue: str) -> dict[str, str]:
 
 def windows(limits: Limits) -> list[float]:
     """Return for how many seconds a start counts, for each rate."""
-    return [_rate(each["per_second"])[1] for each in limits if "per_second" in each]
+    rates = [_rate(limit["per_second"]) for limit in limits if "per_second" in limit]
+    return [seconds for _most, seconds in rates]
 
 
 class Usage:
@@ -84,9 +104,7 @@ class Usage:
 
     def __init__(self, limits: Limits, slots: Iterable[Slot], starts: list[tuple[float, str]], now: float) -> None:
         slots = [*slots]
-        self._counts: list[
-            tuple[str, int, Counter[str | None], Mapping[str, Any]]
-        ] = []  # parameter, maximum, use, rule
+        self._quotas: list[_Quota] = []
         for limit in limits:
             if "running" in limit:
                 self._count(limit, limit["running"], [slot.queue for slot in slots])
@@ -97,26 +115,34 @@ class Usage:
 
     def overall_room(self) -> float:
         """Return how many more tasks the limits without `per` allow."""
-        return min((max(0, most - used[None]) for per, most, used, _ in self._counts if not per), default=math.inf)
+        rooms = [max(0, quota.most - quota.used[None]) for quota in self._quotas if not quota.per]
+        return min(rooms, default=math.inf)
 
     def room(self, queue: str) -> float:
         """Return how many more tasks of `queue` may get a slot."""
         room = math.inf
-        for per, most, used, limit in self._counts:
-            value = values_of(queue).get(per)  # a slot from before the limit had this parameter counts for all values
-            if value in limit.get("but", ()) or value not in limit.get("only", (value,)):
+        for per, most, used, limit in self._quotas:
+            value = values_of(queue).get(per)
+            is_exempt = value in limit.get("but", ()) or value not in limit.get("only", (value,))
+            if is_exempt:
                 continue
-            room = min(room, most - used[None] - (used[value] if value else 0))
+            taken = used[None]  # a slot from before the limit had this parameter counts for all values
+            if value:
+                taken += used[value]
+            room = min(room, most - taken)
         return max(0, room)
 
     def add(self, queue: str) -> None:
         """Count a new slot."""
-        for per, _, used, _ in self._counts:
-            used[values_of(queue).get(per)] += 1
+        for quota in self._quotas:
+            value = values_of(queue).get(quota.per)
+            quota.used[value] += 1
 
     def _count(self, limit: Mapping[str, Any], most: int, queues: list[str]) -> None:
+        """Add a quota of `most`. Each item of `queues` is the queue of one slot or start that uses it."""
         per = limit.get("per", "")
-        self._counts.append((per, most, Counter(values_of(queue).get(per) for queue in queues), limit))
+        used = Counter(values_of(queue).get(per) for queue in queues)
+        self._quotas.append(_Quota(per, most, used, limit))
 
 
 def _rate(per_second: float) -> tuple[int, float]:

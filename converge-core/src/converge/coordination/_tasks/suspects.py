@@ -4,6 +4,10 @@ One crash says little, so a task is a suspect from its second. Each further cras
 runs alone before the crash that would fail it. To run all suspects alone would take hours if there are a thousand.
 
 A suspect waits for its turn in the store, where no crash counts against it and any other process may take it.
+
+The attempt of a suspect is a *trial*. A suspect that runs for long enough without a crash is *cleared*. One that has to
+run alone is claimed as *unbegun*, until the other tasks of the process have had time to end. A task is *exhausted* in
+its last allowed attempt.
 """
 
 from __future__ import annotations
@@ -68,15 +72,18 @@ class Suspects:
     def admit(self, before: TaskRecord, claimed: TaskRecord, now: float) -> TaskRecord:
         """Return the record to store for a claim: the task is claimed, or postponed. Call `note_stored` afterwards."""
         agent_id = claimed.assigned_to or ""
-        if agent_id not in self.agents or not claimed.is_assigned or claimed.is_award_only:
+        runs_here = agent_id in self.agents and claimed.is_assigned
+        if not runs_here or claimed.is_award_only:
             return claimed
         crashes = claimed.seconds_until_crashes()
         if len(crashes) < SUSPECT_CRASHES:
             return claimed
+
         group_size = 1 if claimed.is_exhausted else _GROUP_SIZES.get(len(crashes), 1)
         # Each of these times includes that until the crash was noticed, which an outage makes long.
         lasts_sec = max(QUIET_SEC, 2 * min(crashes[-SUSPECT_CRASHES:]))
         trial = _Trial(claimed, group_size, lasts_sec, self._clock.monotonic())
+
         with self._cache.lock:
             self.trials.pop(claimed.id, None)  # of a write that has had a conflict
             self._drop_ended()
@@ -128,18 +135,21 @@ class Suspects:
             del self.trials[task.id]
 
     def _has_room_for(self, new: _Trial) -> bool:
-        """Return whether it fits the running group. That has one function, as the fault is mostly in the code."""
+        """Return whether a trial fits the running group, which has one function, as the fault is mostly in the code."""
         group = [*self.trials.values(), new]
         functions = {tuple(trial.record.required_capabilities) for trial in group}
-        return len(functions) == 1 and all(len(group) <= trial.group_size for trial in group)
+        max_size = min(trial.group_size for trial in group)
+        return len(functions) == 1 and len(group) <= max_size
 
     def _drop_ended(self) -> None:
+        """Drop the trials of the tasks that no agent here holds any more."""
         for task_id, trial in self.trials.copy().items():
             is_held = task_id in self._cache.unconfirmed or self._cache.claims.holders_of(task_id)
             if trial.is_stored and not is_held:
                 del self.trials[task_id]
 
     def _update_exclusion(self) -> None:
+        """Set `keeps_others_out`, and wake the agents when they may take tasks again."""
         now = self._clock.monotonic()
         alone = [trial for trial in self.trials.values() if trial.group_size == 1 and not trial.awaits_task]
         kept_others_out = self.keeps_others_out
@@ -152,5 +162,6 @@ def _postponed(record: TaskRecord, now: float) -> TaskRecord:
     """Take a suspect out of the queue for a moment, or it would hide the tasks behind it."""
     if not record.is_pending:  # its lease has run out, and `release_expired_claims` puts it back
         return record
-    pause = min(max(_MIN_PAUSE_SEC, _PAUSE_SHARE * (now - record.ended_at)), _MAX_PAUSE_SEC)
+    since_crash = now - record.ended_at
+    pause = min(max(_MIN_PAUSE_SEC, _PAUSE_SHARE * since_crash), _MAX_PAUSE_SEC)
     return record.relabelled(not_before=now + pause, ready_at=now, waits_for="its turn among the suspects of a crash")
