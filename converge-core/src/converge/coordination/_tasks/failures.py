@@ -3,6 +3,9 @@
 Only one write can end a task, so the process that has made it reports. A process without agents, such as a command, has
 neither the workers' log nor their hooks. It leaves a record in the lane `failures`, and the worker that succeeds in
 deleting that record reports.
+
+An *explanation* is what only the failing agent knows: its name and the traceback. No line may show *hidden* inputs
+(`hidden`). A *declined* task, which a check has blocked, is not reported.
 """
 
 from __future__ import annotations
@@ -101,8 +104,9 @@ class Failures:
                 self._tasks.store.put_many(values)
         except Exception as error:  # noqa: BLE001  # the tasks are stored, so the caller must not see an error
             _log.warning("converge_task_failed will not be called for %d tasks: %s", len(records), error)
-            for record in () if is_logged else records:
-                self._log(record)
+            if not is_logged:
+                for record in records:
+                    self._log(record)
 
     def take_left(self) -> None:
         """Report what other processes have left, as of the last sync. Hold the lock of the cache."""
@@ -116,6 +120,7 @@ class Failures:
             self._seen = seen
 
     def _take(self, keys: list[str]) -> None:
+        """Delete these records of unreported failures, and report those that no other worker has deleted first."""
         stored: dict[str, Any] = self._tasks.store.get_many(keys)
         left: dict[str, Unreported] = {key: value for key, (value, _) in stored.items()}
         found = self._tasks.read_many(unreported["task"] for unreported in left.values())
@@ -128,6 +133,7 @@ class Failures:
                 self._tell_listeners(record)
 
     def _tell_listeners(self, record: TaskRecord) -> None:
+        """Call one listener of each audience. Without any listener, leave that to another worker."""
         by_audience = {listener.audience: listener for listener in self.listeners.copy()}
         for listener in by_audience.values():
             listener.add(record)
@@ -135,6 +141,7 @@ class Failures:
             self.leave([record], is_logged=True)
 
     def _log(self, record: TaskRecord) -> None:
+        """Write the ERROR line of a failed task, with its explanation if there is one. Never raises."""
         explanation = self._explanations.pop(record.id, None)
         try:
             if explanation is None:
@@ -145,20 +152,24 @@ class Failures:
             self._tasks.count("listener_failed", 1)
 
     def _log_explained(self, record: TaskRecord, explanation: _Explanation) -> None:
+        """Log a failure in the name of its agent, with the traceback."""
         failed = self._hidden.for_log(record.id, record.failed_attempt())
         traceback = explanation.traceback and self._hidden.of(record.id).redact(explanation.traceback)
         text = f"{explanation.agent_name}: {failed}"
         log_with_details(_agent_log, logging.ERROR, text, traceback, _task_id=record.id)
 
     def _log_plain(self, record: TaskRecord) -> None:
+        """Log a failure that no agent here has explained, such as an expired lease."""
         log_with_details(_log, logging.ERROR, self._plain_text(record), None, _task_id=record.id)
 
     def _plain_text(self, record: TaskRecord) -> str:
+        """Return the line for `_log_plain`, without hidden values."""
         failed = record.failed_attempt()
         if record.events()[-1].event == "timed out":  # its holder writes that, and knows which inputs are hidden
             return str(self._hidden.for_log(record.id, failed))
         # The task may never have run here, so any input may be a hidden one. The line shows none.
         names = frozenset[str]().union(*self._hidden.names.copy().values())
-        hidden = self._hidden.of(record.id, record.stands_for).plus(HiddenValues.among(record.inputs, names))
-        function = "".join(f", {name}," for name in record.required_capabilities[:1])
+        noted = self._hidden.of(record.id, record.stands_for)
+        hidden = noted.plus(HiddenValues.among(record.inputs, names))
+        function = f", {record.required_capabilities[0]}," if record.required_capabilities else ""
         return f"task {shorten_ids(record.id)}{function} failed: {hidden.redact(failed.reason)}"
