@@ -14,6 +14,7 @@ import platform
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+from converge.coordination._task_options import OPTION_CONSTRAINTS
 from converge.coordination._tasks.hidden import HiddenInputs
 from converge.coordination._tasks.limits import LIMITS, Limits
 from converge.core._lineage import can_resume, for_any_code
@@ -32,8 +33,8 @@ APP_CLAIM_TTL_SEC: Final = 27.0
 
 BUILD_VARIABLE: Final = "CONVERGE_BUILD"
 
-FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
-_ADOPTED = (*FUNCTION_CONSTRAINTS, "budget", LIMITS, INDEX)
+FUNCTION_CONSTRAINTS: Final = (*OPTION_CONSTRAINTS, "claim_ttl_sec")
+"""What the worker of a function may publish for its tasks."""
 TASK_DEFAULTS: Final = "task_defaults"
 """In the constraints of a capability that is no function: the constraints that its tasks get."""
 
@@ -41,7 +42,7 @@ TASK_DEFAULTS: Final = "task_defaults"
 def function_constraints(published: dict[str, Any]) -> dict[str, Any]:
     """Return those of a capability's constraints that are known to be meant for its tasks."""
     if PARAMETERS in published:
-        return {name: published[name] for name in _ADOPTED if name in published}
+        return {name: published[name] for name in FUNCTION_CONSTRAINTS if name in published}
     return {**published.get(TASK_DEFAULTS, {})}
 
 
