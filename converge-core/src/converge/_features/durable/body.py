@@ -1,4 +1,9 @@
-"""What each branch of a durable body is doing."""
+"""What each branch of a durable body is doing.
+
+The *body* is the user's function, and a *branch* is one of its asyncio tasks (`branches`). A branch is *working* while
+it runs the effect of a call, such as a step, and *suspended* while only the journal can wake it. From this, `run`
+learns when to park the task, and `order` when a replay is stuck.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +44,17 @@ class Body:
         self.depth = 0
         """How deeply branches have been nested."""
         self.suspended: dict[asyncio.Task[Any], Wait | Call | None] = {}
-        """Those that only the journal can wake. A `Call` is at its barrier."""
+        """The tasks that only the journal can wake, and why. A `Call` is one that `lenient` holds back."""
         self.working: set[asyncio.Task[Any]] = set()
         self.awaiting: dict[asyncio.Task[Any], Call] = {}
-        """Those that want the outcome of a call which is not stored yet."""
+        """The tasks that want the outcome of a call which is not stored yet."""
         self.looking: dict[Any, float] = {}
-        """Those in a wait, with the earliest Unix time at which it may have ended."""
+        """The tasks in a wait, with the earliest Unix time at which the wait may have ended."""
         self.readers: defaultdict[str, dict[asyncio.Task[Any], asyncio.Task[Any]]] = defaultdict(dict)
-        """By kind of call, what the waits await that learn of their end late. Cancelling that has one read again."""
+        """By kind of call and waiting task: the reader, a task that learns of the end of the wait with some delay.
+
+        Cancelling a reader makes the waiting task read the store at once.
+        """
         self.changed = asyncio.Event()
         self._starting: Branch | None = None
 
@@ -59,16 +67,22 @@ class Body:
 
     def start(self, branch: Branch, start: Callable[[], asyncio.Task[_T]]) -> asyncio.Task[_T]:
         """Return the task that `start` makes for a new branch."""
-        outer, self._starting, self.depth = self._starting, branch, max(self.depth, len(branch.kind))
+        outer = self._starting
+        self._starting = branch  # an eager task asks for its branch before `start` returns
+        self.depth = max(self.depth, len(branch.kind))
         try:
-            self.branches[task := start()] = branch
+            task = start()
+            self.branches[task] = branch
         finally:
             self._starting = outer
         return task
 
     def rename(self, branch: Branch, name: str) -> None:
         """Give `branch` the name of a sibling, whose calls it makes: they were started in another order."""
-        if name and name.rpartition("/")[0] == branch.name.rpartition("/")[0] and branch is not self.root:
+        if not name or branch is self.root:
+            return
+        is_sibling = name.rpartition("/")[0] == branch.name.rpartition("/")[0]
+        if is_sibling:
             for other in self.branches.values():
                 if other.name == name:
                     other.name = branch.name
@@ -76,7 +90,8 @@ class Body:
 
     async def suspend(self, until: Awaitable[_T], why: Wait | Call | None = None) -> _T:
         """Await something that only the journal can bring about."""
-        self.suspended[task := this_task()] = why
+        task = this_task()
+        self.suspended[task] = why
         if why is not None:
             self.changed.set()
         try:
@@ -87,15 +102,19 @@ class Body:
     @property
     def is_working(self) -> bool:
         """Whether the effect of a call is under way."""
-        return not self.working <= self.suspended.keys()
+        return not self.working <= self.suspended.keys()  # some working task is not suspended
 
     def may_have_ended_before(self, due: float) -> bool:
-        """Return whether it is being read if a wait is over, and that wait may have ended before `due`."""
-        return any(at < due and not self._rests(task) for task, at in self.looking.items())
+        """Return whether a branch is still reading the state of a wait that may have ended before the time `due`."""
+        earlier = (task for task, earliest_end in self.looking.items() if earliest_end < due)
+        return not all(self._rests(task) for task in earlier)
 
     def _rests(self, task: asyncio.Task[Any]) -> bool:
-        readers = (each[task] for each in self.readers.values() if task in each)
-        return task in self.suspended and not any(each.done() or each.cancelling() for each in readers)
+        """Return whether `task` is suspended, and no reader is about to wake it."""
+        if task not in self.suspended:
+            return False
+        readers = (by_task[task] for by_task in self.readers.values() if task in by_task)
+        return not any(reader.done() or reader.cancelling() for reader in readers)
 
     def may_be_woken(self, name: str) -> bool:
         """Return whether the branch `name` runs, and awaits something other than the journal."""

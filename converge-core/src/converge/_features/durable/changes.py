@@ -1,4 +1,9 @@
-"""The answers of `changed`. No I/O."""
+"""The answers of `changed`. No I/O.
+
+`changed(name)` guards new code in a workflow. It is False where an earlier attempt has gone past that point without
+asking, so that a replay takes the old path there. Each answer is a mark in the journal. Its key, or *slot*, is
+`#changed:<digest of the name>:<branch>:<occurrence>`, where a branch is one asyncio task of the workflow.
+"""
 
 from __future__ import annotations
 
@@ -36,23 +41,34 @@ class Changes:
             return slot, self._unasked.pop(slot)
         if change_in(slot) in self.made or not self.has_passed(branch):
             return slot, True
+
         others = self._others(branch)
         for recorded in self._unasked:  # a later deploy may have moved it to another branch
-            if recorded.startswith(prefix) and recorded.split(":")[2] not in others:
+            if recorded.startswith(prefix) and _branch_in(recorded) not in others:
                 return slot, self._unasked.pop(recorded)
         return slot, False
 
     def has_passed(self, branch: Branch) -> bool:
-        """Return whether an earlier attempt has gone past the present point of `branch`."""
+        """Return whether an earlier attempt has gone past the present point of `branch`.
+
+        It has if recorded calls are still to be made by this branch, an ancestor, or a descendant that does not run
+        yet.
+        """
         if self._facts.head is None:
             return False
-        ahead = [each for each in self._facts.branches_with_calls_to_make() if branch.is_in_line_with(each)]
+        ahead = [name for name in self._facts.branches_with_calls_to_make() if branch.is_in_line_with(name)]
         return bool(ahead) and not self._others(branch).issuperset(ahead)
 
     def _others(self, branch: Branch) -> set[str]:
-        return {each.name for each in self._body.branches.values()} - {each.name for each in branch.line()}
+        """Return the names of the running branches, without `branch` and its ancestors."""
+        running = {other.name for other in self._body.branches.values()}
+        return running - {member.name for member in branch.line()}
 
 
 def change_in(slot: str) -> str:
     """Return the part of a slot that all answers for one name share."""
     return slot.split(":")[1]
+
+
+def _branch_in(slot: str) -> str:
+    return slot.split(":")[2]

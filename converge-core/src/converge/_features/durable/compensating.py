@@ -1,6 +1,9 @@
 """Running the compensations of a task that has not completed, newest first. The function of the task is not called.
 
 Each is a step of the cleanup, so it has its own retries, approval and `once_key`, and runs until it has ended once.
+
+A *compensation* is a step that takes back an earlier call; `compensations` reads them from the journal. The *cleanup*
+is a second task with the same journal, which the store submits when the first has failed or was cancelled.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class Compensating(Run):
             await self._close()
 
     async def _compensate_all(self, task: Task) -> None:
+        """Stand in for the body: run each compensation, and mark it as done, or as one for a retry to run again."""
         reasons = []
         for compensation in reversed(owed(self._writer.log)):
             result = await self._result_of(compensation)
@@ -74,6 +78,7 @@ class Compensating(Run):
             raise StepFailed(task.id, TaskState.FAILED, "; ".join(dict.fromkeys(reasons)))
 
     async def _compensate(self, compensation: Compensation, result: Plain) -> None:
+        """Run the step of one compensation, and offer it the arguments and the `result` of the call to take back."""
         if (step := self._attempt.agent._steps.get(compensation.name)) is None:
             raise LookupError(f"no step is named {compensation.name}; give the compensation that name with name=")
         await step._compensate(compensation.key, compensation.arguments | {"result": result})
@@ -90,8 +95,10 @@ class Compensating(Run):
             if (last := cleanup or subtask).is_open:
                 await writer.on_store(writer.tasks._dependents.add, "wake", [(last.id, self._attempt.task.id)])
                 raise Parked(math.inf, f"the end of task {last.id}")
-        if cleanup is None and (left := lease_end(subtask) - time.time()) > 0:
-            raise Parked(left, f"the lease of task {subtask.id}, which was stopped while it ran")
+        if cleanup is None:
+            lease_left = lease_end(subtask) - time.time()
+            if lease_left > 0:
+                raise Parked(lease_left, f"the lease of task {subtask.id}, which was stopped while it ran")
         return subtask.to_task()._stored_result()
 
 

@@ -1,4 +1,9 @@
-"""What the arguments of a call looked like before a deploy added parameters or fields with defaults. No I/O."""
+"""What the arguments of a call looked like before a deploy added parameters or fields with defaults. No I/O.
+
+A replay finds a recorded call by a digest of its arguments as plain data: their *plain form*. A new parameter, or a new
+field of a model such as a dataclass, changes that digest. So the replay also tries the *earlier forms*, which lack some
+of the values that are at their default.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +11,28 @@ import dataclasses
 from collections import defaultdict
 from contextlib import suppress
 from itertools import chain, combinations, islice, product
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._exact_form import plain_inputs
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from converge.app._typed_function import TypedFunction
     from converge.core.plain import Plain
 
 _MAX_FORMS = 1_000
 _Field = tuple[object, str]  # its class, or None for a parameter, and its key in the plain form
+
+
+class _Value(NamedTuple):
+    """The typed value of a parameter or a field."""
+
+    value: object
+    is_default: bool
+
+
+_UNKNOWN = _Value(None, is_default=False)
 
 
 def earlier_forms(function: TypedFunction, inputs: dict[str, Plain]) -> Iterator[dict[str, Plain]]:
@@ -38,16 +53,31 @@ def forms_without_defaults(
     plain: dict[str, Plain], values: Mapping[str, object], defaults: Mapping[str, object]
 ) -> Iterator[dict[str, Plain]]:
     """Like `earlier_forms`, for any `values` and their `plain` form."""
-    found: dict[_Field, None] = {}
-    _without(plain, values, defaults, (), found)
+    droppable: dict[_Field, None] = {}
+    _without(plain, values, defaults, dropped=(), found=droppable)
+    for choice in _choices(list(droppable)):
+        if dropped := set(choice):
+            yield _without(plain, values, defaults, dropped, found={})
+
+
+def _choices(droppable: list[_Field]) -> Iterator[Iterable[_Field]]:
+    """Yield which fields to drop: all of them, then the last few of each class, and then any others."""
+    yield droppable
+
     by_class: defaultdict[object, list[_Field]] = defaultdict(list)
-    for field in found:
-        by_class[field[0]].append(field)
-    tails = product(*([fields[at:] for at in range(len(fields), -1, -1)] for fields in by_class.values()))
-    others = chain.from_iterable(combinations(found, size) for size in range(1, len(found)))
-    for dropped in chain([found], islice((chain(*each) for each in tails), _MAX_FORMS), islice(others, _MAX_FORMS)):
-        if fields := {*dropped}:
-            yield _without(plain, values, defaults, fields, {})
+    for owner, key in droppable:
+        by_class[owner].append((owner, key))
+    tails_by_class = [_tails(fields) for fields in by_class.values()]
+    for tails in islice(product(*tails_by_class), _MAX_FORMS):
+        yield chain(*tails)
+
+    subsets = chain.from_iterable(combinations(droppable, size) for size in range(1, len(droppable)))
+    yield from islice(subsets, _MAX_FORMS)
+
+
+def _tails(fields: list[_Field]) -> list[list[_Field]]:
+    """Return no field, the last one, the last two, and so on."""
+    return [fields[start:] for start in range(len(fields), -1, -1)]
 
 
 def _without(
@@ -59,10 +89,11 @@ def _without(
 ) -> dict[str, Plain]:
     """Return `plain` without the `dropped` fields, and add to `found` all that could be dropped."""
 
-    def fields(data: dict[str, Plain], owner: object, known: Mapping[str, tuple[object, bool]]) -> dict[str, Plain]:
+    def drop_fields(data: dict[str, Plain], owner: object, known: Mapping[str, _Value]) -> dict[str, Plain]:
+        """Copy the fields of a model of the class `owner`, or the parameters, without the dropped ones."""
         kept = {}
         for key, item in data.items():
-            value, is_default = known.get(key, (None, False))
+            value, is_default = known.get(key, _UNKNOWN)
             if is_default:
                 found[owner, key] = None
             if not is_default or (owner, key) not in dropped:
@@ -70,27 +101,35 @@ def _without(
         return kept
 
     def walk(data: Plain, value: object) -> Plain:
-        if isinstance(data, list) and isinstance(value, list | tuple) and len(data) == len(value):
-            return [*map(walk, data, value)]
-        if isinstance(data, dict) and isinstance(value, dict) and len(data) == len(value):
-            return {
-                key: walk(item, value.get(key, each))
-                for (key, item), each in zip(data.items(), value.values(), strict=True)
-            }
-        return fields(data, type(value), _fields_of(value)) if isinstance(data, dict) else data
+        """Go through a typed `value` and its plain `data` side by side, to find the models in it."""
+        if isinstance(data, list) and isinstance(value, list | tuple):
+            return list(map(walk, data, value)) if len(data) == len(value) else data
+        if not isinstance(data, dict):
+            return data
+        if isinstance(value, dict) and len(data) == len(value):
+            pairs = zip(data.items(), value.values(), strict=True)  # by position too, as a plain key may differ
+            return {key: walk(item, value.get(key, by_position)) for (key, item), by_position in pairs}
+        return drop_fields(data, type(value), _fields_of(value))
 
-    known = {name: (value, name in defaults and _is_equal(value, defaults[name])) for name, value in values.items()}
-    return fields(plain, None, known)
+    parameters = {}
+    for name, value in values.items():
+        is_default = name in defaults and _is_equal(value, defaults[name])
+        parameters[name] = _Value(value, is_default)
+    return drop_fields(plain, None, parameters)
 
 
-def _fields_of(value: Any) -> dict[str, tuple[object, bool]]:  # noqa: ANN401  # a model of any library
+def _fields_of(value: Any) -> dict[str, _Value]:  # noqa: ANN401  # a model of any library
     """Return the value of each field of a model by the keys that it may have, and whether that is its default."""
     kind = type(value)
-    found = dict[str, tuple[object, bool]]()
+    found: dict[str, _Value] = {}
 
     def add(name: str, default: object, is_made: bool, *aliases: str | None) -> None:
+        """Add a field. If it `is_made` by the model, as by a default factory, any value counts as its default."""
         own = getattr(value, name, None)
-        found.update(dict.fromkeys(filter(None, (name, *aliases)), (own, is_made or _is_equal(own, default))))
+        is_default = is_made or _is_equal(own, default)
+        for key in (name, *aliases):
+            if key:
+                found[key] = _Value(own, is_default)
 
     if hasattr(kind, "__pydantic_fields_set__"):
         for name, info in kind.model_fields.items():
@@ -99,8 +138,8 @@ def _fields_of(value: Any) -> dict[str, tuple[object, bool]]:  # noqa: ANN401  #
         for name in kind.model_computed_fields:
             add(name, None, True)
     elif dataclasses.is_dataclass(value):
-        for each in dataclasses.fields(value):
-            add(each.name, each.default, each.default_factory is not dataclasses.MISSING)
+        for field in dataclasses.fields(value):
+            add(field.name, field.default, field.default_factory is not dataclasses.MISSING)
     elif hasattr(kind, "__struct_fields__"):
         from msgspec import NODEFAULT, structs
 
@@ -113,6 +152,6 @@ def _fields_of(value: Any) -> dict[str, tuple[object, bool]]:  # noqa: ANN401  #
 
 
 def _is_equal(value: object, default: object) -> bool:
-    with suppress(Exception):  # as for an array
+    with suppress(Exception):  # the comparison of arrays, for one, has no truth value
         return value is default or bool(value == default)
     return False

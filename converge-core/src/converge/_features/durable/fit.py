@@ -1,6 +1,10 @@
 """Finding out whether code fits a journal, by a dry run: a replay that runs no step and stores nothing.
 
 A worker does that before it resumes a workflow that other code has run, and `converge check` does the same.
+
+Code *fits* if the workflow's function (its *body*) makes the recorded calls again, so that all recorded `facts` recur.
+Otherwise a `Misfit` says what differs. A *change* is a name that the body passes to `changed` (`changes`). A *loose*
+call is one that a retry is free to leave out.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from converge._features.durable.writer import JournalWriter
 from converge.core.plain import copied
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 
     from converge._features.durable.branches import Branch
     from converge._features.durable.facts import Fact
@@ -57,20 +61,28 @@ async def try_code(
         return Verdict(None, {})
 
     async def dry_run(made: Collection[str]) -> Verdict:
+        """Replay a copy of the journal. Where no answer is recorded, `changed` is True for the changes in `made`."""
         writer = _DryWriter(attempt, log.copy())
         misfit = await _DryRun(attempt, writer, project).misfit(work, made)
         new = {slot: mark for slot, mark in writer.log.marks.items() if slot not in log.marks}
         return Verdict(misfit, {slot: mark for slot, mark in new.items() if slot.startswith(CHANGED)})
 
     verdict = await dry_run(())
-    # The task may have run a change before a later deploy put it behind `changed`.
-    denied = [*dict.fromkeys(change_in(slot) for slot, mark in verdict.answers.items() if not mark["is"])]
-    choices = (each for count in range(1, len(denied) + 1) for each in combinations(reversed(denied), count))
-    for made in islice(choices, _MAX_CHOICES if verdict.misfit else 0):
-        if (other := await dry_run(made)).misfit is None:
-            verdict = other
-            break
+    if verdict.misfit is not None:
+        # The task may have run a change before a later deploy put it behind `changed`.
+        for made in islice(_choices_of_denied(verdict.answers), _MAX_CHOICES):
+            other = await dry_run(made)
+            if other.misfit is None:
+                verdict = other
+                break
     return verdict._replace(misfit=_with_lost_functions(verdict.misfit, attempt.agent, log))
+
+
+def _choices_of_denied(answers: dict[str, Entry]) -> Iterator[tuple[str, ...]]:
+    """Yield each combination of the changes that were answered with False: few before many, late before early."""
+    denied = dict.fromkeys(change_in(slot) for slot, mark in answers.items() if not mark["is"])
+    for count in range(1, len(denied) + 1):
+        yield from combinations(reversed(denied), count)
 
 
 def _with_lost_functions(misfit: Misfit | None, agent: Agent, log: JournalLog) -> Misfit | None:
@@ -78,9 +90,14 @@ def _with_lost_functions(misfit: Misfit | None, agent: Agent, log: JournalLog) -
 
     A dry run stops at the first difference, and does not come to the calls that followed a failure.
     """
-    calls = (each for each in log.calls.values() if each.get("declared") and not agent._declares(each["name"]))
-    unchecked = (each for each in calls if misfit is not None or each.get("loose"))
-    names = {each["name"] for each in unchecked if not any(map(each.get, ("undone", "compensated", "accepted")))}
+    names = set()
+    for entry in log.calls.values():
+        if entry.get("declared") and not agent._declares(entry["name"]):
+            is_unchecked = misfit is not None or entry.get("loose")
+            is_excused = entry.get("undone") or entry.get("compensated") or entry.get("accepted")
+            if is_unchecked and not is_excused:
+                names.add(entry["name"])
+
     named_already = {*re.findall(r"\w+", str(misfit or ""))}
     lost = " or ".join(sorted(names - named_already))
     if not lost:
@@ -95,9 +112,12 @@ class _Fits(Exception):
 
 
 class _DryWriter(JournalWriter):
+    """Changes only `log`, and stores nothing."""
+
     def __init__(self, attempt: Attempt, log: JournalLog) -> None:
         super().__init__(attempt, None)
-        self.log, self._is_closed = log, True  # a closed writer only takes notes
+        self.log = log
+        self._is_closed = True  # a closed writer only takes notes
 
     @property
     def expects_cleanup(self) -> bool:
@@ -105,6 +125,8 @@ class _DryWriter(JournalWriter):
 
 
 class _DryReplay(Recording):
+    """Hands out the recorded outcomes, and lets no call take effect."""
+
     def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
         super().__init__(attempt, writer, project)
         self.order.is_dry = True
@@ -117,13 +139,15 @@ class _DryReplay(Recording):
     def identify(self, request: Request) -> Call:
         """Also catch a new call that the body does not wait for: it would take effect where the task has been."""
         call = super().identify(request)
-        if call.slot not in self.entries and call.kind != "approval" and self._changes.has_passed(call.branch):
-            ahead = (each for each in self.facts.unreached() if each.binds)
-            own = (each for each in ahead if call.branch.is_in_line_with(each.entry.get("branch", "")))
-            if (missed := next(own, None)) is not None:
+        is_new = call.slot not in self.entries and call.kind != "approval"
+        if is_new and self._changes.has_passed(call.branch):
+            required = (fact for fact in self.facts.unreached() if fact.binds)
+            in_line = (fact for fact in required if call.branch.is_in_line_with(fact.entry.get("branch", "")))
+            missed = next(in_line, None)
+            if missed is not None:
                 self._overtaken[call.slot] = missed
-            if missed is not None and call.kind == "task":  # a subtask begins at once, and a step when it is awaited
-                self.fail(Misfit.of_call(missed.entry, self.failures.begun(call)))
+                if call.kind == "task":  # a subtask begins at once, and a step when it is awaited
+                    self.fail(Misfit.of_call(missed.entry, self.failures.begun(call)))
         return call
 
     async def result(
@@ -135,8 +159,9 @@ class _DryReplay(Recording):
     ) -> Plain:
         """Return a result whose turn it is without a round of the event loop, to shorten a check."""
         entry = self.entries.get(call.slot, {})
-        is_alone = not self.may_race and len(self.entries) <= _MAX_AT_ONCE
-        if is_alone and entry.get(SEEN) and "result" in entry and is_done(entry) and self.order.try_turn(call.slot):
+        may_hurry = not self.may_race and len(self.entries) <= _MAX_AT_ONCE
+        has_seen_result = entry.get(SEEN) and "result" in entry and is_done(entry)
+        if may_hurry and has_seen_result and self.order.try_turn(call.slot):
             return copied(entry["result"])
         return await super().result(call, perform, error_of, fetch)
 
@@ -159,6 +184,8 @@ class _DryReplay(Recording):
 
 
 class _DryRun(Run):
+    """Runs a body until all recorded facts have recurred, or until it is clear that they will not."""
+
     replay_class = _DryReplay
 
     async def misfit(self, work: Callable[[Task], object], made: Collection[str]) -> Misfit | None:
@@ -168,6 +195,7 @@ class _DryRun(Run):
         if replay.facts.head is None:
             replay.close()
             return None
+
         replay.facts.on_end = lambda: replay.fail(_Fits())
         self._start(work)
         try:

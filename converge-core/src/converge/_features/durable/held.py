@@ -1,4 +1,9 @@
-"""What a replay holds back from its body. No I/O."""
+"""What a replay holds back from its body. No I/O.
+
+Before a branch (an asyncio task of the body) sees an outcome, has an effect or ends, it awaits a future: its *turn*.
+`order` decides which turn comes next, and `facts` explains the recorded order. A call that waits to take effect is at
+the *gate*.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ Turn = asyncio.Future[None]
 
 
 class Fresh(NamedTuple):
-    """An outcome or a timeout that has no place yet. It was `due` at this Unix time."""
+    """An outcome or a timeout that has no place in the recorded order yet. It was `due` at this Unix time."""
 
     due: float
     number: int
@@ -33,11 +38,11 @@ class Held:
         self.turns: dict[str, list[Turn]] = {}
         """For recorded facts, by slot."""
         self.fresh: list[Fresh] = []
-        """A heap."""
+        """For new outcomes: a heap with the earliest first."""
         self.gate: dict[Turn, Call] = {}
         """For calls that want to take effect."""
         self.ends: dict[Turn, Branch] = {}
-        """For branches that want to end, and had not."""
+        """For branches that want to end, and whose end is not recorded."""
         self._numbers = count()
 
     def __bool__(self) -> bool:
@@ -48,17 +53,19 @@ class Held:
         heapq.heappush(self.fresh, Fresh(due, next(self._numbers), slot, kind, turn))
 
     def calls(self) -> list[Call]:
-        """Return the calls at the gate."""
+        """Return the calls at the gate, and forget those that no longer wait."""
         self.gate = {turn: call for turn, call in self.gate.items() if not turn.done()}
         return [*self.gate.values()]
 
     def open(self, is_wanted: Callable[[Call], bool]) -> bool:
         """Let these calls take effect, and return whether there were any."""
-        return finish([turn for turn, call in self.gate.items() if is_wanted(call)], self.gate.pop)
+        turns = [turn for turn, call in self.gate.items() if is_wanted(call)]
+        return finish(turns, self.gate.pop)
 
     def end(self, is_wanted: Callable[[Branch], bool], most: int | None = None) -> bool:
-        """Let these branches end, and return whether there were any."""
-        return finish([turn for turn, branch in self.ends.items() if is_wanted(branch)][:most], self.ends.pop)
+        """Let these branches end, or the first `most` of them. Return whether there were any."""
+        turns = [turn for turn, branch in self.ends.items() if is_wanted(branch)]
+        return finish(turns[:most], self.ends.pop)
 
     def give(self, is_wanted: Callable[[Fresh], bool]) -> bool:
         """Hand out the earliest of these outcomes, and return whether there was one."""
@@ -69,11 +76,12 @@ class Held:
         return finish([found.turn])
 
 
-def finish(turns: Iterable[Turn], forget: Callable[[Turn], object] = bool) -> bool:
-    """Let those go on that await `turns`, and return whether there are any turns."""
+def finish(turns: Iterable[Turn], forget: Callable[[Turn], object] | None = None) -> bool:
+    """Wake the branches that await `turns`, and pass each turn to `forget`. Return whether there were any turns."""
     turns = [*turns]
     for turn in turns:
-        forget(turn)
+        if forget is not None:
+            forget(turn)
         if not turn.done():
             turn.set_result(None)
     return bool(turns)

@@ -1,5 +1,8 @@
 """Telling whether a durable body does anything but wait for its journal.
 
+The *body* is the user's function, and a *branch* is one of its asyncio tasks. A body that only waits is *parked*: its
+task gives up the worker, and is replayed later. The *waiter* of an asyncio task is the future that it awaits.
+
 Parking cancels the body, so it must not happen while a branch is in a request, a thread or a timeout. Python 3.11 has
 no public way to ask what a task waits for, so this module alone reads asyncio's private attributes. Whatever it does
 not recognise counts as work, which only keeps the task on its worker.
@@ -26,12 +29,14 @@ _GENERATOR_STEPS = frozenset({"async_generator_asend", "async_generator_athrow"}
 
 def branches_of(replay: object) -> set[asyncio.Task[Any]]:
     """Return the suspended asyncio tasks that the body of `replay` has started, with or without the task factory."""
-    return {
-        task
-        for task in asyncio.all_tasks()
-        for callback, context in getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
-        if context.get(current_replay) is replay and getattr(callback, "__self__", None) is task
-    }
+    branches = set()
+    for task in asyncio.all_tasks():
+        waiter = getattr(task, "_fut_waiter", None)
+        # The callback that wakes a task has the context of that task.
+        for callback, context in getattr(waiter, "_callbacks", None) or ():
+            if context.get(current_replay) is replay and getattr(callback, "__self__", None) is task:
+                branches.add(task)
+    return branches
 
 
 class Gather(NamedTuple):
@@ -43,18 +48,19 @@ class Gather(NamedTuple):
 
 def gather_of(task: asyncio.Task[Any]) -> Gather | None:
     """Return the `gather` that alone waits for a branch, if that branch does nothing but await a subtask."""
-    name = getattr(task.get_coro(), "__qualname__", "")
+    awaits_subtask = _name_of(task.get_coro()).endswith(("Subtask._wait", "_wrap_awaitable"))
     callbacks = [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
-    gathers = [each for each in callbacks if getattr(each, "__qualname__", "") == "gather.<locals>._done_callback"]
+    gathers = [callback for callback in callbacks if _name_of(callback) == "gather.<locals>._done_callback"]
     has_other_waiter = len(callbacks) > 2  # one callback is that of the replay
-    if not name.endswith(("Subtask._wait", "_wrap_awaitable")) or has_other_waiter or not gathers:
+    if not awaits_subtask or has_other_waiter or not gathers:
         return None
-    cells = dict(zip(gathers[0].__code__.co_freevars, gathers[0].__closure__, strict=True))
-    return Gather(gathers[0], not cells["return_exceptions"].cell_contents)
+    callback = gathers[0]
+    closure = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
+    return Gather(callback, raises_at_once=not closure["return_exceptions"].cell_contents)
 
 
 def error_of(task: asyncio.Task[Any]) -> BaseException | None:
-    """Return what a task has raised, and leave it to asyncio to report that nobody else has asked."""
+    """Return what a task has raised. Unlike `task.exception()`, this lets asyncio report it as never retrieved."""
     return getattr(task, "_exception", None)
 
 
@@ -67,46 +73,64 @@ def is_idle(
     """Return whether each branch is `waiting` for the journal, or waits for other branches or in `asyncio.sleep`."""
     for handle in [*getattr(asyncio.get_running_loop(), "_ready", ())]:
         if not handle.cancelled() and handle._context.get(current_replay) is replay:
-            return False
+            return False  # a callback of the body is about to run
+
     branches = branches_of(replay) | {task for task in known if not task.done()}
     for task in branches:
         waiter = getattr(task, "_fut_waiter", None)
         if waiter is None or waiter.done():
             return False
-        if task not in waiting and not _is_join(waiter, branches) and not _only_waits(task, branches, is_own_file):
+        is_waiting = task in waiting or _is_join(waiter, branches) or _only_waits(task, branches, is_own_file)
+        if not is_waiting:
             return False
     return True
 
 
 def _is_join(waiter: asyncio.Future[Any], branches: Container[object]) -> bool:
+    """Return whether `waiter` is one of `branches`, or a `gather` that waits for nothing but those."""
     gathered = getattr(waiter, "_children", None)
     if gathered is None:
         return waiter in branches
-    left = [each for each in gathered if not each.done()]
-    return bool(left) and all(_is_join(each, branches) for each in left)
+    left = [child for child in gathered if not child.done()]
+    return bool(left) and all(_is_join(child, branches) for child in left)
 
 
 def _only_waits(task: asyncio.Task[Any], branches: Container[object], is_own_file: Callable[[str], bool]) -> bool:
+    """Return whether the innermost frame of `task` shows a sleep, or a wait that only other branches can end."""
     frames = _frames(task.get_coro())
-    if not frames or not _module_of(frames[-1]).startswith(("asyncio.", "anyio.")):
+    if not frames:
         return False
-    name = frames[-1].f_code.co_qualname
-    local = frames[-1].f_locals
+    innermost = frames[-1]
+    if not _module_of(innermost).startswith(("asyncio.", "anyio.")):
+        return False
+
+    name = innermost.f_code.co_qualname
+    variables = innermost.f_locals
     if name in ("_wait", "wait_for"):
-        awaited = local["fs"] if name == "_wait" else [local["fut"]]
-        return all(each.done() or _is_join(each, branches) for each in awaited)
-    if name not in _PRIMITIVES:
-        return name in _GROUPS or name == "sleep"
-    # Who will wake it? A library may wait like this for a socket, and a global may be shared with other tasks.
-    callers = [each for each in frames if not _module_of(each).startswith("asyncio.")]
+        awaited = variables["fs"] if name == "_wait" else [variables["fut"]]
+        return all(future.done() or _is_join(future, branches) for future in awaited)
+    if name in _PRIMITIVES:
+        return _belongs_to_body(variables.get("self"), frames, is_own_file)
+    return name in _GROUPS or name == "sleep"
+
+
+def _belongs_to_body(primitive: object, frames: list[FrameType], is_own_file: Callable[[str], bool]) -> bool:
+    """Return whether the queue, event or lock that `frames` wait for seems to be used by the body alone.
+
+    A library may wait like this for a socket, and a global may be shared with other tasks.
+    """
+    callers = [frame for frame in frames if not _module_of(frame).startswith("asyncio.")]
     if not callers:
         return True
     caller = callers[-1]
-    primitive = local.get("self")
     if _module_of(caller).startswith("anyio."):
         return caller.f_code.co_qualname.startswith(_ANYIO_PRIMITIVES)
     is_known = is_own_file(caller.f_code.co_filename) or _module_of(caller).startswith("converge.")
-    return is_known and not any(each is primitive for each in caller.f_globals.values())
+    return is_known and not any(value is primitive for value in caller.f_globals.values())
+
+
+def _name_of(function: object) -> str:
+    return getattr(function, "__qualname__", "")
 
 
 def _module_of(frame: FrameType) -> str:

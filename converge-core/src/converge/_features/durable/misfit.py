@@ -46,4 +46,5 @@ class Misfit(Exception):
 
 
 def _call_text(kind: str, name: str) -> str:
+    """Return how an error names a call: a wait or a restart as it is written in the code, and any other by its name."""
     return _CALL_TEXTS.get(kind, "{}").format(name)

@@ -1,4 +1,20 @@
-"""Letting the branches of a body go on one at a time: in the order of the recorded facts, and then in that of time."""
+"""Letting the branches of a body go on one at a time: in the order of the recorded facts, and then in that of time.
+
+A *branch* is one asyncio task of a durable body. A *fact* is a recorded event: the body has `MADE` a call, or has
+`SEEN` an outcome, a timeout or the end of a branch. In a replay each fact has to *recur*, and the *head* is the next
+one (`facts`). A fact *binds* if it is a call that the body must make again. Its *age* is how many seconds its attempt
+had run; the facts of version 0.2 have none, and include no timers or branches.
+
+A branch awaits a *turn*, which is a future, before it sees an outcome or ends. A call waits at the *gate* before it
+takes effect. An outcome that is not among the facts ahead is *fresh*. `Held` keeps all these futures, and one
+background job, `_hand_out`, completes them:
+
+- While there is a head, `_replay` lets only that fact happen. If the body gets no further, `_go_round` looks for a
+  harmless way on, or else reports a *misfit*: the code does not make the recorded calls.
+- After that, `_move_on` opens the gate, and hands out the fresh outcomes by the time at which they were due.
+
+A *cleanup* replays a cancelled task, and cancels its body where the facts end.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +41,15 @@ if TYPE_CHECKING:
 CANCEL = "#cancel"
 """The mark for the place at which a cleanup has cancelled the body."""
 
-_TICKS, _TICKS_PER_LEVEL = 4, 3  # of the event loop, in which a result passes through gather, wait or a queue
+# The rounds of the event loop in which a result passes through gather, wait or a queue.
+_TICKS = 4
+_TICKS_PER_LEVEL = 3
 _POLL_SEC = 0.005
 _MAX_POLL_SEC = 0.5
-_PATIENCE_SEC, _SAME_CODE_PATIENCE_SEC = 10.0, 60.0  # with a busy body, beyond the time that a fact once took
+# How long to wait for a busy body, beyond the time that a fact once took.
+_PATIENCE_SEC = 10.0
+_SAME_CODE_PATIENCE_SEC = 60.0
+_SEEN_BEFORE = -1.0  # as the due time of an outcome that the body has seen before, so that it comes first
 _LOOK_SEC = 5.0  # for reading whether other waits have ended earlier
 REFUSAL_SEC = 3.0
 """How long to wait for a body that looks idle: a thread may be about to wake it."""
@@ -65,8 +86,9 @@ class Order:
         self._read_at: dict[str, float] = {}  # by kind: each wait that had ended by then has been read since
         self._late: list[Timer] = []  # timeouts that became due while the replay held the body back
         self._woken: dict[Branch, Fact] = {}  # the head for which a sleep was last ended
-        self._overdue = 0.0
-        self._is_resting = self._is_closed = False
+        self._overdue = 0.0  # the seconds spent waiting for facts beyond their ages
+        self._is_resting = False  # whether `_hand_out` can do nothing until the body moves
+        self._is_closed = False
         self._cancel: Callable[[], bool] | None = None
         self._wake = asyncio.Event()
         self._job: asyncio.Task[None] | None = None
@@ -84,7 +106,8 @@ class Order:
     def try_turn(self, slot: str) -> bool:
         """For a body without other branches: take the turn of a result if nothing comes before it."""
         head = self._facts.head
-        if self._job is not None or (head is not None and (head.slot, head.what) != (slot, SEEN)):
+        is_next = head is None or (head.slot, head.what) == (slot, SEEN)
+        if self._job is not None or not is_next:
             return False
         self._facts.recur(slot, SEEN)
         return True
@@ -96,36 +119,43 @@ class Order:
             self._held.turns.setdefault(slot, []).append(turn)
             self._facts.ask(slot, SEEN)
         else:
-            due = -1.0 if entry.get(SEEN) else entry.get("due") or entry["ended_at"]
+            due = _SEEN_BEFORE if entry.get(SEEN) else (entry.get("due") or entry["ended_at"])
             self._held.add_fresh(due, slot, entry["kind"], turn)
         return self._started(turn)
 
     def turn_to_end(self, slot: str, branch: Branch, mark: Entry) -> Turn:
-        """Return a future that is done when `branch` may end."""
+        """Return a future that is done when `branch` may end. `mark` is what the journal has about that end."""
         turn = self._loop.create_future()
         head = self._facts.head
         if self._facts.is_ahead(slot, SEEN):
             self._held.turns.setdefault(slot, []).append(turn)
             self._facts.ask(slot, SEEN, branch.name)
-        elif head is None or head.age is None or mark.get(SEEN) or self._is_closed:
+            return self._started(turn)
+
+        is_ordered = head is not None and head.age is not None
+        if not is_ordered or mark.get(SEEN) or self._is_closed:
             turn.set_result(None)
             return turn
-        else:
-            self._held.ends[turn] = branch
+        self._held.ends[turn] = branch  # last time, it had not ended before the facts that are left
         return self._started(turn)
 
     def gate(self, call: Call) -> Turn:
         """Return a future that is done when `call` may take effect."""
-        self._held.gate[turn := self._loop.create_future()] = call
+        turn = self._loop.create_future()
+        self._held.gate[turn] = call
         return self._started(turn)
 
     def time_out(self, timer: Timer) -> None:
-        """Fire a timeout that is due when its turn has come, unless the replay is what has made the body late."""
+        """Take a timeout that is due, and fire it in its turn.
+
+        During a replay it is put aside, because the replay may be what has made the body late.
+        """
         assert timer.timeout is not None  # other timers fire by themselves
         if (head := self._facts.head) is None:
             turn = self._loop.create_future()
             turn.add_done_callback(lambda _: self._fire(timer), context=outside_replay())
-            self._held.add_fresh(time.time(), timer.timeout.slot, "step" if timer.timeout.is_sleep else "timeout", turn)
+            kind = "step" if timer.timeout.is_sleep else "timeout"  # like a step, a sleep does not wait for other waits
+            self._held.add_fresh(time.time(), timer.timeout.slot, kind, turn)
         elif head.age is None:
             self._fire(timer)
         else:
@@ -138,7 +168,7 @@ class Order:
         self.wake()
 
     def wake(self) -> None:
-        """Look again at once."""
+        """Have `_hand_out` look at once whether a branch can go on. Start that job if it is needed."""
         if self._job is None and self._has_work() and not self._is_closed:
             self._job = asyncio.create_task(self._hand_out(), context=outside_replay())
         self._is_resting = False
@@ -154,6 +184,7 @@ class Order:
         self._misfit = None
 
     def _started(self, turn: Turn) -> Turn:
+        """Return `turn`, after waking the job that will complete it."""
         self.wake()
         return turn
 
@@ -161,72 +192,101 @@ class Order:
         return bool(self._held or self._late or self._cancel)
 
     async def _hand_out(self) -> None:
+        """Let one thing go on at a time, until nothing is held back. While nothing can, poll ever more slowly."""
         pause = _POLL_SEC
-        waited = 0.0
+        waited = 0.0  # the seconds without progress
         head = self._facts.head
         has_moved = self._cancel is not None
         try:
             while True:
-                for _ in range(_TICKS + _TICKS_PER_LEVEL * self._body.depth if has_moved else 0):
-                    await asyncio.sleep(0)
+                if has_moved:  # let the body react first
+                    for _ in range(_TICKS + _TICKS_PER_LEVEL * self._body.depth):
+                        await asyncio.sleep(0)
                 if not self._has_work():
                     return
                 if has_moved or head is not self._facts.head:
                     pause = _POLL_SEC
                     waited = 0.0
                     head = self._facts.head
+
                 self._is_resting = False
-                if has_moved := self._move_on(waited) if head is None else self._replay(head, waited):
+                has_moved = self._move_on(waited) if head is None else self._replay(head, waited)
+                if has_moved:
                     continue
-                self._wake.clear()
-                since, timer = self._loop.time(), self._loop.call_later(pause, self._wake.set)
-                await self._wake.wait()
-                timer.cancel()
-                passed = self._loop.time() - since
-                pause, waited = min(1.5 * pause, _MAX_POLL_SEC), 0.0 if self._is_resting else waited + passed
-                if head is not None and self.age >= (head.age or 0) and not self._body.is_working:
+
+                passed = await self._sleep(pause)
+                pause = min(1.5 * pause, _MAX_POLL_SEC)
+                waited = 0.0 if self._is_resting else waited + passed
+                if head is not None and self._is_overdue(head):
                     self._overdue += passed
         except Exception as error:  # noqa: BLE001  # or the body would wait for ever
             self._fail(error)
         finally:
             self._job = None
 
+    async def _sleep(self, at_most: float) -> float:
+        """Wait for `wake`, for at most so many seconds. Return the seconds that have passed."""
+        self._wake.clear()
+        since = self._loop.time()
+        timer = self._loop.call_later(at_most, self._wake.set)
+        await self._wake.wait()
+        timer.cancel()
+        return self._loop.time() - since
+
+    def _is_overdue(self, head: Fact) -> bool:
+        """Return whether the head takes longer than it once did, although no step runs."""
+        return self.age >= (head.age or 0) and not self._body.is_working
+
     # -- after the recorded facts
 
     def _move_on(self, waited: float) -> bool:
-        """Let something go on, and return whether there was anything."""
+        """Let the next thing go on: held calls and ends first, then fresh outcomes, and last the cancel of a cleanup.
+
+        Returns False if it has to wait. `waited` is for how many seconds nothing has gone on.
+        """
         held = self._held
-        late = self._late
-        self._late = []
+        self._resume_late_timers()
+        if held.open(_any) or held.end(_any):
+            return True
+        if held.turns:
+            _slot, turns = held.turns.popitem()
+            if finish(turns):
+                return True
+        if held.fresh:
+            first = held.fresh[0]
+            is_next = waited >= _LOOK_SEC or first.turn.done() or self._is_earliest(first)
+            return is_next and finish([heapq.heappop(held.fresh).turn])
+
+        if self._cancel is None:
+            return True
+        is_body_busy = not self._body.waits_or_sleeps()
+        if is_body_busy and (self._body.is_working or waited < _PATIENCE_SEC):
+            return False
+        return self._try_cancel()
+
+    def _resume_late_timers(self) -> None:
+        """Of the timers that became due during the replay, end the sleeps, and give the timeouts their time anew."""
+        late, self._late = self._late, []
         for timer in late:
             if timer.timeout is not None and timer.timeout.is_sleep:
                 self.time_out(timer)
             elif timer in self._body.timers.pending:
                 timer.start()
-        if held.open(bool) or held.end(bool) or (held.turns and finish(held.turns.popitem()[1])):
-            return True
-        if held.fresh:
-            is_next = waited >= _LOOK_SEC or held.fresh[0].turn.done() or self._is_earliest(held.fresh[0])
-            return is_next and finish([heapq.heappop(held.fresh).turn])
-        if self._cancel is None:
-            return True
-        if not self._body.waits_or_sleeps() and (self._body.is_working or waited < _PATIENCE_SEC):
-            return False
-        return self._try_cancel()
 
     def _is_earliest(self, fresh: Fresh) -> bool:
         """Return whether no other wait can have ended before this one. If that is not known, have them read again."""
         if fresh.kind == "step" or fresh.due < 0:
             return True
         for kind, readers in self._body.readers.items():
-            # Subtasks are noticed in the order of their ends.
-            if fresh.due > self._read_at.get(kind, self._opened_at) and not kind == fresh.kind == "task":
+            are_both_subtasks = kind == fresh.kind == "task"  # those are noticed in the order of their ends
+            if fresh.due > self._read_at.get(kind, self._opened_at) and not are_both_subtasks:
                 self._read_at[kind] = max(time.time(), fresh.due)
                 for reader in readers.values():
-                    reader.cancel()
+                    reader.cancel()  # its wait then reads the store; see `Replay.wait_or_look`
         return not self._body.may_have_ended_before(fresh.due)
 
     def _try_cancel(self) -> bool:
+        """Cancel the body of a cleanup, and return True. If it has to finish a call first, rest and return False."""
         if self._cancel is not None and self._cancel():
             self._cancel = None
             return True
@@ -242,10 +302,11 @@ class Order:
         body = self._body
         if held.fresh and (held.fresh[0].due < 0 or held.fresh[0].turn.done()):  # seen before, or not wanted
             return finish([heapq.heappop(held.fresh).turn])
+
         if head.what == SEEN and head.slot in held.turns:
-            tied = facts.tied()
-            if all(each.slot in held.turns for each in tied) or self._is_stuck():
-                return self._give([each.slot for each in tied if each.slot in held.turns])
+            tied = facts.tied()  # what happened in one instant is handed out together
+            if all(fact.slot in held.turns for fact in tied) or self._is_stuck():
+                return self._give([fact.slot for fact in tied if fact.slot in held.turns])
         elif head.slot == CANCEL and self._cancel is not None:
             return self._try_cancel()
         elif (timer := self._timer_for(head)) is not None:
@@ -258,16 +319,22 @@ class Order:
             return True
         if self._skip_sleep(head):
             return True
+        return self._help_if_stalled(head, waited)
+
+    def _help_if_stalled(self, head: Fact, waited: float) -> bool:
+        """Step in if the body is stuck, or has been busy for too long. Return whether anything has gone on."""
         is_same = self._is_same_code(head)
-        is_late = self.age >= (head.age or 0) and not body.is_working
-        is_late &= waited > _SAME_CODE_PATIENCE_SEC if is_same else self._overdue > _PATIENCE_SEC
-        if not (is_stuck := self._is_stuck()) and not is_late:
+        is_patience_over = waited > _SAME_CODE_PATIENCE_SEC if is_same else self._overdue > _PATIENCE_SEC
+        is_late = self._is_overdue(head) and is_patience_over
+        is_stuck = self._is_stuck()
+        if not is_stuck and not is_late:
             return False
         if not is_stuck and self._fire_late():  # it may be the limit of a request that hangs
             return True
         return self._go_round(head, waited, is_same)
 
     def _give(self, slots: list[str]) -> bool:
+        """Let the body see the outcomes in these slots, and return True. A cancelled wait repeats no fact."""
         for slot in slots:
             if not all(turn.done() for turn in self._held.turns[slot]):
                 self._facts.recur(slot, SEEN)
@@ -277,40 +344,57 @@ class Order:
     def _is_stuck(self) -> bool:
         """Return whether the body gets no further by itself. Its timeouts are left to the order of facts."""
         head = self._facts.head
-        timers = self._body.timers
         is_ordered = head is not None and head.age is not None
-        are_held = (each.timeout and (each.is_due or not each.timeout.is_sleep) for each in timers.pending)
-        return all(is_ordered and each for each in are_held) and self._body.waits_or_sleeps()
+        for timer in self._body.timers.pending:
+            if not is_ordered or timer.timeout is None:  # the timer will fire by itself
+                return False
+            if timer.timeout.is_sleep and not timer.is_due:
+                return False
+        return self._body.waits_or_sleeps()
 
     def _skip_sleep(self, head: Fact) -> bool:
-        """Move the timers of the body, or its replay would take as long as the task has."""
+        """Move the timers of a sleeping body forward, or its replay would take as long as the task has.
+
+        They move no further than the age of the head. Returns whether any time worth mentioning was skipped.
+        """
         may_skip = self.is_dry or self.age >= _PATIENCE_SEC
         if head.age is None or not may_skip or not self._body.waits_or_sleeps():
             return False
-        skipped = self._body.timers.skip(head.age + 1 - self._loop.time() + self._began_at)
+        until_head = head.age + 1 - self._loop.time() + self._began_at  # an age is rounded down to whole seconds
+        skipped = self._body.timers.skip(until_head)
         self._began_at -= skipped
         return skipped > _POLL_SEC
 
     def _timer_for(self, head: Fact) -> Timer | None:
-        timeouts = self._body.timers.timeouts() if head.entry.get("kind") in ("timeout", "pause") else {}
+        """Return the pending timer whose firing is the head, if there is one."""
+        if head.entry.get("kind") not in ("timeout", "pause"):
+            return None
+        timeouts = self._body.timers.timeouts()
         return next((timer for timer, timeout in timeouts.items() if timeout.slot == head.slot), None)
 
     def _is_same_code(self, head: Fact) -> bool:
         """Return whether the code that runs has made the next recorded call before, so that it deserves patience."""
-        return not self.is_dry
+        return not self.is_dry  # other code has to pass a dry run first
 
     def _skip_overtaken(self, head: Fact) -> bool:
-        """Go past a head that need not recur, if the body has shown that it will not."""
+        """Go past a head that need not recur, if the body has shown that it will not. Return whether it was skipped."""
         if head.what == SEEN:
-            return head.slot in self._facts.passed and self._skip()
-        return not head.binds and self._facts.is_overtaken() and self._skip()
+            is_overtaken = head.slot in self._facts.passed  # the body has not made that call
+        else:
+            is_overtaken = not head.binds and self._facts.is_overtaken()
+        return is_overtaken and self._skip()
 
     def _skip(self) -> bool:
+        """Go past the head, and return True, as that is progress."""
         self._facts.skip()
         return True
 
     def _go_round(self, head: Fact, waited: float, is_same: bool) -> bool:
-        """Help a body that gets no further, without any new effect. If it does not make a recorded call, stop it."""
+        """Help a body that gets no further, without any new effect. Return whether anything has gone on.
+
+        If nothing helps, the body does not make a recorded call, and the attempt ends. Only `LenientOrder` needs
+        `is_same`.
+        """
         if self._end_sleep(head, is_in_the_way=True):
             return True
         if head.entry.get("kind") == "timeout" and self._rename_timeout(head):
@@ -319,10 +403,11 @@ class Order:
             return True
         if not head.binds:
             return self._skip()
-        if self._held.end(bool, 1):  # a deploy may have moved calls into another branch
+        if self._held.end(_any, most=1):  # a deploy may have moved calls into another branch
             return True
         if head.entry.get("after_failure") and (has_moved := self._retry_failed(head)) is not None:
             return has_moved
+
         if waited > REFUSAL_SEC or not self._body.may_be_woken(head.entry.get("branch", "")):
             assert self._misfit is not None  # it is not closed
             self._fail(self._misfit(head))
@@ -337,20 +422,27 @@ class Order:
         held = self._held
         facts = self._facts
         failed = {call.slot for call in held.calls() if facts.is_reopened(call.slot)}
-        new_in = {call.branch.name for call in held.calls() if not facts.is_recorded(call.slot, MADE)}
-        if head.entry.get("branch") in new_in:
+        branches_with_new_calls = {call.branch.name for call in held.calls() if not facts.is_recorded(call.slot, MADE)}
+        if head.entry.get("branch") in branches_with_new_calls:
             return None
         if self.is_dry:
             return self._skip() if failed else None
         self._retried |= failed
-        if held.open(lambda call: call.slot in failed) or held.give(lambda fresh: fresh.slot in self._retried):
+        if held.open(lambda call: call.slot in failed):
+            return True
+        if held.give(lambda fresh: fresh.slot in self._retried):
             return True
         self._is_resting = any(call.slot in self._retried for call in self._body.awaiting.values())
         return False if self._is_resting else None
 
     def _rename_timeout(self, head: Fact) -> bool:
-        """Take the innermost timeout of its branch for the recorded one, whose statement a deploy may have edited."""
+        """Give the slot of the head, a recorded timeout, to the innermost timeout of its branch. Return if there is
+        one.
+
+        The slot of a timeout depends on the text of its statement, which a deploy may have edited.
+        """
         for timer, timeout in reversed(self._body.timers.timeouts().items()):
+            # `others` has the statements of the timeouts that were pending when the recorded one fired.
             is_other = timeout.statement in head.entry["others"] or self._facts.is_ahead(timeout.slot, SEEN)
             if timeout.branch.name == head.entry["branch"] and not is_other and not timeout.is_sleep:
                 timer.timeout = timeout._replace(slot=head.slot)
@@ -358,26 +450,43 @@ class Order:
         return False
 
     def _end_sleep(self, head: Fact, *, is_in_the_way: bool) -> bool:
-        """End an unrecorded `asyncio.sleep`: one that the branch of the head is in or comes from, or any, once each."""
-        name, running = head.entry.get("branch", ""), {each.name for each in self._body.branches.values()}
-        for timer, (slot, branch, _, is_sleep, _, is_new) in self._body.timers.timeouts().items():
-            if is_sleep and timer.is_due and not self._facts.is_ahead(slot, SEEN):
-                is_own = branch.name == name or (name not in running and name.startswith(f"{branch.name}/"))
-                may_help = is_new or not self._facts.is_overtaken(by_any_branch=True)
-                if is_own if is_in_the_way else may_help and self._woken.get(branch) is not head:
-                    self._woken[branch] = head
-                    self._fire(timer)
-                    return True
+        """End one `asyncio.sleep` that is due and is not among the facts ahead. Return whether there was one.
+
+        With `is_in_the_way`, it has to be in the branch of the head, or in an ancestor that is still to start that
+        branch. Otherwise any branch will do, but each only once for one head.
+        """
+        head_branch = head.entry.get("branch", "")
+        is_running = any(branch.name == head_branch for branch in self._body.branches.values())
+        for timer, timeout in self._body.timers.timeouts().items():
+            is_due_sleep = timeout.is_sleep and timer.is_due
+            if not is_due_sleep or self._facts.is_ahead(timeout.slot, SEEN):
+                continue
+            branch = timeout.branch
+            if is_in_the_way:
+                is_ancestor = head_branch.startswith(f"{branch.name}/")
+                should_end = branch.name == head_branch or (is_ancestor and not is_running)
+            else:
+                may_help = timeout.is_new or not self._facts.is_overtaken(by_any_branch=True)
+                should_end = may_help and self._woken.get(branch) is not head
+            if should_end:
+                self._woken[branch] = head
+                self._fire(timer)
+                return True
         return False
 
     def _fire_late(self) -> bool:
         """Fire the first timeout that is due, and has no place among the facts to come."""
-        self._late = [each for each in self._late if each in self._body.timers.pending]
+        self._late = [timer for timer in self._late if timer in self._body.timers.pending]
         for timer in self._late:
             if timer.timeout is not None and not self._facts.is_ahead(timer.timeout.slot, SEEN):
                 self._fire(timer)
                 return True
         return False
+
+
+def _any(_: object) -> bool:
+    """Select every call or branch that is held."""
+    return True
 
 
 def _ignore(_: object) -> None:

@@ -1,7 +1,11 @@
 """What a body does to other tasks, and learns of them. A replay takes it from the journal, as those tasks may be gone.
 
-None of this is a call: 0.4 recorded nothing here, and its journals have to fit. So each dealing is a mark with an
-outcome. One that suspends the body is an exchange, and its beginning and end take turns among the facts.
+The *body* is the user's durable function. A *dealing* is one use of another task's handle: a read, an event, a question
+or a wait. A dealing is no call of the journal: version 0.4 recorded nothing here, and its journals have to fit. So its
+outcome is kept in a *mark*, which a replay is not bound to. A *slot* is the key of a mark.
+
+A dealing that suspends the body is an *exchange*. Its beginning and its end take *turns* in the recorded order of
+`facts`. While `facts.head` is not None, the body is being replayed. A *dry run* only checks that the code fits (`fit`).
 """
 
 from __future__ import annotations
@@ -60,6 +64,8 @@ class _Outcome(NamedTuple):
 
 
 class _Dealing(NamedTuple):
+    """A dealing that the body has come to after so many calls."""
+
     slot: str
     calls_before: int
     is_final: Callable[[Plain], bool]
@@ -158,6 +164,7 @@ class OtherTasks:
         return changes
 
     def _slot_for(self, effect_id: str, is_final: Callable[[Plain], bool]) -> str:
+        """Return the slot of a dealing, and keep the dealing for `changes_for_retry`."""
         slot = _OTHER + effect_id
         self._dealings.append(_Dealing(slot, self._replay.failures.calls, is_final))
         return slot
@@ -169,6 +176,7 @@ class OtherTasks:
     # -- exchanges
 
     async def _exchange(self, slot: str, perform: Callable[[], Coroutine[object, object, Plain]]) -> Plain:
+        """Return the recorded outcome of an exchange, or `perform` and record it. The body sees it in its turn."""
         replay = self._replay
         is_ordered = self._begin(slot)
         outcome = self._recorded(slot)
@@ -183,6 +191,7 @@ class OtherTasks:
             except (ValueError, TimeoutError) as error:
                 outcome = _Outcome.of_error(error)
             fields["outcome"] = [*outcome]
+
         if is_ordered:
             fields |= await self._take_turn(slot)
         replay._check_caller()
@@ -217,15 +226,18 @@ class OtherTasks:
         return self._new_turn() if is_new else {}
 
     def _new_turn(self) -> Entry:
+        """Return the fields that put the beginning or the end of an exchange last in the order of facts."""
         replay = self._replay
         return {TURN: replay.facts.new_turn(), "branch": replay.body.branch().name, "seen_age": replay.order.age}
 
     async def _ended(self, slot: str, client: Client, task: Task) -> Task:
+        """Return `task` once it has ended. A workflow in the same store can be parked meanwhile."""
         replay = self._replay
         await client.caller.locate()
         can_park = replay.is_strict and not client.caller.detect_other_store()
         if not can_park:
             return await asyncio.create_task(client.waits.wait(task, None), context=outside_replay())
+
         # Like an event, the end may have come before the wait began.
         call = Call(slot, "event", task.id, False, replay.body.branch(), None)
         why = Wait(f"the end of task {task.id}", subtask=task.id)
@@ -233,12 +245,12 @@ class OtherTasks:
             while (found := await replay.writer.ended_task(task.id)) is None:
                 await self._stop_dry_run()
                 await replay.wait_or_look(call, why, client.waits.wait(task, None))
-        ended, self._ended_at[slot] = found
-        return ended
+        self._ended_at[slot] = found.ended_at
+        return found.task
 
     async def _store_causes(self) -> None:
         """Store what has led to an effect, or a replay after a crash could take another path."""
-        await self._replay.state.stored()  # whoever notices the effect may read the state next
+        await self._replay.state.stored()  # the receiver of the effect may read the state next
         self._replay.writer.push()
         await self._replay.writer.flush()
 
@@ -256,4 +268,5 @@ class OtherTasks:
 
 
 def _always(_value: Plain) -> bool:
+    """As `is_final`: the outcome never changes."""
     return True

@@ -25,5 +25,6 @@ def filter_handlers() -> None:
 
 
 def _is_new(record: logging.LogRecord) -> bool:
+    """Return False for a line that a body logs in code that it repeats. Converge's own lines always pass."""
     replay = cast("Replay | None", current_replay.get())
     return replay is None or not replay.is_repeating or record.name.startswith("converge.")

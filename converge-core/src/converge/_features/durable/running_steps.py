@@ -2,6 +2,9 @@
 
 A cancel ends a task at once, but Python cannot end the thread of a plain step. So the worker that loses a task says in
 the mark `#running` of the journal whether steps still run, and renews that like a lease. It also stores their results.
+
+An *undo* or a *compensation* is a step that takes back another. A *cleanup* is a second task with the same journal,
+which runs those after the first has ended. A *page* is one write to the journal.
 """
 
 from __future__ import annotations
@@ -78,10 +81,14 @@ class RunningSteps:
                 await asyncio.sleep(_POLL_SEC)
 
     def note_end(self, writer: JournalWriter, *, may_be_last: bool) -> bool:
-        """Note for the last page of the attempt whether steps still run, if a cleanup may ask. Return if it did."""
+        """If a cleanup may ask, note for the attempt's last page whether steps still run. Return whether it was noted.
+
+        `may_be_last` says that the body has failed, so that no further attempt may follow.
+        """
         is_needed = writer.expects_cleanup and (may_be_last or writer.attempt.is_lost or self._any_runs())
-        for slot, fields in self._page(writer) if is_needed else ():
-            writer.note(slot, fields)
+        if is_needed:
+            for slot, fields in self._page(writer):
+                writer.note(slot, fields)
         return is_needed
 
     def report_in_background(self, writer: JournalWriter) -> None:
@@ -90,13 +97,15 @@ class RunningSteps:
             self._reporting = asyncio.create_task(self._report(writer), context=outside_replay())
 
     async def _report(self, writer: JournalWriter) -> None:
+        """Renew the lease in the mark until the steps have ended or count as hung, and then wake the cleanup."""
         until = writer.log.marks[_RUNNING]["until"]
         lease_sec = _lease_sec(writer)
         try:
             while until is not None and time.time() < until:
                 await asyncio.sleep(_POLL_SEC)
-                is_due = until - time.time() < lease_sec * 2 / 3 and self._any_runs(before_timeout=True)
-                if is_due or not self._any_runs():
+                lease_left = until - time.time()
+                should_renew = lease_left < lease_sec * 2 / 3 and self._any_runs(before_timeout=True)
+                if should_renew or not self._any_runs():
                     await writer.append_late(self._page(writer))
                     until = writer.log.marks[_RUNNING]["until"]
             await writer.on_store(writer.tasks.store.put, *wake_up(cleanup_id(writer.attempt.task.id)))
@@ -104,30 +113,41 @@ class RunningSteps:
             _log.debug("task %s cannot report its running steps: %s", writer.attempt.task.id, error)
 
     def _any_runs(self, *, before_timeout: bool = False) -> bool:
-        now = time.time() if before_timeout else -math.inf
-        return bool(self._coroutines) or any(not each.has_ended and now < each.timeout_at for each in self._abandoned)
+        """Return whether a step still runs. With `before_timeout`, a thread that is past its timeout does not count."""
+        if self._coroutines:
+            return True
+        running = [thread for thread in self._abandoned if not thread.has_ended]
+        if before_timeout:
+            now = time.time()
+            return any(now < thread.timeout_at for thread in running)
+        return bool(running)
 
     def _page(self, writer: JournalWriter) -> list[tuple[str, Entry]]:
         """Return the mark, and for their compensations the results of the steps that have ended too late."""
         task = writer.attempt.task
         until = time.time() + _lease_sec(writer) if self._any_runs() else None
         page: list[tuple[str, Entry]] = [(_RUNNING, {"by": [task.id, task.attempt], "until": until})]
-        of_threads = {each.once_key: each.result for each in self._abandoned if each.result is not None}
+
+        late_results = {thread.once_key: thread.result for thread in self._abandoned if thread.result is not None}
         for slot, entry in writer.log.calls.items():
             if "compensation" not in entry:
                 continue
-            if "result" not in entry and (once_key := entry["compensation"][2]) in of_threads:
-                page.append((slot, {"result": of_threads[once_key]}))
-            elif "result" in entry and not entry.get(SEEN):  # a closed writer has only noted that of a coroutine
+            if "result" not in entry:
+                once_key = entry["compensation"][2]  # after the name and the arguments
+                if once_key in late_results:
+                    page.append((slot, {"result": late_results[once_key]}))
+            elif not entry.get(SEEN):  # a closed writer has only noted the result of a coroutine
                 page.append((slot, {"result": entry["result"]}))
         return page
 
 
 async def open_for_cleanup(writer: JournalWriter, ended: TaskRecord | None) -> None:
     """Open the journal of the task that has `ended`, or raise `Parked` while one of its steps may still run."""
-    if not await writer.open(unless=lambda: _busy_until(ended, writer.log) > time.time()):
+    is_open = await writer.open(unless=lambda: _busy_until(ended, writer.log) > time.time())
+    if not is_open:
         names = " and ".join(dict.fromkeys(_open_steps(writer.log))) or "a step"
-        raise Parked(max(0.0, _busy_until(ended, writer.log) - time.time()), f"the end of {names}, which may still run")
+        left_sec = max(0.0, _busy_until(ended, writer.log) - time.time())
+        raise Parked(left_sec, f"the end of {names}, which may still run")
 
 
 def lease_end(ended: TaskRecord) -> float:
@@ -137,21 +157,30 @@ def lease_end(ended: TaskRecord) -> float:
 
 def _was_taken(ended: TaskRecord) -> bool:
     """Return whether a task has ended while a worker held it."""
-    events = [each.event for each in ended.events()]
-    return ended.claimed_at is not None and events[-1:] in (["cancelled"], ["overdue"], ["timed out"])
+    history = ended.events()
+    last_event = history[-1].event if history else None
+    return ended.claimed_at is not None and last_event in ("cancelled", "overdue", "timed out")
 
 
 def _busy_until(ended: TaskRecord | None, log: JournalLog) -> float:
+    """Return the Unix time until which a step of the task that has `ended` may still run; 0 if none does."""
     mark = log.marks.get(_RUNNING, {})
-    if ended is None or log.writer != (ended.id, ended.attempt) or mark.get("by") == [ended.id, ended.attempt]:
-        return mark.get("until") or 0.0
+    reported_until: float = mark.get("until") or 0.0
+    if ended is None:
+        return reported_until
+    has_written_last = log.writer == (ended.id, ended.attempt)
+    has_reported = mark.get("by") == [ended.id, ended.attempt]
+    if has_reported or not has_written_last:
+        return reported_until
     if _was_taken(ended) and _open_steps(log):  # its worker has not noticed yet, or has died
         return ended.ended_at + _step_lease_sec(ended.rules)
     return 0.0
 
 
 def _open_steps(log: JournalLog) -> list[str]:
-    return [each["name"] for each in log.calls.values() if each.get("kind") == "step" and "ended_at" not in each]
+    """Return the names of the steps that have begun and have no outcome."""
+    steps = (entry for entry in log.calls.values() if entry.get("kind") == "step")
+    return [step["name"] for step in steps if "ended_at" not in step]
 
 
 def _lease_sec(writer: JournalWriter) -> float:

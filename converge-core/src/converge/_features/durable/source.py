@@ -1,4 +1,10 @@
-"""Where in the user's code a call is made, and which version of the project that code belongs to."""
+"""Where in the user's code a call is made, and which version of the project that code belongs to.
+
+The *project* is the user's own source, as opposed to libraries. A *site* is the stack of the project's frames that has
+led to a call of a durable task. It tells whether the call depends on a condition, or is in a `finally` block. A frame
+has no line number, but a *position* in the syntax tree of its function, so that comments and formatting do not count.
+`syntax` defines positions, and the *arms* of an `if`, a loop or a `try`.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ if TYPE_CHECKING:
 _PASSED_THROUGH = ("converge.app.", "converge._features.", "asyncio.", "anyio.", "async_timeout", "contextlib")
 _MAX_FILES = 2_000
 _MAX_DEPTH = 16
+_LAST_COLUMN = 1_000  # for an instruction whose columns Python has not kept
 
 
 class Frame(NamedTuple):
@@ -58,20 +65,23 @@ class Site(NamedTuple):
     @property
     def has_cleanup(self) -> bool:
         """Whether a block around it may make calls after a cancel."""
-        return any(each.function.has_cleanup_at(each.position) for each in self.stack)
+        return any(frame.function.has_cleanup_at(frame.position) for frame in self.stack)
 
 
 @lru_cache(4_096)
 def site_of(project: str, stack: Stack) -> Site:
     """Return the site with this stack."""
-    arms = [arm for each in stack for arm in each.function.choices_at(each.position).values()]  # the outermost first
+    arms = [arm for frame in stack for arm in frame.function.choices_at(frame.position).values()]  # the outermost first
     is_chosen = any(arm >= 0 for arm in arms)
-    is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
+    is_in_finally = any(frame.function.is_in_finally(frame.position) for frame in stack)
     is_repeated = LOOP in arms
     is_chosen_again = is_repeated and any(arm >= 0 for arm in arms[arms.index(LOOP) :])
-    stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
+
+    if len(stack) > _MAX_DEPTH:
+        stack = (*stack[: _MAX_DEPTH - 1], stack[-1])
+    stored = [project, *map(stored_frame, stack)]
     return Site(
-        f"{checksum(repr([project, *map(stored_frame, stack)])):x}",
+        f"{checksum(repr(stored)):x}",
         project,
         stack,
         is_chosen,
@@ -86,15 +96,24 @@ def stored_frame(frame: Frame) -> list[int]:
     return [frame.function.version, frame.statement, frame.position]
 
 
+class _File(NamedTuple):
+    """A source file. Its time and size are part of the key under which a `Project` is cached."""
+
+    name: str
+    mtime_ns: int
+    size: int
+
+
 class Project:
     """The source of a project as it was when a worker started: a deploy may replace the files while that runs.
 
     `version` changes with any of its files, and with the installed distributions.
     """
 
-    def __init__(self, files: tuple[tuple[str, int, int], ...] = (), installed: tuple[str, ...] = ()) -> None:
-        self._texts = {name: _text_of(name) for name, _, _ in files}
-        self.version = hashlib.sha256(b"\0".join([*self._texts.values(), repr(installed).encode()])).hexdigest()[:10]
+    def __init__(self, files: tuple[_File, ...] = (), installed: tuple[str, ...] = ()) -> None:
+        self._texts = {file.name: _text_of(file.name) for file in files}
+        contents = b"\0".join([*self._texts.values(), repr(installed).encode()])
+        self.version = hashlib.sha256(contents).hexdigest()[:10]
         self._libraries = _libraries()
         self._trees: dict[str, ast.Module | None] = {}
         self._functions: dict[ast.AST, Function] = {}
@@ -105,12 +124,14 @@ class Project:
         task = asyncio.current_task()
         outermost = getattr(task and task.get_coro(), "cr_frame", None)
         frames: list[Frame] = []
-        is_own: bool | None = None
+        is_own: bool | None = None  # decided by the innermost frame that is not of a module in `_PASSED_THROUGH`
         frame: FrameType | None = sys._getframe(1)
         while frame is not None and task is not None:
             if (found := self._frame(frame)) is not None:
-                is_own = is_own is not False
-                if not frames or frames[-1][::2] != found[::2]:  # a lambda has a frame inside its own statement
+                if is_own is None:
+                    is_own = True
+                # A lambda has a frame inside its own statement.
+                if not frames or not _is_same_statement(frames[-1], found):
                     frames.append(found)
             elif is_own is None and not str(frame.f_globals.get("__name__")).startswith(_PASSED_THROUGH):
                 is_own = False
@@ -122,29 +143,44 @@ class Project:
         return file in self._texts or not file.startswith(self._libraries)
 
     def _frame(self, frame: FrameType) -> Frame | None:
+        """Return the place in the project at which a Python frame is, or None. This caches `_locate`."""
         code = frame.f_code
-        if (known := self._frames.get(key := (id(code), frame.f_lasti))) is None:
-            known = self._frames[key] = code, self._locate(code, frame.f_lasti)
-        return known[1]
+        key = (id(code), frame.f_lasti)
+        if key not in self._frames:
+            self._frames[key] = (code, self._locate(code, frame.f_lasti))
+        _code, located = self._frames[key]
+        return located
 
     def _locate(self, code: CodeType, offset: int) -> Frame | None:
+        """Return the place of the instruction at the byte `offset` of `code`; None outside the project's functions."""
         tree = self._tree(code.co_filename) if self.owns(code.co_filename) else None
-        line, last_line, column, last_column = next(islice(code.co_positions(), max(offset, 0) // 2, None))
-        if tree is None or line is None or (node := function_at(tree, line)) is None:
+        instruction = max(offset, 0) // 2  # each has two bytes
+        line, last_line, column, last_column = next(islice(code.co_positions(), instruction, None))
+        if tree is None or line is None:
             return None
+        node = function_at(tree, line)
+        if node is None:
+            return None
+
         if node not in self._functions:
             self._functions[node] = Function(node)
         function = self._functions[node]
-        start = line, 1_000 if column is None else column
-        position = function.position_of(start, (line, 0) if last_column is None else (last_line or line, last_column))
+        start = (line, _LAST_COLUMN if column is None else column)
+        end = (line, 0) if last_column is None else (last_line or line, last_column)
+        position = function.position_of(start, end)
         return Frame(function, position, function.statement_at(position))
 
     def _tree(self, file: str) -> ast.Module | None:
+        """Return the syntax tree of a file, which is parsed only once, or None if it cannot be parsed."""
         if file not in self._trees:
             self._trees[file] = None
             with suppress(SyntaxError, ValueError):
                 self._trees[file] = parse(self._texts.get(file) or _text_of(file))
         return self._trees[file]
+
+
+def _is_same_statement(frame: Frame, other: Frame) -> bool:
+    return frame.function is other.function and frame.statement == other.statement
 
 
 def project_of(function: Callable[..., object], *, with_imports: bool = False) -> Project:
@@ -158,37 +194,52 @@ def project_of(function: Callable[..., object], *, with_imports: bool = False) -
     module = str(getattr(function, "__module__", ""))
     if code is None or module.startswith("converge."):
         return _project((), ())
-    file = Path(code.co_filename)
+
     package = getattr(function, "__globals__", {}).get("__package__") or ""
-    if package and len(file.parents) > package.count("."):
-        names = [*islice(_modules_in(str(file.parents[package.count(".")])), _MAX_FILES)]
-    elif code.co_filename.startswith(_libraries()):
-        names = []
-    else:
-        names = [*islice(_modules_in(str(file.parent)), _MAX_FILES)]
-    files = []
+    neighbours = _modules_around(code.co_filename, package)
     imported = {*_own_imports(), code.co_filename} if with_imports else set()
-    for name in sorted({*names, *imported, code.co_filename}):
+    files = []
+    for name in sorted({*neighbours, *imported, code.co_filename}):
         with suppress(OSError):
-            files.append((name, (stat := Path(name).stat()).st_mtime_ns, stat.st_size))
-    installed = sorted(each.name for each in Path(sysconfig.get_path("purelib")).glob("*.dist-info"))
+            stat = Path(name).stat()
+            files.append(_File(name, stat.st_mtime_ns, stat.st_size))
+
+    site_packages = Path(sysconfig.get_path("purelib"))
+    installed = sorted(folder.name for folder in site_packages.glob("*.dist-info"))
     if with_imports:  # the names count too, as an old and a new program may stand side by side
-        installed += [*sorted(Path(name).name for name in imported), host_and_build()[1] or ""]
+        installed += sorted(Path(name).name for name in imported)
+        _host, build = host_and_build()
+        installed.append(build or "")
     return _project(tuple(files), tuple(installed))
 
 
 _project = lru_cache(4)(Project)  # the workers of a process share one
 
 
+def _modules_around(file: str, package: str) -> list[str]:
+    """Return the files of the top-level package of `file`, or else those beside it, unless it is installed."""
+    path = Path(file)
+    depth = package.count(".")
+    if package and len(path.parents) > depth:
+        folder = path.parents[depth]
+    elif file.startswith(_libraries()):
+        return []
+    else:
+        folder = path.parent
+    return list(islice(_modules_in(str(folder)), _MAX_FILES))
+
+
 def _own_imports() -> list[str]:
+    """Return the files of the imported modules that are not installed libraries."""
     others = (module for name, module in sys.modules.copy().items() if not name.startswith(("converge.", "__")))
     files = (vars(module).get("__file__") for module in others if type(module) is ModuleType)
     return [file for file in files if isinstance(file, str) and not file.startswith(_libraries())]
 
 
 def _modules_in(folder: str) -> Iterator[str]:
+    """Yield the Python files in `folder` and in the packages below it."""
     with suppress(OSError):
-        for entry in sorted(os.scandir(folder), key=lambda each: each.name):
+        for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
             if entry.name.endswith(".py"):
                 yield entry.path
             elif entry.is_dir(follow_symlinks=False) and Path(entry.path, "__init__.py").exists():

@@ -26,8 +26,8 @@ class StateWriter:
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._value: Plain = None
-        self._is_due = False
-        self._was_skipped = False
+        self._is_due = False  # whether `_value` is still to be written
+        self._was_skipped = False  # whether `_value` was set during the replay, and so was not written
         self._job: asyncio.Future[None] | None = None
 
     @property
@@ -61,11 +61,13 @@ class StateWriter:
             await asyncio.wait([self._job])
 
     def _start(self) -> None:
+        """Have the latest value written: by the job that runs, or else by a new one."""
         self._is_due = True
         if not self.is_writing:
             self._job = self._replay.start(self._write())
 
     async def _write(self) -> None:
+        """Store the latest value and note its digest in the journal, until no newer value has come meanwhile."""
         writer = self._replay.writer
         while self._is_due:
             self._is_due = False

@@ -1,4 +1,9 @@
-"""What a workflow tells its callers: `set_state` and `answer`."""
+"""What a workflow tells its callers: `set_state` and `answer`.
+
+A caller's question arrives as an event. The workflow's function (its *body*) computes the reply, and does so again in
+each replay. The journal keeps the status of the reply in the entry of the wait, so that a replay which would decide
+otherwise is noticed.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +67,7 @@ def answer(
 
 
 async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction, seconds: float | None) -> bool:
+    """Receive one question, call the function, and send its reply. Return whether the question was accepted."""
     question = cast("Question", await journal._receive(wait, ValueType(Question), seconds))
     send = partial(_send_reply, journal._replay, wait, name, question["key"])
     try:
@@ -87,6 +93,7 @@ def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object
     digits = question["digits"] or {}
 
     def restored(parameter: str, data: Plain, place: str) -> object:
+        """Convert an argument to the type of its parameter. `place` is its name or index in the question."""
         kind = typed._type_of(parameter, {})
         try:
             return kind.from_plain(kind.with_digits(data, digits.get(place)))
@@ -96,15 +103,18 @@ def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object
     if isinstance(given, dict):
         typed._signature.bind(**given)
         return partial(typed.function, **{name: restored(name, data, name) for name, data in given.items()})
+
     typed._signature.bind(*given)
     named = enumerate(zip(typed._positional, given, strict=False))
     arguments = [restored(name, data, str(place)) for place, (name, data) in named]
     if typed._rest is not None:
-        arguments += typed._type_of(typed._rest, {}).from_plain([*map(plain_part, given[len(arguments) :])])
+        rest = [plain_part(data) for data in given[len(arguments) :]]
+        arguments += typed._type_of(typed._rest, {}).from_plain(rest)
     return partial(typed.function, *arguments)
 
 
 async def _reply_of(typed: TypedFunction, call: Callable[[], object]) -> Reply:
+    """Call the function, and return its result as a reply. A `ValueError`, also that of a step, is a refusal."""
     try:
         result = call()
         if inspect.isawaitable(result):
@@ -127,10 +137,14 @@ def _send_reply(replay: Replay, wait: Call, name: str, key: str, reply: Reply) -
     status = reply["status"]
     earlier = replay.entries[wait.slot].get("reply")
     # The caller relies on the first reply. Only a failure may be made good.
-    if earlier not in (None, "failed") and (earlier == "answered") != (status == "answered"):
-        change = "does not accept" if earlier == "answered" else "accepts"
-        before = "accepted" if earlier == "answered" else "refused"
+    is_binding = earlier not in (None, "failed")
+    was_accepted = earlier == "answered"
+    is_accepted = status == "answered"
+    if is_binding and was_accepted != is_accepted:
+        change = "does not accept" if was_accepted else "accepts"
+        before = "accepted" if was_accepted else "refused"
         replay.fail(Misfit(f"this code {change} a question {name!r} that the task had {before}"))
+
     replay._check_caller()
     writer = replay.writer
     if status != earlier:

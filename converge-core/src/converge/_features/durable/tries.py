@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge.app._endings import GiveUp, Retry
@@ -30,11 +29,13 @@ class Tries(NamedTuple):
         """Return these options of the step `name`. Raises `ValueError` for one that is invalid."""
         if type(retries) is not int or retries < 0:
             raise ValueError(f"{name}: retries must be an int of at least 0, not {retries!r}")
-        if (pause := seconds_of(backoff, f"{name}: backoff")) < 0:
+        pause = seconds_of(backoff, f"{name}: backoff")
+        if pause < 0:
             raise ValueError(f"{name}: backoff must be at least 0, not {backoff!r}")
-        if (limit := math.inf if timeout is None else seconds_of(timeout, f"{name}: timeout")) <= 0:
+        limit = None if timeout is None else seconds_of(timeout, f"{name}: timeout")
+        if limit is not None and limit <= 0:
             raise ValueError(f"{name}: timeout must be above 0, not {timeout!r}")
-        return cls(retries, pause, None if timeout is None else limit)
+        return cls(retries, pause, limit)
 
     async def once(self, body: Callable[[], object]) -> object:
         """Make one try. Raises `TimeoutError` if it takes too long."""

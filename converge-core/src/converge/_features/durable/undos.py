@@ -1,11 +1,19 @@
-"""Which call an undo has taken back. No I/O."""
+"""Which call an undo has taken back. No I/O.
+
+An *undo* is a step with `undoes=`, such as a refund for a charge, which the user's function calls after a failure. A
+retry has to make the undone call anew. `undoes=` names only a function, so this module finds the call: the undo's
+*target*. Where that is not clear, the retry is refused.
+
+`entries` has what the journal knows of each call, by a key called its *slot*. `at` is an index into `begun`, the calls
+of the attempt in the order in which they began.
+"""
 
 from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge._features.durable.identity import Call
+from converge._features.durable.identity import Call, digest_in
 from converge.app._endings import GiveUp
 from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
@@ -31,17 +39,23 @@ def with_left_out(begun: Sequence[Begun], entries: Mapping[str, Entry]) -> list[
 
     A deploy may have removed such a call, or moved it behind the one that failed. Its effect was there all the same.
     """
-    undos = {name: each.call for each in begun if each.call.slot in entries for name in each.call.undoes or ()}
-    made = {each.call.slot for each in begun}
-    merged = [*begun]
+    calls = [item.call for item in begun]
+    undos = {name: call for call in calls if call.slot in entries for name in call.undoes or ()}
+    made = {call.slot for call in calls}
     numbers = {slot: number for number, slot in enumerate(entries)}  # in the order in which they were recorded
+
+    merged = [*begun]
     for slot, entry in entries.items():
         undo = undos.get(entry["name"])
-        if undo is not None and slot not in made and not entry.get("undone") and numbers[slot] < numbers[undo.slot]:
+        if undo is None:
+            continue
+        is_left_out = slot not in made and not entry.get("undone")
+        if is_left_out and numbers[slot] < numbers[undo.slot]:
             is_guarded = bool(entry.get("guarded") or entry.get("loose"))
             call = Call(slot, entry["kind"], entry["name"], is_guarded, undo.branch, None)
-            place = next(at for at, each in enumerate(merged) if numbers.get(each.call.slot, -1) > numbers[slot])
-            merged.insert(place, Begun(call, None, {}, is_left_out=True))
+            merged_numbers = (numbers.get(item.call.slot, -1) for item in merged)
+            next_recorded = next(at for at, number in enumerate(merged_numbers) if number > numbers[slot])
+            merged.insert(next_recorded, Begun(call, None, {}, is_left_out=True))
     return merged
 
 
@@ -55,36 +69,58 @@ def undone_by(
     undo has taken back.
     """
     after = [*after]
-    effects = [at for at, each in enumerate(begun) if each.call.has_effect and each.call.slot in entries]
-    done = [at for at in effects if is_done(entries[begun[at].call.slot])]
-    undos = {at for at in done if begun[at].call.undoes}
-    undone = undos.intersection(after)
-    takers: dict[int, int] = {}  # the undo of each call
-    possible = sorted({*done, *(at for at in effects if begun[at].call.slot in reopened)})
-    for name in {name for at in undone for name in begun[at].call.undoes or ()}:
-        own = sorted(at for at in undos if name in (begun[at].call.undoes or ()))
-        left = {at: begun[at] for at in possible if begun[at].call.name == name and at < own[-1]}
-        if len(left) <= len(own) and undone.issuperset(own):
-            takers |= dict.fromkeys(left, own[-1])
-            continue
-        for undo in own:  # also earlier ones, as what they took back is not there to undo again
-            if (at := _target(begun[undo], {at: each for at, each in left.items() if at < undo}, entries)) is not None:
-                del left[at]
-                takers |= {at: undo} if undo in undone else {}
-    for at, undo in takers.items():
-        if not (begun[at].is_left_out and begun[at].call.kind == "step"):  # such a step ended with its attempt
-            _check_target(begun[at].call, begun[undo].call, entries)
-    for undo in undone:
-        _check_reach(begun[undo].call, [begun[at].call for at in effects if at < undo])
-    undone |= takers.keys()
-    unsure = (
-        call.name
-        for at in after
-        for call in [begun[at].call]
-        if call.site is not None and call.has_effect and call.undoes != () and at not in undone
-        if done and done[0] < at and (call.undoes or "error" not in entries[call.slot])
-    )
-    return undone, [*dict.fromkeys(unsure)]
+    calls = [item.call for item in begun]
+    effects = [at for at, call in enumerate(calls) if call.has_effect and call.slot in entries]
+    done = [at for at in effects if is_done(entries[calls[at].slot])]
+    may_be_done = [at for at in effects if calls[at].slot in reopened]
+    undos = {at for at in done if calls[at].undoes}
+    new_undos = undos.intersection(after)
+
+    undo_of: dict[int, int] = {}  # by target
+    candidates = sorted({*done, *may_be_done})
+    for name in {name for at in new_undos for name in calls[at].undoes or ()}:
+        own_undos = sorted(at for at in undos if name in (calls[at].undoes or ()))
+        last_undo = own_undos[-1]
+        targets = [at for at in candidates if calls[at].name == name and at < last_undo]
+        if len(targets) <= len(own_undos) and new_undos.issuperset(own_undos):  # all are undone, no matter by which
+            undo_of |= dict.fromkeys(targets, last_undo)
+        else:  # earlier undos are matched too, as what they took back is not there to undo again
+            pairs = _match(own_undos, targets, begun, entries)
+            undo_of |= {target: undo for target, undo in pairs.items() if undo in new_undos}
+
+    for target, undo in undo_of.items():
+        has_ended_with_attempt = begun[target].is_left_out and calls[target].kind == "step"
+        if not has_ended_with_attempt:
+            _check_target(calls[target], calls[undo], entries)
+    for undo in new_undos:
+        _check_reach(calls[undo], [calls[at] for at in effects if at < undo])
+
+    undone = new_undos.union(undo_of)
+    first_done = done[0] if done else math.inf  # before that call, there was nothing to undo
+    others = [calls[at] for at in after if at > first_done and at not in undone]
+    possible_undos = [call.name for call in others if _may_be_undo(call, entries)]
+    return undone, list(dict.fromkeys(possible_undos))
+
+
+def _match(
+    undos: list[int], targets: list[int], begun: Sequence[Begun], entries: Mapping[str, Entry]
+) -> dict[int, int]:
+    """Give each of `undos` one of the earlier `targets`, and return the undo of each target that has one."""
+    undo_of: dict[int, int] = {}
+    for undo in undos:
+        free = {at: begun[at] for at in targets if at < undo and at not in undo_of}
+        target = _target(begun[undo], free, entries)
+        if target is not None:
+            undo_of[target] = undo
+    return undo_of
+
+
+def _may_be_undo(call: Call, entries: Mapping[str, Entry]) -> bool:
+    """Return whether a call after a failure may have taken something back. `undoes=()` declares that it has not."""
+    is_effect_of_user = call.site is not None and call.has_effect
+    if not is_effect_of_user or call.undoes == ():
+        return False
+    return bool(call.undoes) or "error" not in entries[call.slot]
 
 
 def is_done(entry: Entry) -> bool:
@@ -96,10 +132,15 @@ def _check_target(call: Call, undo: Call, entries: Mapping[str, Entry]) -> None:
     """Raise `GiveUp` unless a retry can make `call` again, now that `undo` has run."""
     if call.kind == "task" and not call.is_guarded:
         raise _no_retry(f"{call.name} was undone, and its key keeps it from running again")
+
     entry = entries[call.slot]
-    later = entries[undo.slot]
-    was_seen = entry.get("seen") and later.get("place") and entry["seen"] < later["place"]
-    if not was_seen and not entry.get("cancelled") and entry.get("ended_at", math.inf) > later["at"]:
+    undo_entry = entries[undo.slot]
+    seen_place = entry.get("seen")
+    undo_place = undo_entry.get("place")
+    was_seen_first = seen_place and undo_place and seen_place < undo_place
+    if was_seen_first or entry.get("cancelled"):
+        return
+    if entry.get("ended_at", math.inf) > undo_entry["at"]:
         raise _no_retry(f"{undo.name} began before {call.name} had ended, so it may not have undone that")
 
 
@@ -107,8 +148,10 @@ def _check_reach(undo: Call, earlier: list[Call]) -> None:
     """Raise `GiveUp` if what `undo` takes back has probably been done by a subtask."""
     names = undo.undoes or ()
     subtasks = [call.name for call in earlier if call.kind == "task"]
-    is_near = undo.site is not None and any(name in each.function.text for each in undo.site.stack for name in names)
-    if subtasks and not is_near and not any(call.name in names for call in earlier):
+    stack = () if undo.site is None else undo.site.stack
+    is_named_in_source = any(name in frame.function.text for frame in stack for name in names)
+    is_own_work = is_named_in_source or any(call.name in names for call in earlier)
+    if subtasks and not is_own_work:
         raise _no_retry(
             f"{undo.name} undoes {names[0]}, which this task has not called itself; if its subtask has, write "
             f"undoes={subtasks[-1]}"
@@ -116,20 +159,25 @@ def _check_reach(undo: Call, earlier: list[Call]) -> None:
 
 
 def _target(undo: Begun, calls: dict[int, Begun], entries: Mapping[str, Entry]) -> int | None:
-    """Return the call whose result `undo` was given, or else the one that agrees with it in its arguments."""
+    """Return the call whose result `undo` was given, or else the one that agrees with it in its arguments.
+
+    Of equal calls, that is the last. Raises `GiveUp` if different calls match equally well.
+    """
     given = {*undo.arguments.values()}
 
-    def likeness(each: Begun) -> tuple[bool, bool, int]:
-        result = entries[each.call.slot].get("result")
-        shared = each.arguments.keys() & undo.arguments.keys()
+    def likeness(candidate: Begun) -> tuple[bool, bool, int]:
+        """Score a call: whether the undo got its result, whether namesake arguments agree, and the shared values."""
+        result = entries[candidate.call.slot].get("result")
+        shared = candidate.arguments.keys() & undo.arguments.keys()
         is_given = result is not None and digest(plain_part(result)) in given
-        agrees = all(each.arguments[name] == undo.arguments[name] for name in shared)
-        return is_given, agrees, len(given.intersection(each.arguments.values()))
+        agrees = all(candidate.arguments[name] == undo.arguments[name] for name in shared)
+        return is_given, agrees, len(given.intersection(candidate.arguments.values()))
 
-    scores = {at: likeness(each) for at, each in calls.items()}
+    scores = {at: likeness(candidate) for at, candidate in calls.items()}
     top = max(scores.values(), default=None)
     best = [at for at, score in scores.items() if score == top]
-    if len({calls[at].call.slot.rpartition(":")[0] for at in best}) > 1:
+    different_calls = {digest_in(calls[at].call.slot) for at in best}
+    if len(different_calls) > 1:
         name = calls[best[0]].call.name
         raise _no_retry(
             f"it is not clear which call of {name} was undone by {undo.call.name}; give that the result of {name}, or "
