@@ -33,6 +33,7 @@ async def begin_hiding(attempt: Attempt) -> None:
     """Keep the hidden inputs of a task, and of the tasks above it, out of what `attempt` logs."""
     known = _known(attempt.context)
     hidden_now.set(None)  # a slot runs one job after the other
+    # A schedule leaves its name in the `evaluator` of its tasks.
     is_scheduled = attempt.held.evaluator.startswith("schedule ")
     is_handed_over = is_scheduled or _above(attempt.held) is not None
     if attempt.agent.id in known.names or is_handed_over:
@@ -130,7 +131,7 @@ async def _inherited(context: AgentContext, task: Task, known: HiddenInputs) -> 
         values = values.plus(known.own_values(parent))
         parent_id = _above(parent)
     if read and not values:
-        known.note_none(read[0])
+        known.note_none(read[0])  # so that the other subtasks of this parent need no read
     return values
 
 
