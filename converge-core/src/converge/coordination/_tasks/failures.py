@@ -86,7 +86,7 @@ class Failures:
         for record in records:
             if record.is_declined:
                 continue
-            if self.listeners or record.id in self._explanations:
+            if self.listeners or record.id in self._explanations:  # this process runs agents
                 self._log(record)
                 self._tell_listeners(record)
             else:
@@ -94,7 +94,7 @@ class Failures:
         self.leave(left, is_logged=False)
 
     def leave(self, records: Sequence[TaskRecord], *, is_logged: bool) -> None:
-        """Store failures for a worker to report. Never raises."""
+        """Store failures for a worker to report; with `is_logged`, it only calls the listeners. Never raises."""
         values: dict[str, Any] = {}
         for record in records:
             unreported = Unreported(task=record.id, is_logged=is_logged)
@@ -116,7 +116,7 @@ class Failures:
         keys = [entry.key for entry in self._tasks.lanes.read([FAILURES], _AT_ONCE)]
         if keys:
             self._take(keys)
-        if len(keys) < _AT_ONCE:
+        if len(keys) < _AT_ONCE:  # else the next call goes on
             self._seen = seen
 
     def _take(self, keys: list[str]) -> None:

@@ -48,6 +48,7 @@ class HiddenInputs:
 
     def own_values(self, task: Task) -> HiddenValues:
         """Return the inputs of `task` that its agent hides."""
+        # If its agent has declared nothing here, go by the agents that have its capabilities.
         keys = [task.assigned_to] if task.assigned_to in self.names else task.required_capabilities
         hidden = {name for key in keys for name in self.names.get(str(key), ())}
         return HiddenValues.among(task.inputs, hidden)

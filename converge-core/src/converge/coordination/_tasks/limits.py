@@ -1,7 +1,7 @@
 """The limits of a function, the queues in which its tasks wait, and who has a slot. No I/O.
 
 Limits are plain data: a list of dicts with `running`, `per_second`, `per`, and the `default` of that parameter.
-A control may add the digests of the values that a limit is `only` for, or that it is for all `but`.
+An operator may add the digests of the values that a limit is `only` for, or that it is for all `but`.
 
 A limit with `per` applies to each value of that parameter. The tasks with the same such values share a *queue*, whose
 name has their digests. A task leaves its queue when it gets a *slot*; `admission` gives those out.
@@ -69,7 +69,10 @@ def queues_of(function: str) -> str:
 
 
 def queue_for(function: str, limits: Limits, inputs: Mapping[str, Plain], before: str | None = None) -> str:
-    """Return the queue of a call. It keeps the values of `before`, so two versions of a function can agree on one."""
+    """Return the queue of a call.
+
+    It keeps the values of `before`, the task's present queue, so two versions of a function can agree on one.
+    """
     values = {}
     for limit in limits:
         if "per" in limit:

@@ -70,7 +70,10 @@ class Suspects:
         """Whether agents are shown no pending task, because a suspect runs alone."""
 
     def admit(self, before: TaskRecord, claimed: TaskRecord, now: float) -> TaskRecord:
-        """Return the record to store for a claim: the task is claimed, or postponed. Call `note_stored` afterwards."""
+        """Return the record to store for a claim: `claimed`, or `before` with a pause if the suspect has to wait.
+
+        Claiming a suspect begins its trial. Call `note_stored` after the write.
+        """
         agent_id = claimed.assigned_to or ""
         runs_here = agent_id in self.agents and claimed.is_assigned
         if not runs_here or claimed.is_award_only:
@@ -90,12 +93,12 @@ class Suspects:
             if not self._has_room_for(trial):
                 return _postponed(before, now)
             self.trials[claimed.id] = trial
-            if group_size == 1 and self.agents.get(agent_id):
+            if group_size == 1 and self.agents.get(agent_id):  # only if its agent will call `begin`
                 trial.record = claimed.relabelled(unbegun=claimed.attempt)
         return trial.record
 
     def note_stored(self) -> None:
-        """Note that the writes of all admitted claims have ended."""
+        """Note that the writes of all admitted claims have ended, and drop the trials of those that were not stored."""
         with self._cache.lock:
             for trial in self.trials.values():
                 trial.is_stored = True
@@ -123,14 +126,14 @@ class Suspects:
             trial.awaits_task = True
 
     def review(self) -> None:
-        """End the trials that are over. Hold the lock of the cache. Store errors propagate."""
+        """End the trials that are over, and store who is cleared. Hold the cache's lock. Store errors propagate."""
         self._drop_ended()
         self._update_exclusion()
         now = self._clock.monotonic()
         cleared = [trial.record for trial in self.trials.values() if trial.is_passed(now)]
         changes = [Change(task.id, TaskRecord.clear, (task.assigned_to, claim_id(task))) for task in cleared]
         for task, result in zip(cleared, self._writer.apply(changes), strict=True):
-            if not isinstance(result, TaskError):
+            if not isinstance(result, TaskError):  # a lost claim or a deleted task ends the trial too
                 raised(result)
             del self.trials[task.id]
 
@@ -144,6 +147,7 @@ class Suspects:
     def _drop_ended(self) -> None:
         """Drop the trials of the tasks that no agent here holds any more."""
         for task_id, trial in self.trials.copy().items():
+            # An `unconfirmed` claim, whose write has an unknown outcome, may still appear.
             is_held = task_id in self._cache.unconfirmed or self._cache.claims.holders_of(task_id)
             if trial.is_stored and not is_held:
                 del self.trials[task_id]
@@ -151,6 +155,7 @@ class Suspects:
     def _update_exclusion(self) -> None:
         """Set `keeps_others_out`, and wake the agents when they may take tasks again."""
         now = self._clock.monotonic()
+        # A suspect that awaits another task keeps nobody out, as that task may have to run here.
         alone = [trial for trial in self.trials.values() if trial.group_size == 1 and not trial.awaits_task]
         kept_others_out = self.keeps_others_out
         self.keeps_others_out = any(trial.record.is_unbegun or now < trial.began_at + QUIET_SEC for trial in alone)

@@ -3,8 +3,8 @@
 An agent publishes each function as a capability, with options such as its retries and its timeout. A submitter may not
 know those. So the claimant *offers* them, and the task *adopts* the ones that it lacks.
 
-The *journal kind* of a task names the kind of worker that has begun its journal, and any versions of the code that do
-not fit that journal. Only a matching agent can resume the task.
+The *journal kind* of a task names the kind of worker that has begun its *journal* (the stored steps of a durable
+task), and any versions of the code that do not fit it. Only a matching agent can resume the task.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TASK_DEFAULTS: Final = "task_defaults"
 
 def function_constraints(published: dict[str, Any]) -> dict[str, Any]:
     """Return those of a capability's constraints that are known to be meant for its tasks."""
-    if PARAMETERS in published:
+    if PARAMETERS in published:  # only a function publishes parameters
         return {name: published[name] for name in FUNCTION_CONSTRAINTS if name in published}
     return {**published.get(TASK_DEFAULTS, {})}
 
@@ -56,7 +56,7 @@ class Terms:
 
     def __init__(self) -> None:
         self._functions: dict[str, dict[str, dict[str, Any]]] = {}  # their constraints, by agent and name
-        self.journal_kinds: dict[str, str | None] = {}
+        self.journal_kinds: dict[str, str | None] = {}  # by agent; None if it keeps no journal
         self.accepts: dict[str, Callable[[str | None, Collection[str]], bool] | None] = {}  # for `AgentFilter`
         self._parameters: dict[str, Any] = {}  # as published, by function
         self.defaults: dict[str, Callable[[], dict[str, Plain]]] = {}
@@ -69,7 +69,7 @@ class Terms:
         """The host and the build of this process."""
         self.last_signal: str | None = None
         """What has ended the process that this one replaces, if that is known."""
-        self.version = 0
+        self.version = 0  # grows whenever an agent starts or stops
         self._offered = lru_cache(1024)(self._offer)
 
     def add(self, agent_id: str, capabilities: Iterable[Capability], journal_kind: str | None = None) -> None:
