@@ -59,7 +59,7 @@ class Body:
         self._starting: Branch | None = None
 
     def branch(self) -> Branch:
-        """Return the present branch."""
+        """Return the branch of the running asyncio task, and register that task if it is unknown."""
         if (task := this_task()) not in self.branches:  # it starts eagerly, or without the task factory
             self.branches[task] = self._starting or Branch(self.root, "task")
             task.add_done_callback(lambda _: self.branches.pop(task, None))
@@ -78,7 +78,10 @@ class Body:
         return task
 
     def rename(self, branch: Branch, name: str) -> None:
-        """Give `branch` the name of a sibling, whose calls it makes: they were started in another order."""
+        """Give `branch` the name of a sibling, whose calls it makes: they were started in another order.
+
+        The two swap names. A name that is no sibling's changes nothing.
+        """
         if not name or branch is self.root:
             return
         is_sibling = name.rpartition("/")[0] == branch.name.rpartition("/")[0]
@@ -89,7 +92,10 @@ class Body:
             branch.name = name
 
     async def suspend(self, until: Awaitable[_T], why: Wait | Call | None = None) -> _T:
-        """Await something that only the journal can bring about."""
+        """Await something that only the journal can bring about.
+
+        With `why`, the `Run` that watches the body is woken, and may park it.
+        """
         task = this_task()
         self.suspended[task] = why
         if why is not None:
@@ -110,7 +116,10 @@ class Body:
         return not all(self._rests(task) for task in earlier)
 
     def _rests(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether `task` is suspended, and no reader is about to wake it."""
+        """Return whether `task` is suspended, and no reader is about to wake it.
+
+        A *reader* is an asyncio task that watches for the end of a wait. Cancelling it wakes `task` too.
+        """
         if task not in self.suspended:
             return False
         readers = (by_task[task] for by_task in self.readers.values() if task in by_task)

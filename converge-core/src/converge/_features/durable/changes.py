@@ -34,7 +34,10 @@ class Changes:
         self._unasked = {slot: bool(mark["is"]) for slot, mark in marks.items() if slot.startswith(CHANGED)}
 
     def answer(self, name: str, branch: Branch) -> tuple[str, bool]:
-        """Return the slot of this occurrence, and whether no code from before the change has gone past it."""
+        """Return the slot of this occurrence, and whether no code from before the change has gone past it.
+
+        Each call counts as one occurrence, and a recorded answer is given only once.
+        """
         prefix = f"{CHANGED}{digest(name)[:12]}:"
         slot = f"{prefix}{branch.name}:{branch.count(prefix)}"
         if slot in self._unasked:

@@ -95,7 +95,7 @@ class Compensating(Run):
             if (last := cleanup or subtask).is_open:
                 await writer.on_store(writer.tasks._dependents.add, "wake", [(last.id, self._attempt.task.id)])
                 raise Parked(math.inf, f"the end of task {last.id}")
-        if cleanup is None:
+        if cleanup is None:  # a cleanup would have waited for the running steps itself
             lease_left = lease_end(subtask) - time.time()
             if lease_left > 0:
                 raise Parked(lease_left, f"the lease of task {subtask.id}, which was stopped while it ran")
@@ -103,9 +103,13 @@ class Compensating(Run):
 
 
 def _read_subtask(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
-    """Return the latest copy of a subtask, and its cleanup."""
+    """Return the latest copy of a subtask, and its cleanup, if any.
+
+    The *latest copy* is its last retry, which has an id of its own, or else the subtask itself; None if it is gone. If
+    that has failed or was cancelled, this first submits the cleanup that it still needs.
+    """
     subtask = tasks._tasks.latest_copy(task_id)
     if subtask is None or not subtask.has_failed:
         return subtask, None
-    tasks._dependents.settle([subtask.id])  # which submits its cleanup, if it needs one
+    tasks._dependents.settle([subtask.id])  # applies what has to follow its end
     return subtask, tasks._tasks.latest_cleanup(subtask.id)

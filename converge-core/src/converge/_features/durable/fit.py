@@ -94,6 +94,7 @@ def _with_lost_functions(misfit: Misfit | None, agent: Agent, log: JournalLog) -
     for entry in log.calls.values():
         if entry.get("declared") and not agent._declares(entry["name"]):
             is_unchecked = misfit is not None or entry.get("loose")
+            # It was taken back, or `converge retry --changed` has accepted the difference.
             is_excused = entry.get("undone") or entry.get("compensated") or entry.get("accepted")
             if is_unchecked and not is_excused:
                 names.add(entry["name"])
@@ -139,7 +140,7 @@ class _DryReplay(Recording):
     def identify(self, request: Request) -> Call:
         """Also catch a new call that the body does not wait for: it would take effect where the task has been."""
         call = super().identify(request)
-        is_new = call.slot not in self.entries and call.kind != "approval"
+        is_new = call.slot not in self.entries and call.kind != "approval"  # rules outside the code decide on approvals
         if is_new and self._changes.has_passed(call.branch):
             required = (fact for fact in self.facts.unreached() if fact.binds)
             in_line = (fact for fact in required if call.branch.is_in_line_with(fact.entry.get("branch", "")))
@@ -166,7 +167,7 @@ class _DryReplay(Recording):
         return await super().result(call, perform, error_of, fetch)
 
     async def admit(self, call: Call) -> None:
-        """Never return: the dry run ends with the recorded facts, which is when the gate would open."""
+        """Never return: a call may take effect only after the recorded facts, and the dry run ends with them."""
         if (missed := self._overtaken.get(call.slot)) is not None:
             self.fail(Misfit.of_call(missed.entry, self.failures.begun(call)))
         await self.suspend(self.order.gate(call))
@@ -180,6 +181,7 @@ class _DryReplay(Recording):
         return done
 
     def _site(self, branch: Branch) -> Site | None:
+        """Return where the code makes a call, but only in a cleanup, which has to recognise `finally` blocks."""
         return None if self.cleanup is None else super()._site(branch)  # reading the stack is slow
 
 

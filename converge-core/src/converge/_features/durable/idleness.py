@@ -78,7 +78,7 @@ def is_idle(
     branches = branches_of(replay) | {task for task in known if not task.done()}
     for task in branches:
         waiter = getattr(task, "_fut_waiter", None)
-        if waiter is None or waiter.done():
+        if waiter is None or waiter.done():  # it runs, or is about to
             return False
         is_waiting = task in waiting or _is_join(waiter, branches) or _only_waits(task, branches, is_own_file)
         if not is_waiting:
@@ -106,7 +106,7 @@ def _only_waits(task: asyncio.Task[Any], branches: Container[object], is_own_fil
 
     name = innermost.f_code.co_qualname
     variables = innermost.f_locals
-    if name in ("_wait", "wait_for"):
+    if name in ("_wait", "wait_for"):  # `_wait` is the inside of `asyncio.wait`
         awaited = variables["fs"] if name == "_wait" else [variables["fut"]]
         return all(future.done() or _is_join(future, branches) for future in awaited)
     if name in _PRIMITIVES:

@@ -156,7 +156,7 @@ class Order:
             turn.add_done_callback(lambda _: self._fire(timer), context=outside_replay())
             kind = "step" if timer.timeout.is_sleep else "timeout"  # like a step, a sleep does not wait for other waits
             self._held.add_fresh(time.time(), timer.timeout.slot, kind, turn)
-        elif head.age is None:
+        elif head.age is None:  # version 0.2 has recorded no timers
             self._fire(timer)
         else:
             self._late.append(timer)
@@ -254,6 +254,7 @@ class Order:
                 return True
         if held.fresh:
             first = held.fresh[0]
+            # A turn that is done was cancelled.
             is_next = waited >= _LOOK_SEC or first.turn.done() or self._is_earliest(first)
             return is_next and finish([heapq.heappop(held.fresh).turn])
 
@@ -275,7 +276,7 @@ class Order:
 
     def _is_earliest(self, fresh: Fresh) -> bool:
         """Return whether no other wait can have ended before this one. If that is not known, have them read again."""
-        if fresh.kind == "step" or fresh.due < 0:
+        if fresh.kind == "step" or fresh.due < 0:  # a step is no wait; negative: the body has seen it before
             return True
         for kind, readers in self._body.readers.items():
             are_both_subtasks = kind == fresh.kind == "task"  # those are noticed in the order of their ends
@@ -322,7 +323,11 @@ class Order:
         return self._help_if_stalled(head, waited)
 
     def _help_if_stalled(self, head: Fact, waited: float) -> bool:
-        """Step in if the body is stuck, or has been busy for too long. Return whether anything has gone on."""
+        """Step in if the body is stuck, or has been busy for too long. Return whether anything has gone on.
+
+        `waited` is the seconds without progress. Unchanged code has a time limit for each fact, and other code has one
+        limit for all its delays together.
+        """
         is_same = self._is_same_code(head)
         is_patience_over = waited > _SAME_CODE_PATIENCE_SEC if is_same else self._overdue > _PATIENCE_SEC
         is_late = self._is_overdue(head) and is_patience_over
@@ -367,7 +372,7 @@ class Order:
 
     def _timer_for(self, head: Fact) -> Timer | None:
         """Return the pending timer whose firing is the head, if there is one."""
-        if head.entry.get("kind") not in ("timeout", "pause"):
+        if head.entry.get("kind") not in ("timeout", "pause"):  # a "pause" is an `asyncio.sleep`
             return None
         timeouts = self._body.timers.timeouts()
         return next((timer for timer, timeout in timeouts.items() if timeout.slot == head.slot), None)
@@ -408,6 +413,7 @@ class Order:
         if head.entry.get("after_failure") and (has_moved := self._retry_failed(head)) is not None:
             return has_moved
 
+        # A branch that awaits something else gets a moment, as a thread may be about to wake it.
         if waited > REFUSAL_SEC or not self._body.may_be_woken(head.entry.get("branch", "")):
             assert self._misfit is not None  # it is not closed
             self._fail(self._misfit(head))
@@ -417,7 +423,8 @@ class Order:
     def _retry_failed(self, head: Fact) -> bool | None:
         """Let failed calls run again before the head, which may need a lock that their failure had freed.
 
-        Returns whether anything has gone on, or None if no failed call is in the way.
+        Returns whether anything has gone on, or None if no failed call is in the way. A dry run may run no call, so
+        it skips the head instead.
         """
         held = self._held
         facts = self._facts
@@ -436,10 +443,10 @@ class Order:
         return False if self._is_resting else None
 
     def _rename_timeout(self, head: Fact) -> bool:
-        """Give the slot of the head, a recorded timeout, to the innermost timeout of its branch. Return if there is
-        one.
+        """Give the slot of the head, a recorded timeout, to the innermost timeout of its branch, if there is one.
 
         The slot of a timeout depends on the text of its statement, which a deploy may have edited.
+        Returns whether a timeout was renamed.
         """
         for timer, timeout in reversed(self._body.timers.timeouts().items()):
             # `others` has the statements of the timeouts that were pending when the recorded one fired.

@@ -107,7 +107,10 @@ class OtherTasks:
             replay.start(perform())
 
     async def tell(self, effect_id: str, effect: Callable[[], Awaitable[object]]) -> None:
-        """Await a repeatable effect on another task, such as an event, unless its outcome is recorded."""
+        """Await a repeatable effect on another task, such as an event, unless its outcome is recorded.
+
+        If version 0.4 has sent it without a record, it is no error that the other task is gone.
+        """
         replay = self._replay
         slot = self._slot_for(effect_id, _always)
 
@@ -127,7 +130,10 @@ class OtherTasks:
     async def ask(
         self, effect_id: str, ask: Callable[[], Awaitable[Plain]], is_final: Callable[[Plain], bool]
     ) -> Plain:
-        """Return the reply to a repeatable question. The body keeps its worker meanwhile."""
+        """Return the reply to a repeatable question. The body keeps its worker meanwhile.
+
+        `is_final` says whether a reply holds for good, so that a retry need not ask again.
+        """
         replay = self._replay
 
         async def perform() -> Plain:
@@ -155,7 +161,7 @@ class OtherTasks:
         """
         changes: dict[str, Entry] = {}
         for slot, calls_before, is_final in self._dealings:
-            if calls_before < binding_calls:
+            if calls_before < binding_calls:  # a later call, which the retry has to repeat, may depend on it
                 continue
             changes |= {mark: {TURN: None} for mark in (slot, slot + _BEGUN) if mark in self._replay.marks}
             outcome = self._recorded(slot)
@@ -255,7 +261,10 @@ class OtherTasks:
         await self._replay.writer.flush()
 
     async def _wait_for_cancel(self) -> None:
-        """In a cleanup, stay where the task was, although the wait may be over by now."""
+        """In a cleanup, stay where the task was, although the wait may be over by now.
+
+        A *cleanup* replays a cancelled task, and cancels its body where the recorded facts end.
+        """
         cleanup = self._replay.cleanup
         if cleanup is not None and self._replay.is_strict and self._replay.facts.head is None:
             await self._replay.suspend(cleanup.has_cancelled.wait())
@@ -264,7 +273,7 @@ class OtherTasks:
         """End a dry run that would have to wait for another task before it gets to the facts that are left."""
         replay = self._replay
         if replay.is_dry:
-            await replay.admit(Call("", "event", "", False, replay.body.branch(), None))
+            await replay.admit(Call("", "event", "", False, replay.body.branch(), None))  # never returns in a dry run
 
 
 def _always(_value: Plain) -> bool:

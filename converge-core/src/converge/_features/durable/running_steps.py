@@ -75,7 +75,10 @@ class RunningSteps:
             raise
 
     async def wait_for_threads(self, writer: JournalWriter) -> None:
-        """Before an undo in the body: wait for the steps that a timeout has left running."""
+        """Before an undo in the body: wait for the steps that a timeout has left running.
+
+        A thread that is one lease past its own timeout counts as hung, and is not waited for.
+        """
         for thread in [*self._abandoned]:
             while not thread.has_ended and time.time() < thread.timeout_at + _lease_sec(writer):  # noqa: ASYNC110  # rare
                 await asyncio.sleep(_POLL_SEC)
@@ -92,7 +95,10 @@ class RunningSteps:
         return is_needed
 
     def report_in_background(self, writer: JournalWriter) -> None:
-        """After `note_end` and the last page, keep the mark up to date, and then wake the cleanup."""
+        """After `note_end` and the last page, keep the mark up to date, and then wake the cleanup.
+
+        That is needed only if the task was taken from this attempt, or if steps still run (`until`).
+        """
         if writer.attempt.is_lost or writer.log.marks[_RUNNING]["until"] is not None:
             self._reporting = asyncio.create_task(self._report(writer), context=outside_replay())
 

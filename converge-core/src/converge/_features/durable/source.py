@@ -70,9 +70,9 @@ class Site(NamedTuple):
 
 @lru_cache(4_096)
 def site_of(project: str, stack: Stack) -> Site:
-    """Return the site with this stack."""
+    """Return the site with this stack, in the version `project`. Of a deep stack it keeps `_MAX_DEPTH` frames."""
     arms = [arm for frame in stack for arm in frame.function.choices_at(frame.position).values()]  # the outermost first
-    is_chosen = any(arm >= 0 for arm in arms)
+    is_chosen = any(arm >= 0 for arm in arms)  # the body of a loop or a `try` is negative
     is_in_finally = any(frame.function.is_in_finally(frame.position) for frame in stack)
     is_repeated = LOOP in arms
     is_chosen_again = is_repeated and any(arm >= 0 for arm in arms[arms.index(LOOP) :])

@@ -38,10 +38,10 @@ class StateWriter:
     def replace(self, value: Plain) -> None:
         """Begin to store `value`. A replay skips its values, or readers would see the state go back."""
         replay = self._replay
-        if replay.is_dry:
+        if replay.is_dry:  # it only checks that the code fits the journal
             return
         self._value = value
-        self._was_skipped = replay.facts.head is not None
+        self._was_skipped = replay.facts.head is not None  # the replay has not caught up yet
         if self._was_skipped:
             replay.facts.on_end = self.catch_up
         else:

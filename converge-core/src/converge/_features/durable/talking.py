@@ -90,7 +90,7 @@ async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction,
 def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object]:
     """Return the function with the arguments of a question. Raises `TypeError` if they do not fit."""
     given = question["arguments"]
-    digits = question["digits"] or {}
+    digits = question["digits"] or {}  # the exact decimals that the floats in the arguments have lost
 
     def restored(parameter: str, data: Plain, place: str) -> object:
         """Convert an argument to the type of its parameter. `place` is its name or index in the question."""
@@ -107,7 +107,7 @@ def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object
     typed._signature.bind(*given)
     named = enumerate(zip(typed._positional, given, strict=False))
     arguments = [restored(name, data, str(place)) for place, (name, data) in named]
-    if typed._rest is not None:
+    if typed._rest is not None:  # the name of its `*args`
         rest = [plain_part(data) for data in given[len(arguments) :]]
         arguments += typed._type_of(typed._rest, {}).from_plain(rest)
     return partial(typed.function, *arguments)
@@ -133,7 +133,11 @@ async def _reply_of(typed: TypedFunction, call: Callable[[], object]) -> Reply:
 
 
 def _send_reply(replay: Replay, wait: Call, name: str, key: str, reply: Reply) -> None:
-    """Store the reply beside the body, which may end or cancel this branch because of the question."""
+    """Store the reply beside the body, which may end or cancel this branch because of the question.
+
+    If an earlier attempt has accepted the question and this one does not, or the reverse, the attempt ends with
+    a `Misfit` instead.
+    """
     status = reply["status"]
     earlier = replay.entries[wait.slot].get("reply")
     # The caller relies on the first reply. Only a failure may be made good.

@@ -135,8 +135,8 @@ def _check_target(call: Call, undo: Call, entries: Mapping[str, Entry]) -> None:
 
     entry = entries[call.slot]
     undo_entry = entries[undo.slot]
-    seen_place = entry.get("seen")
-    undo_place = undo_entry.get("place")
+    seen_place = entry.get("seen")  # in the recorded order: where its outcome was seen
+    undo_place = undo_entry.get("place")  # and where the undo was called
     was_seen_first = seen_place and undo_place and seen_place < undo_place
     if was_seen_first or entry.get("cancelled"):
         return

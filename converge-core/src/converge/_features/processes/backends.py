@@ -86,6 +86,7 @@ class SpawnBackend:
         self._reapers = [reaper for reaper in self._reapers if reaper.poll() is None]
         portable = "--portable=" + ",".join(map(str, descriptors))
         grace_sec = "0"
+        # `-I -S`: Python ignores the environment and site-packages.
         reaper_command = [sys.executable, "-I", "-S", _reaper.__file__, portable, str(lifeline), grace_sec]
         worker_command = _python("serving", options, *descriptors)
         self._reapers.append(_launch(reaper_command + worker_command, [lifeline, *descriptors]))

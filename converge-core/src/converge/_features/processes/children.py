@@ -77,7 +77,7 @@ async def open_process(
             yield reaper.stdout, reaper.stdin
         finally:
             try:
-                if exit_grace_sec or reaper.stdout.at_eof():
+                if exit_grace_sec or reaper.stdout.at_eof():  # after the end of its output, it is probably exiting
                     reaper.stdin.close()
                     await asyncio.wait([watching], timeout=exit_grace_sec or _EXIT_SEC)
             finally:
@@ -92,7 +92,7 @@ def run_while(command: Sequence[str], condition: Callable[[], bool], *, env: Map
     `condition` hangs or this process is suspended for `stall_sec` (1 to 255), the command is stopped at that moment,
     and `TimeoutError` is raised afterwards.
     """
-    if not 1 <= stall_sec <= 255:
+    if not 1 <= stall_sec <= 255:  # a heartbeat is one byte
         raise ValueError(f"stall_sec must be from 1 to 255, not {stall_sec!r}")
     with closing(_Lifeline(command, _TERM_GRACE_SEC)) as lifeline:
         with lifeline.far_end:

@@ -39,7 +39,7 @@ def main(control: int) -> None:
     adopt_orphans()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # it ends with its runtime, and its workers with it
-    gc.freeze()
+    gc.freeze()  # or collections in the workers would copy the memory that they share
     _Guard(socket.socket(fileno=control)).run()
 
 
@@ -118,7 +118,7 @@ class _Guard:
         except BaseException:  # noqa: BLE001  # no code of the guard may run in this process
             sys.excepthook(*sys.exc_info())
         finally:
-            os._exit(70)
+            os._exit(70)  # EX_SOFTWARE
 
     def _reap(self) -> None:
         """Clean up after the workers that have ended by themselves."""

@@ -87,7 +87,7 @@ class LogSender(logging.Handler):
         if call is not None and call.task_id is not None:
             fields.setdefault("task_id", call.task_id)
         traceparent = None if call is None else call.traceparent
-        attempt = None if call is None else (call.task_id, call.epoch)
+        attempt = None if call is None else (call.task_id, call.epoch)  # the epoch is the number of the attempt
         data = json.dumps([fields, traceparent or "", attempt]).encode()
 
         size = select.PIPE_BUF - _HEADER.size

@@ -99,7 +99,7 @@ class ToolPool:
                     await self.release(worker)
             except NotStarted as error:
                 _log.info("a call moves to another process: %s", error)
-                is_new_process = worker is None or not worker.idle_since
+                is_new_process = worker is None or not worker.idle_since  # 0 until it is first released
                 if is_new_process:
                     if failures == len(_START_PAUSES_SEC):
                         raise
@@ -173,7 +173,7 @@ class ToolPool:
         """Start a process with `limits`, and the backend if this is the first. Raises `NotStarted`."""
         name = self._settings.backend or ("fork" if sys.platform == "linux" else "spawn")
         if self._backend is None:
-            check_main_guard()
+            check_main_guard()  # raises if a process that only imports the program gets here
             self._backend = ForkBackend() if name == "fork" else SpawnBackend()
         settings = evolve(self._settings, backend=name)
         options = json.dumps([asdict(limits), asdict(settings)])

@@ -39,8 +39,8 @@ def main(lifeline: int, grace_sec: float, command: list[str], handed: Sequence[i
     """Run `command` with the standard streams and the environment of this process.
 
     The command inherits the `handed` descriptors. With `adopts`, this process becomes the parent of the command's
-    *orphans*, the descendants whose own parent has ended, and kills them at the end. Returns the exit code of the
-    script.
+    *orphans*, the descendants whose own parent has ended, and kills them at the end.
+    Returns the exit code of the script.
     """
     signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
@@ -114,7 +114,10 @@ def signal_group(group: int, number: signal.Signals) -> None:
 
 
 def end_orphans(workers: Container[int] = ()) -> None:
-    """Kill all children except `workers`, repeating for newly adopted ones until none is left."""
+    """Kill all children except `workers`, repeating for newly adopted ones until none is left.
+
+    It gives up after `_ORPHANS_TIMEOUT_SEC`.
+    """
     deadline = time.monotonic() + _ORPHANS_TIMEOUT_SEC
     while time.monotonic() < deadline:
         orphans = [pid for pid in child_processes() if pid not in workers]
@@ -122,7 +125,7 @@ def end_orphans(workers: Container[int] = ()) -> None:
             return
         for pid in orphans:
             with suppress(ProcessLookupError, PermissionError):
-                if os.getpgid(pid) == pid:
+                if os.getpgid(pid) == pid:  # it leads a process group
                     os.killpg(pid, signal.SIGKILL)
                 os.kill(pid, signal.SIGKILL)
         for pid in orphans:

@@ -66,7 +66,7 @@ def main(options: str, channel: int, log: int, flags: int, tickets: int) -> NoRe
     except BaseException:  # noqa: BLE001  # no code of the guard may run in this process
         sys.excepthook(*sys.exc_info())
     finally:
-        os._exit(70)
+        os._exit(70)  # EX_SOFTWARE
 
 
 class _Server:
