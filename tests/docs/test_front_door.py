@@ -7,7 +7,8 @@ import runpy
 import pytest
 
 from converge.app import AgentFunction, App, Handle, TaskFunction
-from converge.app._added_agents import _ENTRY_KEYS, AppAgent
+from converge.app._added_agents import AppAgent
+from converge.app._class_agent import _ENTRY_KEYS
 from converge.app._options import ATTEMPT_OPTIONS, AgentOptions, CallOptions, GrantOptions
 from converge.coordination._task_options import TaskOptions
 from converge.extensions.llm import LLMAgent
