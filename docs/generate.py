@@ -184,7 +184,10 @@ def _module(module: str, exporters: dict[int, list[str]]) -> Iterator[str]:
                 "inherited-members": has_private_base and not issubclass(value, Exception),
                 "show-inheritance": not has_private_base and value.__bases__ != (object,),
             }
-            yield f".. autoclass:: {name}" + "".join(f"\n   :{flag}:" for flag, is_set in flags.items() if is_set)
+            # Sphinx reads defaults from the source, and fails on a signature that is computed.
+            signature = inspect.signature(value) if hasattr(value.__init__, "__signature__") else ""
+            options = "".join(f"\n   :{flag}:" for flag, is_set in flags.items() if is_set)
+            yield f".. autoclass:: {name}{signature}{options}"
         else:
             yield f".. autofunction:: {name}"
     if elsewhere:
