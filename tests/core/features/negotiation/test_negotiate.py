@@ -3,8 +3,9 @@
 import asyncio
 import json
 import random
+import time
 from dataclasses import dataclass
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pydantic
@@ -107,6 +108,24 @@ async def test_it_says_why_there_is_no_deal(converge_sandbox, options, reason):
         table = await buy.submit()
     assert table.agreed is None
     assert reason in table.reason
+
+
+@pytest.mark.parametrize(("own", "ends_after"), [(20, 20), (500, 100)])
+@pytest.mark.parametrize("is_date", [False, True])
+async def test_the_earlier_of_a_partys_deadline_and_the_timeout_applies(converge_sandbox, own, ends_after, is_date):
+    app = App()
+
+    @app.task
+    async def slow(table: Table[Terms]) -> Turn[Terms]:
+        await asyncio.Future()
+
+    other = app.add("other", Agreeable)
+    async with app:
+        began = time.time()
+        deadline = datetime.fromtimestamp(began + own, UTC) if is_date else own
+        table = await negotiate("a desk", Terms, [slow.options(deadline=deadline), other], timeout=100)
+        assert time.time() - began == pytest.approx(ends_after, abs=10)
+    assert "slow did not answer" in table.reason
 
 
 class Agreeable(Member):

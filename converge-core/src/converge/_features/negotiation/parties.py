@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import inspect
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast
 
 from converge._features.negotiation.minutes import MAX_TEXT, TURN_STEP, Minute
@@ -13,11 +15,10 @@ from converge._features.negotiation.prompt import request_for, sentence
 from converge._features.negotiation.turn import Turn
 from converge.app import TaskFunction, current_journal
 from converge.app._added_agents import AppAgent, PluginAgent
+from converge.app._options import seconds_of
 from converge.core._typed_values import ValueType, as_plain
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from converge._features.negotiation.table import Table
     from converge.app import Handle
     from converge.core.plain import Plain
@@ -71,7 +72,9 @@ class Party(Generic[T]):
         return Answer(Turn("leave"), handle.id, problem)
 
     def _submit(self, table: Table[T], refusals: list[str], deadline: datetime | None) -> Handle[Any]:
-        agent = self._agent if deadline is None else self._agent.options(deadline=deadline)
+        agent = self._agent
+        if deadline is not None and not self._has_deadline_before(deadline):
+            agent = agent.options(deadline=deadline)
         if isinstance(agent, TaskFunction):
             return agent.submit(table)
         typed = agent.returning(self._turn_hint)
@@ -79,6 +82,15 @@ class Party(Generic[T]):
             return typed.submit("negotiate", table=table)
         objective, inputs = request_for(table, refusals)
         return typed.submit(objective, **inputs)
+
+    def _has_deadline_before(self, deadline: datetime) -> bool:
+        """Return whether the party's own `options(deadline=…)` would end a turn that begins now even earlier."""
+        own = self._agent._options.get("deadline")
+        if own is None:
+            return False
+        if isinstance(own, datetime):
+            return own < deadline
+        return time.time() + seconds_of(own, "deadline") < deadline.timestamp()
 
     def _as_turn(self, result: object) -> Turn[T]:
         """Check the type, which a function may have declared otherwise, or not at all."""
