@@ -2,8 +2,10 @@
 
 import json
 import os
+import shlex
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -115,6 +117,36 @@ def test_the_doctor_imports_the_app_and_names_what_is_wrong(converge, project, s
     Path("converge.toml").write_text(f"[run]\n{setting}")
     (problem,) = [each for each in json.loads(converge("doctor", "--json").out) if each["status"] == "problem"]
     assert error in problem["text"]
+
+
+@pytest.mark.parametrize("options", [[], ["--chat"]])
+def test_agents_md_leads_to_the_skill(converge, options):
+    assert converge("init", *options).code == 0
+    (command,) = [line for line in Path("AGENTS.md").read_text().splitlines() if line.startswith("    python ")]
+    path = subprocess.check_output([sys.executable, *shlex.split(command)[1:]], text=True)
+    assert "name: converge" in Path(path.strip()).read_text()
+
+
+@pytest.mark.parametrize("options", [[], ["--chat"]])
+def test_an_existing_agents_md_stays(converge, options):
+    Path("AGENTS.md").write_text("Ours.")
+    assert converge("init", *options).code == 0
+    assert Path("AGENTS.md").read_text() == "Ours."
+
+
+def test_a_chat_overwrites_no_file(converge):
+    Path("web.py").touch()
+    assert "web.py already exists" in converge("init", "--chat").err
+    assert not Path("converge.toml").exists()
+
+
+def test_a_chat_says_what_to_install(converge, monkeypatch):
+    assert "pip install" not in converge("init", "--chat", "first").out
+    find = metadata.distributions
+    monkeypatch.setattr(metadata, "distributions", lambda **by: [] if by == {"name": "converge-chat"} else find(**by))
+    said = converge("init", "--chat", "second").out
+    assert "Not installed: converge-chat." in said
+    assert "pip install ./converge-core ./converge-storage-sqlite ./converge-llm ./converge-chat" in said
 
 
 def test_the_doctor_accepts_a_new_project(converge, project):

@@ -36,6 +36,17 @@ class Held(TypingProvider):
 
 wifi_model = Held(wifi)
 """
+DEPLOYED = """
+from converge.chat import ChatUser, chat_api
+from fastapi import FastAPI
+from support import app, triage
+
+def login(request):
+    return ChatUser("ann", inputs={"customer": "Ann"})
+
+web = FastAPI()
+web.mount("/help", chat_api(app, triage, user=login, page=True))
+"""
 
 
 def copy_to(parent):
@@ -204,12 +215,13 @@ def test_the_text_of_a_real_model_stays_text(browser, tmp_path):
 def test_as_a_service_the_page_outlives_its_web_server(browser, tmp_path):
     folder = copy_to(tmp_path)
     (folder / "hold").touch()
+    (folder / "deployed.py").write_text(DEPLOYED)
     worker = running("-m", "converge.cli", "run", "support.py", cwd=folder)
     with socket.create_server(("127.0.0.1", 0)) as listener, worker:
-        command = ["-m", "uvicorn", "support_web:web", "--fd", str(listener.fileno())]
+        command = ["-m", "uvicorn", "deployed:web", "--fd", str(listener.fileno())]
         with running(*command, cwd=folder, pass_fds=[listener.fileno()]):
-            visit(browser, f"http://127.0.0.1:{listener.getsockname()[1]}")
-            suggest(browser, "wifi")
+            visit(browser, f"http://127.0.0.1:{listener.getsockname()[1]}/help")
+            say(browser, "My wifi is down.")
             browser.see("Pull its")
         browser.see("Trying again")
         (folder / "hold").unlink()
@@ -229,5 +241,5 @@ def test_as_a_service_the_page_outlives_its_web_server(browser, tmp_path):
 )
 def test_the_sample_login_works_only_on_loopback(url, headers, status):
     with closing(HTTPConnection(urlsplit(url).netloc)) as connection:
-        connection.request("GET", "/api/chat/1", headers=headers)
+        connection.request("GET", "/chat/1", headers=headers)
         assert connection.getresponse().status == status

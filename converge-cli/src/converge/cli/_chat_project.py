@@ -1,0 +1,158 @@
+"""The Python files that `converge init --chat` writes."""
+
+_DESK = '''\
+"""The agent and its tools. `web.py` says who may use them, and within which limits."""
+
+import os
+
+from converge.app import App, current_call, tool
+from converge.extensions.llm import LLMAgent
+
+from stand_in import stand_in
+
+MODEL = os.environ.get("DESK_MODEL")  # such as "openai:gpt-5.4-mini"
+
+app = App()
+
+
+@tool
+async def refund(euros: int) -> str:
+    """Pay the customer back."""
+    # A call that a crash interrupts runs again, so give your payment service `current_call().once_key`.
+    return f"paid {euros} euros to {current_call().user}"
+
+
+@tool(approval=True)
+async def cancel_order(order: int) -> str:
+    """Cancel an order. The page asks the customer to confirm."""
+    # The model chooses `order`, but never the user. So look only among that user's orders.
+    return f"cancelled order {order} for {current_call().user}"
+
+
+desk = app.add(
+    "desk",
+    LLMAgent,
+    MODEL or stand_in,
+    "You serve the customers of a shop. Answer briefly, in plain text without Markdown.",
+    tools=[refund, cancel_order],
+    concurrency=50,  # chats at a time, in each worker
+)
+'''
+
+_STAND_IN = '''\
+"""Stands in for a model while DESK_MODEL is not set. It goes by keywords, and needs no key."""
+
+import json
+import re
+
+from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
+
+HELP = (
+    "I am a stand-in for a model, and know only two requests, with whole numbers. "
+    'Try "refund 30", "refund 900" or "cancel order 7". For a real model, set DESK_MODEL.'
+)
+
+
+def reply(messages):
+    last = messages[-1]
+    if last.role == "tool":
+        return report(last.content)
+    text = last.content.lower()
+    numbers = [int(word) for word in re.findall(r"-?\\d+(?:[.,]\\d+)*", text) if word.isdecimal()]
+    if numbers and "cancel" in text:
+        return Reply("", (ToolCall("1", "cancel_order", {"order": numbers[0]}),))
+    if numbers and "refund" in text:
+        return Reply("", (ToolCall("1", "refund", {"euros": numbers[0]}),))
+    return HELP
+
+
+def report(content):
+    result = json.loads(content)
+    if isinstance(result, dict) and "error" in result:
+        return f"(Stand-in model) Not done: {result['error']}."
+    return f"(Stand-in model) Done: {result}."
+
+
+stand_in = ScriptedProvider(reply)
+'''
+
+_WEB = '''\
+"""The chat page, and its login.
+
+On your machine:  python web.py
+In a deployment:  converge run
+                  uvicorn web:create_web --factory --timeout-graceful-shutdown 5
+"""
+
+from converge.chat import ChatUser, chat_api, try_chat
+
+from desk import app, desk
+
+# What the model may do for one customer. Converge enforces it, whatever the model is told. List each new tool here.
+MAY = {"cancel_order": {}, "refund": {"euros": {"max": 50, "total": 80, "per": 86400}}}
+# The calls that customers approve themselves. Other approvals wait for your staff: `converge approvals list`.
+MAY_APPROVE = ["cancel_order"]
+
+
+def customer(name: str) -> ChatUser:
+    return ChatUser(name, may=MAY)
+
+
+# The sample login: everybody on this machine is Ann. A deployment refuses to start with it. Replace it with:
+#
+#     def login(request):
+#         name = ...  # look up the session in request.cookies
+#         return customer(name) if name else None
+login = customer("ann")
+
+
+def create_web():
+    return chat_api(app, desk, user=login, may_approve=MAY_APPROVE, page=True)
+
+
+if __name__ == "__main__":
+    try_chat(app, desk, user=login, may_approve=MAY_APPROVE)
+'''
+
+_CONFTEST = '''\
+"""The tests use the stand-in, even if your shell names a real model."""
+
+import os
+
+os.environ.pop("DESK_MODEL", None)
+'''
+
+_TEST = '''\
+"""Run with `pytest`. With `converge_sandbox`, the app has an empty store in memory, and waiting takes no time."""
+
+import asyncio
+
+from converge.coordination.approvals import Approvals
+
+from desk import app, desk
+from web import MAY
+
+
+def chat_of(name):
+    return desk.options(session=name, user=name, may=MAY)
+
+
+async def test_each_customer_has_a_limit_on_refunds(converge_sandbox):
+    async with app:
+        assert "from 0 to 50" in await chat_of("ann").ask("Refund 900 euros.")
+        assert "paid 50 euros to ann" in await chat_of("ann").ask("Refund 50 euros.")
+        assert "30 is left" in await chat_of("ann").ask("Refund 50 more.")
+        assert "paid 50 euros to bob" in await chat_of("bob").ask("Refund 50 euros.")
+
+
+async def test_a_cancellation_waits_for_an_approval(converge_sandbox):
+    async with app:
+        answer = await chat_of("ann").submit("Cancel order 7.").stored()
+        await asyncio.sleep(1)  # lets the agent come to its request
+        approvals = Approvals(app.tasks.store)
+        (request,) = approvals.waiting()
+        approvals.approve(request.id, by="ann")
+        assert "cancelled order 7 for ann" in await answer
+'''
+
+FILES = {"desk.py": _DESK, "stand_in.py": _STAND_IN, "web.py": _WEB, "conftest.py": _CONFTEST, "test_desk.py": _TEST}
