@@ -23,6 +23,11 @@ SHARED_LEVELS = (
     "converge/network",
     "converge/network/transport",
 )
+SKILL = {
+    f"converge/.agents/skills/converge/{name}.md"
+    for name in ("SKILL", "references/agents", "references/schedules", "references/workflows")
+}
+"""Where tools look for the skill of a library. No import can name that folder."""
 DRIVERS = {
     "converge.stores": {"file", "memory", "sqlite"},
     "converge.transports": {"local"},
@@ -61,7 +66,7 @@ def test_no_wheel_has_an_init_at_a_shared_level(one: Built) -> None:
 
 
 def test_every_folder_below_the_shared_levels_is_a_regular_package(one: Built) -> None:
-    folders = {str(PurePosixPath(path).parent) for path in one.wheel.paths} - set(SHARED_LEVELS)
+    folders = {str(PurePosixPath(path).parent) for path in one.wheel.paths - SKILL} - set(SHARED_LEVELS)
     assert {folder for folder in folders if f"{folder}/__init__.py" not in one.wheel.paths} == set()
 
 
@@ -84,6 +89,10 @@ def test_a_wheel_carries_the_modules_of_its_tree_and_nothing_else(one: Built) ->
     assets = {f"converge/dashboard/{name}" for name in names if "converge/dashboard/__init__.py" in modules}
     if one.name == "converge-cli":
         assets = {f"converge/cli/_templates/{name}.toml" for name in ("package", *GROUPS)}
+    if one.name == "converge-chat":
+        assets = {f"converge/chat/_static/{name}" for name in ("chat.js", "index.html", "page.js", "style.css")}
+    if one.name == "converge-core":
+        assets = SKILL
     assert one.wheel.paths == modules | markers | assets
     assert modules
 
