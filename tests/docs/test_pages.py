@@ -14,6 +14,10 @@ DOCS = ROOT / "docs"
 GUIDES = sorted({*DOCS.glob("*.md"), *DOCS.glob("tutorial/*.md"), *DOCS.glob("recipes/*.md")} - {DOCS / "index.md"})
 PAGE_PATH = re.compile(r"\bdocs/[\w/-]+\.md")
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
+# 0.1 to 0.3, unless it is a part of a longer number, or has a unit, as in "0.1 s", "0.1 to 10 s" or "0.1, 0.5 and 2 s".
+OLD_VERSION = re.compile(
+    r"(?<![\d.])0\.[123](?:\.\d+)?(?!\.?\d)(?!(?:(?:, | to | and |\u2013)[\d.]+)* ?(?:%|(?:[mµ]?s|seconds|[kMG]i?B)\b))"
+)
 
 
 def blocks(language: str) -> list[tuple[str, str]]:
@@ -70,6 +74,28 @@ def test_a_guide_is_short_and_shows_what_it_says(page: Path) -> None:
     sections = re.split(r"(?m)^##+ ", text.partition("\n## Next\n")[0])  # the last one is a list of links
     bare = [section.partition("\n")[0] for section in sections if "\0" not in section and "![" not in section]
     assert len(bare) <= 0.4 * len(sections), f"no example or picture in {bare}"
+
+
+def notes_on_old_versions(text: str) -> list[str]:
+    prose = re.sub(r"`[^`\n]*`", "", BLOCK.sub("", text))
+    prose = re.sub(r"\|[\d. ]+(?=\|)", "", prose)  # a cell with only a number is a measurement
+    return [line for line in prose.splitlines() if OLD_VERSION.search(line)]
+
+
+def test_only_the_upgrade_page_and_the_changelog_speak_of_versions_before_0_4() -> None:
+    pages = set(PAGES) - {DOCS / "reference/upgrade.md", ROOT / "CHANGELOG.md"}
+    notes = [
+        f"{page.relative_to(ROOT)}: {note}"
+        for page in sorted(pages)
+        for note in notes_on_old_versions(page.read_text())
+    ]
+    assert notes == [], "move these to docs/reference/upgrade.md, or give the figure its unit"
+
+
+def test_an_old_version_is_told_from_a_figure() -> None:
+    notes = ["It differs in 0.3.", "0.2.0 stored less.", "Both 0.1 and 0.2 stop."]
+    others = ["It differs in 0.4.", "After 0.1, 0.5 and 2.5 s.", "0.25 of 0.3 kB", "`delay=0.1`", "127.0.0.1"]
+    assert notes_on_old_versions("\n".join(notes + others)) == notes
 
 
 def test_every_python_block_is_python() -> None:
