@@ -21,7 +21,9 @@ from itertools import count
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("*.md"), *ROOT.glob("converge-*/README.md")])
+# `make docs` writes a Markdown copy of each page into `_build`.
+MANUAL = [page for page in ROOT.glob("docs/**/*.md") if not page.is_relative_to(ROOT / "docs/_build")]
+PAGES = sorted([*MANUAL, *ROOT.glob("*.md"), *ROOT.glob("converge-*/README.md")])
 BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)?( *)```([^\n]*)\n(.*?)^\2```", re.MULTILINE | re.DOTALL)
 QUERIES = ("converge why", "converge agents", "curl ")
 """Commands that are repeated until they match, because a test types faster than workers work."""

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.soak
 (UNIT,) = (block.text for block in blocks_of(ROOT / "docs/service.md") if block.language == "ini")
 UNIT = UNIT.replace("/srv/shop/.venv", sys.prefix)
 SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)", UNIT))
-(DOCKERFILE,) = (block.text for block in blocks_of(ROOT / "docs/containers.md") if block.language == "dockerfile")
+DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 HEALTHCHECK, CMD = (json.loads(words) for words in re.findall(r"CMD (.*)", DOCKERFILE))
 
 

@@ -16,8 +16,9 @@ from converge.application.config import _TABLES
 from converge.cli.main import cli
 from docs import generate
 from docs.generate import ROOT
+from tests.docs.reader import MANUAL
 
-PROSE = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
+PROSE = "\n".join(page.read_text() for page in MANUAL)
 
 
 def commands(command: click.Command = cli, path: str = "converge") -> Iterator[tuple[str, click.Command]]:
