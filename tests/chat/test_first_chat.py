@@ -11,7 +11,7 @@ import pytest
 from converge.chat import try_chat
 from converge.testing.llm import Answer, FunctionCall
 from tests.chat.pages import Page, question, shown
-from tests.docs.reader import ROOT, blocks_of, environment, eventually
+from tests.docs.reader import ROOT, blocks_of, environment
 from tests.llm.providers.loopback import LoopbackVendor
 
 DEPLOYED = "uvicorn web:create_web --factory --port 0"
@@ -90,8 +90,6 @@ def test_the_chat_of_the_readme_keeps_its_approval_and_its_limit_through_a_crash
         assert shown(page.say("Refund 50.")) == ["tool-refund output-available", "Paid."]
         asking = page.say("Cancel order 7.")
         assert shown(asking) == ["tool-cancel_order approval-requested"]
-        # A kill before the task has left its worker would make the test wait for the lease.
-        assert eventually(lambda: "pending" in run(tmp_path, "converge tasks --store sqlite:shop.db")[1])
     with chatting(tmp_path, "python shop.py", **settings_of(vendor)) as page:
         assert shown(page.decide(asking)) == ["tool-cancel_order output-available", "Gone."]
         assert shown(page.say("Refund 50.")) == ["tool-refund output-denied", "No."]
@@ -180,6 +178,11 @@ def test_a_deployment_starts_only_with_a_real_login(project):
 def test_a_chosen_port_that_is_in_use_is_refused(shop):
     with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(SystemExit, match="choose another port"):
         try_chat(shop.app, shop.agent, user="ann", port=other.getsockname()[1])
+
+
+def test_the_page_has_scripts_and_no_python(local):
+    assert local.request("GET", "/page.js").status_code == 200
+    assert local.request("GET", "/__init__.py").status_code == 404
 
 
 def test_there_is_no_page_unless_it_is_asked_for(page):

@@ -38,10 +38,14 @@ wifi_model = Held(wifi)
 """
 DEPLOYED = """
 from converge.chat import ChatUser, chat_api
-from fastapi import FastAPI
+from fastapi import FastAPI, HTTPException
 from support import app, triage
 
+outages = [HTTPException(503)]  # the page has to repeat its first request
+
 def login(request):
+    if outages:
+        raise outages.pop()
     return ChatUser("ann", inputs={"customer": "Ann"})
 
 web = FastAPI()
