@@ -64,7 +64,7 @@ services:
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7400/', timeout=10)"]
     depends_on:
-      worker: {condition: service_healthy}  # the dashboard does not create the tables
+      db: {condition: service_healthy}
 
 volumes:
   db:
