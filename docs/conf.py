@@ -15,9 +15,11 @@ extensions = [
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx_click",
+    "sphinx_llm.txt",
     "sphinx_reredirects",
     "sphinxcontrib.mermaid",
     "generate",
+    "llms",
 ]
 html_theme = "furo"
 html_title = "Converge"
@@ -39,6 +41,12 @@ add_module_names = False
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 toc_object_entries_show_parents = "hide"
+llms_txt_description = "A Python library for tasks, durable workflows and AI agents, on SQLite or PostgreSQL."
+llms_txt_full_build = True
+llms_txt_nested_enabled = False
+llms_txt_suffix_mode = "replace"
+llms_txt_exclude = ["design/*"]
+llms_txt_build_parallel = False  # each build rewrites reference/generated
 
 
 def _relink_readme(_app: object, path: Path, _parent: str, content: list[str]) -> None:
