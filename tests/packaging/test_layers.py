@@ -111,7 +111,7 @@ def test_the_linter_reads_every_module_of_every_distribution(tmp_path: Path) -> 
 
 def test_every_part_of_the_namespace_has_a_layer() -> None:
     parts = {f"converge.{path.name}" for name in NAMES for path in (ROOT / name / "src/converge").iterdir()}
-    parts -= {"converge.py.typed", "converge.__pycache__"}
+    parts -= {"converge.py.typed", "converge.__pycache__", "converge..agents"}  # the skill has no code
     folders = [path for name in NAMES for path in (ROOT / name).glob("src/converge/extensions/[a-z]*")]
     extensions = {f"converge.extensions.{path.name}" for path in folders if path.is_dir()}
     (layers,) = [contract["layers"] for contract in settings()["contracts"] if contract["type"] == "layers"]
