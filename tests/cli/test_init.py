@@ -128,10 +128,13 @@ def test_agents_md_leads_to_the_skill(converge, options):
 
 
 @pytest.mark.parametrize("options", [[], ["--chat"]])
-def test_an_existing_agents_md_stays(converge, options):
+def test_an_existing_agents_md_stays_and_init_says_what_to_add(converge, options):
     Path("AGENTS.md").write_text("Ours.")
-    assert converge("init", *options).code == 0
+    done = converge("init", *options)
+    assert done.code == 0
     assert Path("AGENTS.md").read_text() == "Ours."
+    assert "Kept your AGENTS.md" in done.err
+    assert ".agents/skills/converge/SKILL.md" in done.err
 
 
 def test_a_chat_overwrites_no_file(converge):
