@@ -3,7 +3,7 @@ COPY dist /dist
 RUN pip install --no-cache-dir /dist/converge_core-*.whl /dist/converge_commands-*.whl /dist/converge_storage_*.whl \
     /dist/converge_dashboard-*.whl /dist/converge_chat-*.whl /dist/converge_llm-*.whl
 # A step of its own: with the extra in the line above, pip can look for converge-llm on the package index.
-RUN pip install --no-cache-dir "$(echo /dist/converge_llm-*.whl)[openai]"
+RUN pip install --no-cache-dir /dist/converge_core-*.whl "$(echo /dist/converge_llm-*.whl)[openai]"
 RUN useradd --create-home --uid 1000 shop && install -d -o shop /srv/shop /srv/shop/.converge
 # A number, so that Kubernetes can verify runAsNonRoot.
 USER 1000
