@@ -229,7 +229,8 @@ def test_the_command_is_there_when_the_cli_is_installed_and_only_then(environmen
 def test_the_command_runs_wherever_it_is_installed(environment: Environment) -> None:
     assert environment.run("converge", "--version").stdout == f"converge {VERSION} (core {VERSION})\n"
     listed = json.loads(environment.run("converge", "plugins", "list", "--json").stdout)
-    assert {plugin["distribution"] for plugin in listed} == set(environment.modes) - {CLI}
+    without_plugins = {CLI, CHAT}
+    assert {plugin["distribution"] for plugin in listed} == set(environment.modes) - without_plugins
     assert {plugin["version"] for plugin in listed} == {VERSION}
     table = environment.run("converge", "plugins", "list").stdout
     assert ("SQLiteStore" in table) == (SQLITE in environment.modes)
