@@ -121,6 +121,8 @@ def print_pages(dashboard, _listener):
 def read_all(converge, monkeypatch):
     """Runs the reading commands in a folder, and returns how each ended. A `writable` store is the oracle."""
     now, real_open = time.time(), NamedStore.open
+    # Our clock stands still and the server's does not, so on a busy machine `doctor` would report a growing difference.
+    monkeypatch.setattr("converge.extensions.storage.postgres._server._MAX_CLOCK_ERROR_SEC", float("inf"))
     monkeypatch.setenv("CONVERGE_DASHBOARD_KEY", KEY)
     monkeypatch.setattr(Dashboard, "serve", print_pages)
     monkeypatch.setattr(gc, "freeze", bool)
