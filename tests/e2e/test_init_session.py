@@ -28,7 +28,7 @@ ERROR = "FileNotFoundError: [Errno 2] No such file or directory: 'notes.txt'"
 FAILED = f"of 2 of task words, count(path='notes.txt'), failed: {ERROR}"
 LOG = f"""
 TIME WARNING  converge.runtime.loop: count: attempt 1 {FAILED}; again in 1 s
-TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED}
+TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED} task_id="words"
     Traceback (most recent call last):
       File "{{project}}/jobs.py", line 20, in count
         return len(Path(path).read_text("utf-8").split())
