@@ -145,6 +145,7 @@ def read_all(converge, monkeypatch):
             for line in READING:
                 done = converge(*line.format(store=store, task=task, approval=approval).split())
                 text = re.sub(r"in [\d.]+ s|:\d+/#key", "", done.out + done.err)
+                text = re.sub(r"@127\.0\.0\.1[\d.:,]+", "@SERVER", text)  # a warning names the standby or the primary
                 results[line] = done.code, text.replace(str(folder), ".")
         results["the copy"] = held("sqlite:../copy.db")
         for file in folder.parent.glob("copy.db*"):
