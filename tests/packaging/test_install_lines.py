@@ -13,7 +13,7 @@ from converge.plugins._errors import _OURS
 from scripts.release import requirements
 from tests.packaging.conftest import FOLDERS, PROJECTS, ROOT, VERSION
 
-FILES = ("*.md", "*/README.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "deploy/Dockerfile")
+FILES = ("*.md", "*/README.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "examples/**/Dockerfile*")
 SOURCES = ("converge-*/src/**/*.py", "converge-*/src/**/*.toml", "converge-*/src/**/*.md")
 BUILT_DOCS = ROOT / "docs/_build"  # copies of the pages, as they were at the last `make docs`
 COMMAND = re.compile(r"(?:pip[3x]? install |uv add |uv tool install |uvx |\b[Ii]nstall `)((?:(?! #)[^`\n])*)")
@@ -66,7 +66,7 @@ def test_a_wrong_line_is_caught(line, name):
     assert missing(line) == {name}
 
 
-@pytest.mark.parametrize("pattern", [*FILES, *SOURCES])
+@pytest.mark.parametrize("pattern", [*FILES, *SOURCES, "deploy/Dockerfile"])
 def test_pages_and_sources_install_from_a_path_or_url(pattern):
     files = [file for file in ROOT.glob(pattern) if not file.is_relative_to(BUILT_DOCS)]
     assert {str(file): names for file in files if (names := missing(file.read_text()))} == {}
