@@ -1,4 +1,4 @@
-"""A feature that the previous release would get wrong is stored once that release has stopped, and keeps it out."""
+"""A feature that 0.4 would get wrong is stored once 0.4 has stopped, and keeps it out. 0.5 is not concerned."""
 
 import asyncio
 import json
@@ -11,8 +11,9 @@ from converge._features.http.task_api import TaskApi
 from converge.app import App, NotStored, tool
 from converge.coordination._gate import ReleaseGate
 from converge.coordination.ballots import BallotBox
+from converge.coordination.task_io import admit_feature
 from converge.coordination.task_manager import TaskManager
-from converge.core._store.format import FORMAT, FORMAT_KEY, GATED_FORMAT, PREVIOUS_RELEASE, migrate
+from converge.core._store.format import FORMAT, FORMAT_KEY, GATED_FORMAT, migrate
 from converge.core.errors import StoreError
 from converge.core.task import Task, TaskState
 from converge.extensions.llm import LLMAgent, ScriptedProvider
@@ -57,6 +58,11 @@ def start_old(store, release="0.4.0", clock=None):
     store.put("node:old", heartbeat)
 
 
+def start_previous(store):
+    """Write a heartbeat as 0.5 does."""
+    NodeDirectory(store).write(NodeRecord("previous", "cellar", 78, 1.0, "0.5.0", reads_format=4))
+
+
 def stop_old(store):
     NodeDirectory(store).remove("old")
 
@@ -83,12 +89,24 @@ async def says_why_it_waits(store, task_id):
             await asyncio.sleep(0.02)
 
 
-def test_the_previous_release_is_the_minor_one_before_this():
-    major, minor, _ = version("converge-core").split(".", 2)
-    assert f"{major}.{int(minor) - 1}" == PREVIOUS_RELEASE
+@pytest.mark.parametrize("feature", ["grants", "stored schedules", "shared notes"])
+def test_a_first_use_neither_waits_for_0_5_nor_shuts_it_out(app, store, feature, caplog):
+    @app.task
+    async def paint() -> None: ...
+
+    uses = {
+        "grants": lambda: paint.options(user="ann").submit(),
+        "stored schedules": lambda: paint.schedule("hall").set("@daily"),
+        "shared notes": lambda: admit_feature(store, "shared notes"),
+    }
+    start_previous(store)
+    uses[feature]()
+    assert store.get(FORMAT_KEY) == {"format": 4, "raised_for": feature, "migrations": 3}
+    assert rollback_ended_by(store) == feature
+    assert f"{feature} are in use from now on, so Converge 0.4 can no longer use this store" in caplog.messages
 
 
-def test_work_without_a_gated_feature_leaves_the_format_of_the_previous_release(app, store):
+def test_work_without_a_gated_feature_leaves_the_format_of_0_4(app, store):
     @app.task
     async def add(a: int, b: int) -> int:
         return a + b
@@ -307,21 +325,23 @@ def release_findings(converge):  # noqa: F811  # the fixture
     return [(each["status"], each["text"]) for each in findings if each["check"] == "release" or "runs" in each["text"]]
 
 
-def test_doctor_says_whether_a_rollback_is_possible_and_which_feature_has_ended_that(converge, store):  # noqa: F811
+def test_doctor_says_that_a_rollback_is_possible_and_which_feature_keeps_0_4_out(converge, store):  # noqa: F811
     possible = ("ok", "a rollback to the previous minor release is possible")
-    ended = ("ok", "a rollback is no longer possible, because colours have been used")
-    mixed = f"process 77 on attic runs converge-core 0.4.0, and this is {version('converge-core')}"
+    gated = ("ok", f"{possible[1]}, but not to 0.4, because colours have been used")
+    own = version("converge-core")
+    old = f"process 77 on attic runs converge-core 0.4.0, and this is {own}"
+    previous = ("ok", f"process 78 on cellar runs converge-core 0.5.0, and this is {own}")
     assert release_findings(converge) == [possible]
+    start_previous(store)
+    assert release_findings(converge) == [possible, previous]
     start_old(store)
-    assert release_findings(converge) == [possible, ("ok", mixed)]
-    start_old(store, "0.3.0")
-    assert release_findings(converge) == [possible, ("warning", mixed.replace("0.4.0", "0.3.0"))]
+    assert release_findings(converge) == [possible, ("warning", old), previous]
 
     stop_old(store)
     TaskManager(store).submit(red_task())
-    assert release_findings(converge) == [ended]
+    assert release_findings(converge) == [gated, previous]
     start_old(store)  # it was frozen, and wakes up
-    assert release_findings(converge) == [ended, ("problem", f"{mixed}; it ignores colours")]
+    assert release_findings(converge) == [gated, ("problem", f"{old}; it ignores colours"), previous]
 
 
 def test_a_repair_never_lets_the_old_release_back_in(converge, store):  # noqa: F811
