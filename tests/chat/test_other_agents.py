@@ -36,7 +36,8 @@ def page_of(desk):
     agents["echo"] = desk.app.add("echo", Echo)
     agents["typed"] = desk.app.add("typed", LLMAgent, ScriptedProvider(['{"urgent": true}'])).returning(Ticket)
     with serving(SimpleNamespace(app=desk.app, agent=None)) as mount:
-        yield lambda name: mount(agents[name], user=lambda request: "ann", may_approve=["close"], tool_results=True)
+        defaults = {"user": lambda request: "ann", "may_approve": ["close"], "tool_results": True}
+        yield lambda name, **options: mount(agents[name], **defaults | options)
 
 
 @frameworks
@@ -58,6 +59,15 @@ def test_a_call_that_waits_for_the_staff_does_not_keep_the_page_from_deciding(pa
     assert shown(asking) == ["One moment.", "tool-close approval-requested"]
     approve_as_staff(desk.app, "refund")
     assert shown(page.decide(asking))[1:] == ["tool-close output-available", "tool-refund output-available", "Fine."]
+
+
+@frameworks
+def test_only_the_results_of_listed_tools_are_sent(page_of, desk, framework):
+    page = page_of(framework, tool_results=["close"])
+    asking = page.say("close:1+refund:2")
+    approve_as_staff(desk.app, "refund")
+    for answer in (page.decide(asking), page.history()[1]):
+        assert sorted(part["output"] for part in answer["parts"] if "output" in part) == ["closed-1", "done"]
 
 
 @frameworks
