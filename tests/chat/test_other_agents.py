@@ -6,10 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from converge.app import Worker
+from converge.coordination.approvals import Approvals
 from converge.extensions.llm import LLMAgent, ScriptedProvider
+from converge.inspection import StoreView
 from tests.agent_contract import conftest  # noqa: F401  # keeps the frameworks offline
 from tests.agent_contract.desk import FRAMEWORKS, Desk
-from tests.chat.pages import PDF, approve_as_staff, data_url, file_part, serving, shown
+from tests.chat.pages import PDF, approve_as_staff, data_url, file_part, serving, shown, waiting_request
 
 frameworks = pytest.mark.parametrize("framework", FRAMEWORKS)
 
@@ -59,6 +61,17 @@ def test_a_call_that_waits_for_the_staff_does_not_keep_the_page_from_deciding(pa
     assert shown(asking) == ["One moment.", "tool-close approval-requested"]
     approve_as_staff(desk.app, "refund")
     assert shown(page.decide(asking))[1:] == ["tool-close output-available", "tool-refund output-available", "Fine."]
+
+
+@frameworks
+def test_of_parallel_requests_only_that_for_the_staff_is_a_need(page_of, desk, framework):
+    page = page_of(framework)
+    asking = page.say("close:1+refund:2")
+    refund_id = waiting_request(desk.app, "refund")
+    assert [need.id for need in StoreView(desk.app.tasks.store).needs()] == [refund_id]
+    assert [request.is_for_user for request in Approvals(desk.app.tasks.store).waiting()].count(True) == 1
+    approve_as_staff(desk.app, "refund")
+    page.decide(asking)
 
 
 @frameworks

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 from contextlib import aclosing, suppress
@@ -24,6 +25,9 @@ _log = logging.getLogger("converge.chat")
 
 class EventWriter(Protocol):
     """Turns one turn into the server-sent events of a protocol."""
+
+    asks_user: bool
+    """Whether `finish` shows the user the requests for approval."""
 
     def start(self) -> str:
         """Return the first events."""
@@ -67,6 +71,8 @@ async def _events(turn: Turn, writer: EventWriter) -> AsyncGenerator[str, None]:
         _log.exception("could not read the answer of task %s", turn.answer.id)
         yield writer.fail()
     else:
+        if turn.asked and writer.asks_user:
+            await asyncio.to_thread(turn.mark_asked)
         yield writer.fail() if turn.answer.status == "failed" else writer.finish()
 
 

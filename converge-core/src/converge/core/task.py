@@ -82,7 +82,8 @@ class Task(_WithExactResult):
     `delay_sec` (how long after its submission it may start), `finish_by` and `finish_within_sec` (Unix seconds, or
     seconds from its submission, after which it fails even if it runs). `converge.app` sets `parent`, `detached` and
     `once_key` for subtasks, `TaskManager.requeue` sets `resumes`, and `TaskSubmitter` sets `digits` (see
-    `split_digits`). The task that cleans up after a cancelled one has its id in `cleans_up`.
+    `split_digits`). The task that cleans up after a cancelled one has its id in `cleans_up`. A chat lists in
+    `may_approve` the tools about which it will ask its user.
 
     `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have

@@ -129,6 +129,7 @@ class Approval(Struct):
     needs: int
     approved_by: list[str]
     user: Annotated[str, Meta(description="For whom its task works.")] | UnsetType = UNSET
+    is_for_user: Annotated[bool, Meta(description="True if a chat has asked that user.")] | UnsetType = UNSET
 
 
 class Schedule(Struct):

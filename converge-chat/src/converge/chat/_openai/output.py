@@ -28,6 +28,8 @@ def error_body(refusal: Refusal) -> dict[str, object]:
 class CompletionWriter:
     """The `EventWriter` of one completion, which can also write it `whole`."""
 
+    asks_user = False
+
     def __init__(self, turn: Turn, model: str) -> None:
         self._turn = turn
         self._answer = turn.answer
