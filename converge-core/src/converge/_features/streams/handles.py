@@ -7,9 +7,11 @@ import math
 import time
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, cast
+from uuid import uuid4
 
 from converge.app._background import has_green_threads, running_loop
 from converge.app._replaying import is_dry_run, recording_replay, replay_id
+from converge.app._writes import outlast_outage
 from converge.coordination.errors import UnknownTask
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType, as_plain
@@ -121,6 +123,9 @@ def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awai
 
     if replay is not None and effect_id is not None:
         return replay.others.tell(effect_id, send_when_ready)
+    if running_loop() is not None and (attempt := Attempt.current()) is not None:
+        key = key or uuid4().hex  # so that a repeat sends no second event
+        return outlast_outage(attempt.task_id, send_when_ready)
     if running_loop() is not None:
         return send_when_ready()
     _block_until(handle._confirm)
@@ -144,9 +149,11 @@ async def ask(handle: Handle[Any], name: str, values: Sequence[object], key: str
         return cast("Reply", reply)["status"] != "failed"
 
     replay = recording_replay()
-    if replay is None or effect_id is None:
-        return cast("Reply", await ask_when_ready())
-    return cast("Reply", await replay.others.ask(effect_id, ask_when_ready, is_final))
+    if replay is not None and effect_id is not None:
+        return cast("Reply", await replay.others.ask(effect_id, ask_when_ready, is_final))
+    if (attempt := Attempt.current()) is not None:
+        return cast("Reply", await outlast_outage(attempt.task_id, ask_when_ready))
+    return cast("Reply", await ask_when_ready())
 
 
 def state(client: Client, task_id: str, *, may_be_missing: bool) -> Plain:
