@@ -7,6 +7,7 @@ from select import select
 import psycopg
 import pytest
 
+from converge.coordination.retention import Sweeper
 from converge.extensions.storage.postgres import PostgresStore
 from tests.storage_postgres.conftest import begin_write, execute
 
@@ -86,3 +87,20 @@ def test_calls_read_few_rows_whatever_the_statistics_say(server, url, schema, ro
         check(late)
         execute(server, f"ANALYZE {table}")
         check(late)
+
+
+def test_a_sweep_reads_large_records_alone_and_small_ones_together(url):
+    reads = []
+
+    class Counting(PostgresStore):
+        def get_many(self, keys):
+            keys = [*keys]
+            reads.append([key for key in keys if key.startswith("budget:")])
+            return super().get_many(keys)
+
+    with Counting(url) as store:
+        store.put_many({f"budget:large {number}": {"text": "x" * 2**20} for number in range(2)})
+        store.put_many({f"budget:small {number}": {} for number in range(50)})
+        Sweeper(store).step()
+
+    assert [len(keys) for keys in reads if keys] == [1, 1, 50]

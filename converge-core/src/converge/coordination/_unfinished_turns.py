@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
-from converge.coordination._journal import MARK, JournalLog
+from converge.coordination._journal import MARK, read_marks
 from converge.coordination._session_notes import Notes
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import first_id, journal_id
@@ -69,7 +69,7 @@ def note_if_unfinished(store: VersionedStore, ended: TaskRecord) -> None:
 
 
 def _note(store: VersionedStore, ended: TaskRecord) -> None:
-    marks = _marks_of(store, journal_id(ended.id, ended.constraints))
+    marks = read_marks(store, journal_id(ended.id, ended.constraints))
     history = session_name(ended.required_capabilities, ended.constraints["session"])
     mark = marks.get(TURN_MARK)
     if mark is None or mark["after"] != saver_of(store.get(history)):
@@ -101,11 +101,5 @@ def _calls_in(store: VersionedStore, marks: dict[str, Entry]) -> list[Any]:
         if slot.startswith(CALL_MARK):
             calls.append(mark["call"])
         elif slot.startswith(HANDOFF_MARK):
-            calls += _calls_in(store, _marks_of(store, slot.removeprefix(HANDOFF_MARK)))
+            calls += _calls_in(store, read_marks(store, slot.removeprefix(HANDOFF_MARK)))
     return calls
-
-
-def _marks_of(store: VersionedStore, journal: str) -> dict[str, Entry]:
-    log = JournalLog(store, journal)
-    log.read()
-    return log.marks
