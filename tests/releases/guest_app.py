@@ -19,6 +19,11 @@ class Lab(Member):
 app.add("lab", Lab)
 
 
+@app.task
+def mirror(image: bytes) -> bytes:
+    return image[::-1]
+
+
 @app.step
 def scan(title: str) -> None:
     with Path("lab.effects").open("a", encoding="utf-8") as file:

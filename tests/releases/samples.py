@@ -12,6 +12,7 @@ DAY = 86_400
 WRITTEN_AT = 1_767_225_600  # 1 January 2026
 VALUE = {"text": "Zoë 東京\n", "bytes": b"\0\xff", "list": [1, 2.5, None, True], "big": 2**63 - 1}
 LONG_KEY = "mine:é/" + "k" * 200
+POSTER = bytes(range(256)) * 3_000  # above what a guest may send in one piece
 AGED_TASKS = [f"aged{number:03}" for number in range(130)]  # ended tasks are listed and deleted in batches
 CROWD = [f"voter{number:02}" for number in range(70)]  # the first release kept 64 votes in a record
 POOL = {

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from langgraph.types import Command
 
-from converge.app import App, BallotReport, BiddingReport, Sale
+from converge.app import App, BallotReport, BiddingReport, Sale, TaskFailed
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.clock import SystemClock
@@ -21,6 +21,7 @@ from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases import durable_programs_0_4 as programs_0_4
+from tests.releases import programs_0_5
 from tests.releases.durable_programs import QUOTE
 from tests.releases.recorded import DURABLE_STORES, RELEASES, since
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
@@ -273,3 +274,58 @@ async def test_a_tool_that_is_marked_with_once_is_not_called_again(upgrade):
         bought = await shop.groceries.handle(shop.saved("groceries"))
     assert bought == ["tea from the release", "jam from the present code"]
     assert shop.effects == ["buy tea", "buy jam"]
+
+
+@since(0, 5)
+async def test_a_user_approves_the_call_that_a_thread_has_shown(upgrade):
+    hotel = upgrade(programs_0_5.Buttons)
+    async with hotel.app.workers():
+        assert await hotel.thread() == hotel.saved("thread")
+        resumed = programs_0_5.chunks_of(await hotel.request("GET", "/chat/t1/stream"))
+        assert programs_0_5.approval_in(resumed) == hotel.saved("approval")
+        approval = {"id": hotel.saved("approval"), "approved": True}
+        call = {"type": "tool-cancel_booking", "state": "approval-responded", "approval": approval}
+        answer = await hotel.post({"role": "assistant", "parts": [call]})
+    assert programs_0_5.text_of(answer) == "receipt B12 (1 file)"
+    assert hotel.effects == ["cancel B12 for ann"]
+
+
+@since(0, 5)
+async def test_a_workflow_keeps_its_grant_its_total_and_its_revocation(upgrade):
+    bank = upgrade(programs_0_5.Payouts)
+    async with bank.app.workers():
+        for user, refusal in (("dee", "0 is left"), ("eve", "revoked")):
+            handle = bank.payouts.handle(bank.saved(user))
+            for euros in (30, 1) if user == "dee" else (1,):
+                await handle.send("euros", euros)
+            with pytest.raises(TaskFailed, match=refusal):
+                await handle
+    assert bank.effects == ["dee gets 50", "eve gets 50", "dee gets 30"]
+
+
+@since(0, 5)
+async def test_the_calls_of_a_session_keep_their_order(upgrade):
+    site = upgrade(programs_0_5.Rollouts)
+    last = await site.roll_out.options(session="web-1").submit(3).stored()
+    async with site.app.workers():
+        await last
+    assert site.effects == [f"version {version}" for version in range(4)]
+
+
+@since(0, 5)
+async def test_a_workflow_keeps_its_state_and_its_replies(upgrade):
+    post = upgrade(programs_0_5.Moves)
+    handle = post.delivery.handle(post.saved("delivery"))
+    assert handle.state(programs_0_5.Delivery).city == "Rome"
+    async with post.app.workers():
+        assert await handle.ask("move", "Rome", key="first") == "from Oslo to Rome"
+        assert await handle.ask("move", "Bern") == "from Rome to Bern"
+    assert post.effects == ["label Rome", "label Bern"]
+
+
+@since(0, 5)
+async def test_a_negotiation_goes_on_in_the_interrupted_turn(upgrade):
+    market = upgrade(programs_0_5.Haggling)
+    async with market.app.workers():
+        assert await market.haggle.handle(market.saved("haggle")) == 95
+    assert market.effects == ["seller offers", "buyer offers", "seller accepts 95"]

@@ -27,7 +27,8 @@ from converge.core.message import Message
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
 from converge.extensions.llm import Budget, ChatMessage, LLMAgent, RecordingProvider, Reply, ScriptedProvider, Usage
-from converge.inspection import Selector, StoreView
+from converge.guests import guest
+from converge.inspection import Selector, StoreView, rollback_ended_by
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.replay_window import StoredReplayWindow
 from converge.network.transport.local import LocalTransport
@@ -40,6 +41,7 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
+from tests.releases import programs_0_5
 from tests.releases.guests import gateway, guests_command, lab
 from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, since
 from tests.releases.samples import (
@@ -48,6 +50,7 @@ from tests.releases.samples import (
     DAY,
     LONG_KEY,
     POOL,
+    POSTER,
     VALUE,
     WRITTEN_AT,
     Model,
@@ -397,7 +400,7 @@ def verify_receipts(written, folder, saved, about):
 def test_guests_keep_their_standing_and_their_receipts_verify(written, store, tmp_path):
     saved = store.get("mine:guests")
     listed = json.loads(guests_command("list", "--json", "--store", written.address))
-    assert {guest["name"]: guest["state"] for guest in listed} == {"lab": "away", "late": "invited", "rogue": "revoked"}
+    assert {row["name"]: row["state"] for row in listed} == {"lab": "away", "late": "invited", "rogue": "revoked"}
     assert "answered 'the text of the letter'" in verify_receipts(written, tmp_path, saved, "letter")
     assert "gives 'yes', as the host has announced" in verify_receipts(written, tmp_path, saved, "ballot")
     assert "give lab as the winner, for 4" in verify_receipts(written, tmp_path, saved, "auction")
@@ -413,6 +416,105 @@ def test_a_guest_joins_again_with_its_key_and_resumes_its_task(written, store, t
         assert tasks.wait(saved["book"], 90).result == "the text of the book"
     assert (tmp_path / "lab.effects").read_text("utf-8").splitlines() == ["scan letter", "scan book"]
     assert "answered 'the text of the book'" in verify_receipts(written, tmp_path, saved, "book")
+
+
+@since(0, 5)
+def test_a_guest_keeps_its_allowance_and_its_large_result(written, store, tasks, tmp_path):
+    saved = store.get("mine:guests") | {"poster": store.get("mine:poster")}
+    listed = json.loads(guests_command("list", "--json", "--store", written.address))
+    assert [row["max_bytes"] for row in listed if row["name"] == "lab"] == [2_000_000]
+    assert guest("lab", App(store)).handle(saved["poster"]).result(0) == POSTER[::-1]
+    assert "answered" in verify_receipts(written, tmp_path, saved, "poster")
+
+
+@pytest.fixture
+def upgrade(store, tasks, tmp_path, monkeypatch):
+    """Returns a program of programs_0_5.py on the present code."""
+    monkeypatch.setenv("CONVERGE_RUN__STATE", str(tmp_path / "state"))
+    for task in tasks.list_pending_tasks():  # an agent would take those too
+        tasks.cancel_task(task.id)
+    return lambda kind: kind(programs_0_5.app_on(store), store, tmp_path, is_upgraded=True)
+
+
+@since(0, 5)
+async def test_totals_remember_what_was_used_and_the_format_stays(upgrade, store):
+    shop = upgrade(programs_0_5.Totals)
+    before = store.get("converge:format")
+    async with shop.app.workers():
+        for chat in shop.chats:
+            assert "30 is left" in (await chat.ask("31"))["error"]
+            await chat.ask("30")
+    assert shop.effects == ["ann gets 50", "bob gets 50", "ann gets 30", "bob gets 30"]
+    assert store.get("converge:format") == before
+    assert rollback_ended_by(store) == "guests' large values"
+
+
+@since(0, 5)
+def test_a_task_shows_its_grant_and_its_refusal(upgrade, written):
+    refused = upgrade(programs_0_5.Totals).saved("refused")
+    shown = CliRunner().invoke(cli, ["task", refused, "--store", written.address], catch_exceptions=False).output
+    assert "for bob; may give_credit(" in shown
+    assert "of which 30 is left" in shown.partition("refused: ")[2]
+
+
+@since(0, 5)
+async def test_a_stored_schedule_catches_up_for_its_user_unless_it_is_paused(upgrade, store, monkeypatch):
+    press = upgrade(programs_0_5.Digests)
+    # On PostgreSQL, schedules follow the server's clock, which neither the writer nor this test can set.
+    monkeypatch.setattr(type(store), "clock_error", lambda _: 0.0)
+    (due_at,) = [schedule.next_at for schedule in press.digest.schedules() if schedule.name == "ann"]
+    with clock_set_to(due_at + 600):
+        async with press.app.workers():
+            await until(lambda: press.effects)
+    paused = {schedule.name: bool(schedule.paused) for schedule in press.digest.schedules()}
+    assert paused == {"ann": False, "bob": True, "cy": True}
+    assert press.effects == ["news for ann"]
+
+
+@since(0, 5)
+async def test_the_session_of_a_workflow_keeps_its_state(upgrade):
+    shop = upgrade(programs_0_5.Carts)
+    async with shop.app.workers():
+        assert await shop.add.submit("jam") == ["tea", "jam"]
+
+
+@since(0, 5)
+async def test_a_thread_is_shown_as_before_and_goes_on_with_its_file(upgrade):
+    hotel = upgrade(programs_0_5.Threads)
+    async with hotel.app.workers():
+        assert await hotel.thread() == hotel.saved("thread")
+        answer = await hotel.say("m2", "Many thanks.")
+    assert programs_0_5.text_of(answer) == "receipt thanks (1 file)"
+
+
+@since(0, 5)
+async def test_a_receiver_gets_the_unsent_notice_and_none_twice(upgrade, monkeypatch):
+    for name, value in programs_0_5.QUICK_ALERTS.items():
+        monkeypatch.setenv(name, value)
+    shop = upgrade(programs_0_5.Pager)
+    async with shop.app.workers():
+        await until(lambda: len(shop.effects) > 1)
+        assert shop.last_notice_id == shop.saved("unsent")
+        shop.app.tasks.forget_work([shop.saved("import")])
+        await until(lambda: len(shop.effects) > 2)
+    assert shop.effects == [
+        "open: 1 task of import_stock failed: KeyError.",
+        "open: 1 task of export_stock failed: KeyError.",
+        "resolved: 1 task of import_stock failed: KeyError.",
+    ]
+
+
+@since(0, 5)
+def test_all_of_a_user_is_found_and_erased(written, store):
+    def traces():
+        records = repr(store.get_many([key for key in store.list() if not key.startswith("mine:")]))
+        return [text for text in ("My receipt.", "Europe/Berlin", "give_credit", "add_to_cart") if text in records]
+
+    assert len(traces()) == 4
+    for user in ("ann", "bob", "cy"):
+        arguments = ["forget", "--user", user, "--yes", "--store", written.address]
+        assert CliRunner().invoke(cli, arguments, catch_exceptions=False).exit_code == 0
+    assert traces() == []
 
 
 @pytest.mark.usefixtures("written")

@@ -19,6 +19,10 @@ if importlib.util.find_spec("converge.guests"):  # new in 0.4
     from tests.releases import durable_programs_0_4
 
     PROGRAMS = [*PROGRAMS, *durable_programs_0_4.PROGRAMS]
+if importlib.util.find_spec("converge.chat"):  # new in 0.5
+    from tests.releases import programs_0_5
+
+    PROGRAMS = [*PROGRAMS, *programs_0_5.PROGRAMS]
 
 
 async def begin_all(store, ending):

@@ -37,7 +37,7 @@ from converge.policy.limits import Limits
 from converge.policy.trust import TrustModel
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.loop import AgentRuntime
-from tests.releases.samples import AGED_TASKS, CROWD, DAY, LONG_KEY, POOL, VALUE, Model, identity, until
+from tests.releases.samples import AGED_TASKS, CROWD, DAY, LONG_KEY, POOL, POSTER, VALUE, Model, identity, until
 
 IS_FIRST_RELEASE = importlib.util.find_spec("converge.app") is None
 if IS_FIRST_RELEASE:
@@ -65,6 +65,9 @@ if IS_SINCE_0_4:
     from converge.extensions.llm import Reply, Usage
     from converge.guests import guest
     from tests.releases.guests import gateway, guests_command, lab
+IS_SINCE_0_5 = importlib.util.find_spec("converge.chat") is not None
+if IS_SINCE_0_5:
+    from tests.releases.programs_0_5 import FINISHED_PROGRAMS, QUICK_ALERTS, app_on
 
 ANN, BOB = identity("ann"), identity("bob")
 WRITERS = []
@@ -133,6 +136,8 @@ async def guests(store):
     ocr = guest("lab", app)
     with gateway(Path.cwd(), address) as (server, url, host_id):
         rights = ("--may", "work", "--may", "bid", "--may", "vote")
+        if IS_SINCE_0_5:
+            rights += ("--max-bytes", "2MB")
         invitation = guests_command("invite", "lab", *rights, "--store", address).strip()
         guests_command("invite", "late", "--store", address)
         guests_command("invite", "rogue", "--store", address)
@@ -140,6 +145,9 @@ async def guests(store):
         with lab(Path.cwd(), url, invitation) as key_id:
             async with app.workers():
                 await (letter := ocr.submit("ocr", title="letter"))
+                if IS_SINCE_0_5:
+                    await (poster := ocr.submit("mirror", image=POSTER))
+                    store.put("mine:poster", poster.id)
                 ballot = await partners.ballot("Merge?", ["yes", "no"])
                 bidding = await partners.bidding("GPU")
             book = await asyncio.to_thread(ocr.submit, "ocr", title="book")
@@ -149,6 +157,18 @@ async def guests(store):
             await asyncio.to_thread(server.wait)
     ids = {"letter": letter.id, "ballot": ballot.id, "auction": bidding.id, "book": book.id}
     store.put("mine:guests", {"host": host_id, "key": key_id, "invitation": invitation, **ids})
+
+
+@writer
+async def finished_programs(store):
+    if not IS_SINCE_0_5:
+        return
+    app = app_on(store)
+    programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in FINISHED_PROGRAMS]
+    with patch.dict(os.environ, QUICK_ALERTS):
+        async with app.workers():
+            for program in programs:
+                await program.begin()
 
 
 @writer
