@@ -15,7 +15,9 @@ from langchain_core.messages import ToolMessage
 from pydantic import BaseModel, ValidationError
 
 from converge.app import GiveUp
+from converge.core.errors import ToolParameterError
 from converge.core.tools import current_call
+from converge.extensions.llm import result_validator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -71,16 +73,28 @@ class GrantedTools:
         @wraps(tool._run)  # LangChain reads from the signature what else it has to pass
         def run(*args: Any, **kwargs: Any) -> object:
             arguments = partial(_by_name, tool, args, kwargs)
-            if (reason := self._journal._refusal_blocking(_call_of(tool), tool.name, arguments)) is not None:
+            receipt = self._journal._receipt(tool.name)
+            reason = self._journal._refusal_blocking(_call_of(tool), tool.name, arguments, receipt=receipt)
+            if reason is not None:
                 raise ToolRefused(reason, tool)
-            return tool._run(*args, **kwargs)
+            try:
+                return tool._run(*args, **kwargs)
+            except ToolParameterError as error:
+                receipt.note_error_blocking(error)
+                raise
 
         @wraps(tool._arun)
         async def arun(*args: Any, **kwargs: Any) -> object:
             arguments = partial(_by_name, tool, args, kwargs)
-            if (reason := await self._journal._refusal(_call_of(tool), tool.name, arguments)) is not None:
+            receipt = self._journal._receipt(tool.name)
+            reason = await self._journal._refusal(_call_of(tool), tool.name, arguments, receipt=receipt)
+            if reason is not None:
                 raise ToolRefused(reason, tool)
-            return await tool._arun(*args, **kwargs)
+            try:
+                return await tool._arun(*args, **kwargs)
+            except ToolParameterError as error:
+                await receipt.note_error(error)
+                raise
 
         checking = copy(tool)
         vars(checking).update(_run=run, _arun=arun)
@@ -103,6 +117,35 @@ def _answer(refused: ToolRefused, tool: BaseTool, call_id: str | None) -> ToolMe
 def _by_name(tool: BaseTool, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, object]:
     """Return the arguments of a tool's body. A tool with one text as its input gets that by position."""
     return kwargs | dict(zip(tool.args, args, strict=False)) if args else kwargs
+
+
+def validate(tool: BaseTool | None, sent: dict[str, Any]) -> None:
+    """Raise `ToolParameterError` if `tool` would not accept the arguments that the model has `sent`."""
+    if tool is None:
+        return
+    if isinstance(tool.args_schema, dict):  # LangChain leaves those to the tool, which usually asks an MCP server
+        check = result_validator(tool.args_schema)
+        try:
+            check(sent)
+        except ValueError as error:
+            raise ToolParameterError(f"the arguments do not match the schema: {error}") from None
+        return
+    try:
+        tool._to_args_and_kwargs(deepcopy(sent), "a call")
+    except ValidationError as error:
+        if problems := _problems_of_model(tool, error):
+            raise ToolParameterError("; ".join(problems)) from None
+
+
+def _problems_of_model(tool: BaseTool, error: ValidationError) -> list[str]:
+    """Describe the problems in `error`, except for the arguments that the tool node has yet to inject."""
+    problems = []
+    for problem in error.errors():
+        place = problem["loc"]
+        is_injected = problem["type"] == "missing" and place[0] not in tool.args
+        if not is_injected:
+            problems.append(f"{'.'.join(map(str, place)) or 'the arguments'}: {problem['msg']}")
+    return problems
 
 
 def _validated(tool: BaseTool | None, sent: dict[str, Any]) -> Mapping[str, object] | None:

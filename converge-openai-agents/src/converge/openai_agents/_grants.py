@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import inspect
+from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import agents
+from pydantic import ValidationError
 
+from converge.core.errors import ToolParameterError
 from converge.core.tools import current_call
+from converge.extensions.llm import result_validator
 from converge.openai_agents._model import parse_arguments
 from converge.openai_agents._reading import inner_agent, target_of
 
@@ -56,12 +60,57 @@ def validated_arguments(tool: agents.FunctionTool, text: str) -> Mapping[str, ob
 
     The SDK has no public way. Where a release changes what this reads, limits refuse the call.
     """
-    if getattr(tool, "_mcp_tool_binding", None) is not None:  # its server gets them as they are
+    if _is_of_server(tool):  # its server gets them as they are
         return parse_arguments(text)
     try:
         return _of_function(tool, text) if inner_agent(tool) is None else _of_agent(tool, text)
     except Exception:  # noqa: BLE001  # a validator may raise anything
         return None
+
+
+def validate(tool: agents.FunctionTool, text: str) -> None:
+    """Raise `ToolParameterError` if the SDK or an MCP server would not accept `text` as the arguments of `tool`."""
+    if _is_of_server(tool):
+        _check_schema(tool, text)
+        return
+    read_arguments = _of_function if inner_agent(tool) is None else _of_agent
+    try:
+        read_arguments(tool, text)
+    except (agents.ModelBehaviorError, ValidationError) as error:
+        _check_schema(tool, text)  # first, because by default the SDK's error does not say what is invalid
+        raise ToolParameterError(str(error)) from None
+
+
+def _check_schema(tool: agents.FunctionTool, text: str) -> None:
+    check = result_validator(tool.params_json_schema)
+    arguments = parse_arguments(text or "{}")
+    try:
+        check(arguments)
+    except ValueError as error:
+        raise ToolParameterError(f"the arguments do not match the schema: {error}") from None
+
+
+def _is_of_server(tool: agents.FunctionTool) -> bool:
+    return getattr(tool, "_mcp_tool_binding", None) is not None
+
+
+def noting_errors(tool: agents.FunctionTool, errors: list[Exception]) -> agents.FunctionTool:
+    """Return `tool`, or a copy that adds to `errors` what the SDK turns into a text for the model.
+
+    The SDK has no public way. Where a release changes what this reads, a rejected call counts towards its total.
+    """
+    report = getattr(tool.on_invoke_tool, "_on_handled_error", None)
+    if report is None or not current_call()._chain.limits(granted_name(tool)):
+        return tool
+
+    def note(failed: agents.FunctionTool, error: Exception, *details: object) -> None:
+        errors.append(error)
+        report(failed, error, *details)
+
+    noting = copy(tool)
+    noting.on_invoke_tool = copy(noting.on_invoke_tool)  # other tasks share the original
+    vars(noting.on_invoke_tool)["_on_handled_error"] = note
+    return noting
 
 
 def _of_function(tool: Any, text: str) -> Mapping[str, object]:  # noqa: ANN401  # a FunctionTool, with its insides

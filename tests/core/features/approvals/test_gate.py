@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from attrs import frozen
 
+from converge._features.approvals.gate import ApprovalGate
 from converge.coordination.approvals import Approvals, ApprovalState
 from converge.coordination.task_manager import TaskManager
 from converge.core.agent import Outcome
@@ -20,6 +21,7 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.approval import ApprovalPolicy
 from converge.policy.errors import PolicyOptionError
 from converge.policy.safety import ActionPolicy
+from converge.runtime.executor import StandardExecutor
 from converge.runtime.loop import AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
 
@@ -392,3 +394,24 @@ async def test_an_agent_is_not_idle_while_an_approved_tool_runs(
     Approvals(store).approve(Approvals(store).waiting()[0].id, by="carol")
     await until(lambda: bool(bank.wired))
     assert runtime.status().idle_since is None
+
+
+async def test_nobody_is_asked_about_a_call_with_invalid_arguments(store: Store, bank: Bank) -> None:
+    approvals = Approvals(store)
+    gate = ApprovalGate("a", approvals, ApprovalPolicy(["InvokeTool:wire"]))
+    invalid = InvokeTool("wire", {"euros": "ten"})
+
+    failed, waiting = await StandardExecutor("a", tool_registry=bank.tools, approvals=gate).execute([invalid, WIRE])
+
+    assert failed.status == "failed"
+    assert "Expected `int`, got `str` - at `$.euros`" in failed.error
+    assert [record.id for record in approvals.waiting()] == [waiting.value]
+
+
+async def test_a_custom_handler_may_accept_other_arguments_than_its_tool(store: Store, bank: Bank) -> None:
+    gate = ApprovalGate("a", Approvals(store), ApprovalPolicy(["InvokeTool:wire"]))
+    executor = StandardExecutor("a", tool_registry=bank.tools, approvals=gate, custom_handlers={InvokeTool: print})
+
+    (outcome,) = await executor.execute([InvokeTool("wire", {"euros": "ten"})])
+
+    assert outcome.status == "waiting"

@@ -28,6 +28,7 @@ from converge._features.processes.leftovers import Children, ProcessState, resid
 from converge._features.processes.logs import LogSender
 from converge._features.processes.remote import ChannelJob
 from converge.core._meters import metered
+from converge.core._rejections import is_rejection
 from converge.core._typed_values import as_plain
 from converge.core._user_code import _end_fork, as_exception, describe
 from converge.core.plain import pack, unpack_own
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 
 _MAX_ERROR = 10_000
 _BATCH_SEC = 0.1  # no call begins later than this after its request: a frozen runtime cannot take it back
-_Answer = tuple[str, str | bytes]  # "done" and the packed result, or "failed" and the reason
+_Answer = tuple[str, str | bytes]  # "done" and the packed result, or "failed" or "rejected" and the reason
 _NO_SPAN = nullcontext()
 
 
@@ -176,7 +177,8 @@ class _Server:
                 self._keep_imported()
             return self._result(value, max_bytes)
         except BaseException as error:  # noqa: BLE001  # reported to the caller
-            return self._failure(describe(as_exception(error)))
+            status = "rejected" if is_rejection(error, call.tool) else "failed"
+            return self._failure(describe(as_exception(error)), status)
 
     def _load(self, reference: ToolReference) -> Tool:
         """Import a tool, and tell the runtime, which starts the timeout of the call then."""
@@ -209,9 +211,9 @@ class _Server:
             return self._failure(f"ValueError: {size}; store it, and return its key")
         return "done", packed
 
-    def _failure(self, text: str) -> _Answer:
+    def _failure(self, text: str, status: str = "failed") -> _Answer:
         """Return the answer of a failed call, with its text shortened and made valid UTF-8."""
-        return "failed", text[:_MAX_ERROR].encode(errors="backslashreplace").decode()
+        return status, text[:_MAX_ERROR].encode(errors="backslashreplace").decode()
 
     def _is_reusable(self) -> bool:
         """Return whether this process may run another call: it is within its limits, and no call has left a child."""
