@@ -5,7 +5,15 @@ import json
 import httpx2
 import pytest
 
-from converge.extensions.llm import ProviderError, RateLimited, RecordingProvider, Rejected, ToolSpec, retrying
+from converge.extensions.llm import (
+    ContextFull,
+    ProviderError,
+    RateLimited,
+    RecordingProvider,
+    Rejected,
+    ToolSpec,
+    retrying,
+)
 from converge.extensions.llm._agent.call import CallFailed
 from converge.testing.llm import Answer
 from tests.llm.providers.loopback import LoopbackVendor, Raw
@@ -75,6 +83,21 @@ async def test_the_words_of_an_error_decide_the_fate_of_a_task(status, error, fa
     failure = await failure_after(response)
     assert type(failure) is Rejected
     assert fate_of(failure) == fate
+
+
+@pytest.mark.parametrize(
+    ("status", "message", "kind"),
+    [
+        (429, "Request too large for m on tokens per min (TPM): Limit 300, Requested 450.", ContextFull),
+        (413, "Request too large for model `m` on tokens per minute (TPM): Limit 300, Requested 450,", ContextFull),
+        (429, "Rate limit reached on tokens per min (TPM): Limit 300, Used 0, Requested 450.", ContextFull),
+        (429, "Rate limit reached on tokens per min (TPM): Limit 300, Used 250, Requested 100.", RateLimited),
+    ],
+)
+async def test_no_wait_helps_a_request_that_exceeds_a_whole_minutes_limit(status, message, kind):
+    failure = await failure_after(raw(status, error={"message": message, "code": "rate_limit_exceeded"}))
+    assert (type(failure), fate_of(failure)) == (kind, "fails" if kind is ContextFull else "waits")
+    assert getattr(failure, "context_tokens", 300) == 300
 
 
 async def test_the_words_of_the_vendor_behind_a_gateway_arrive_without_the_key():
