@@ -8,12 +8,13 @@ from functools import partial
 import pytest
 
 from converge.app import App, TaskFailed, tool
+from converge.coordination.approvals import Approvals
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.extensions.llm import Blocked, LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.plugins import default_manager
-from tests.llm.agent.chatting import approve_all, calls, items_of, last_prompt, last_words, outcome, run, text_in
+from tests.llm.agent.chatting import PDF, approve_all, calls, items_of, last_prompt, last_words, outcome, run, text_in
 
 
 @tool
@@ -92,18 +93,52 @@ def test_the_history_has_the_checked_texts_and_the_calls_of_a_blocked_answer():
     assert history[3:] == ["[This answer was not completed.]", "well?"]
 
 
+@pytest.mark.parametrize("role", ["user", "assistant"])
 @pytest.mark.parametrize("hands_over", [False, True])
-def test_each_text_of_the_user_in_a_given_history_is_checked(hands_over):
+def test_each_text_in_a_given_history_is_checked_and_a_blocked_one_is_left_out(hands_over, role):
     app, agent, model = desk(hands_over=hands_over, check_question=screen)
-
-    def after(text):
-        return run(app, lambda: outcome(agent.options(history=[{"role": "user", "content": text}]).ask("well?")))
-
-    assert after("my password").raised(Blocked)
-    assert model.asked == []
-    after("card 4111")
+    history = [{"role": role, "content": text} for text in ("my password", "card 4111")]
+    assert run(app, lambda: agent.options(history=history).ask("well?")) == "A SECRET."
     assert last_words(model).count("[card]") == 1
     assert "4111" not in last_words(model)
+    assert "password" not in last_words(model)
+
+
+def test_the_names_of_files_are_checked():
+    app, agent, model = desk(check_question=screen)
+    files = [{"name": name, "data": PDF} for name in ("my password.pdf", "4111.pdf")]
+    run(app, lambda: agent.ask("well?", files=files))
+    (question, *_) = last_prompt(model)
+    assert (len(question.attachments), "[card].pdf" in question.content) == (2, True)
+    assert "password" not in question.content
+
+
+@pytest.mark.parametrize(
+    ("by", "reason", "told"),
+    [
+        ("ann", "my password", 'ann denied it"'),
+        ("ann", "card 4111", "ann denied it: card [card]"),
+        ("staff", "ask for the password", "staff denied it: ask for the password"),
+    ],
+)
+def test_the_reason_for_which_the_user_denies_a_call_is_checked(by, reason, told):
+    @tool(approval=True)
+    async def refund() -> str:
+        return "receipt-7"
+
+    app = App()
+    model = ScriptedProvider(talkative)
+    agent = app.add("desk", LLMAgent, model, tools=[refund], check_question=screen)
+
+    async def main():
+        handle = agent.options(user="ann").submit("well?")
+        await asyncio.sleep(1)
+        approvals = Approvals(app.tasks.store)
+        approvals.deny(approvals.waiting()[0].id, by=by, reason=reason)
+        await handle
+
+    run(app, main)
+    assert told in last_prompt(model)[-1].content
 
 
 def test_given_texts_beyond_the_memory_reach_neither_the_check_nor_the_model():

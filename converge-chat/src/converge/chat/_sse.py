@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 from starlette.requests import ClientDisconnect
 from starlette.responses import StreamingResponse
 
+from converge.chat._budget_wait import NOTICE
+
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 
@@ -34,6 +36,9 @@ class EventWriter(Protocol):
 
     def update(self) -> str:
         """Return the events for what has changed in the answer, if anything."""
+
+    def notice(self, text: str) -> str:
+        """Return the events that show `text`, which is no part of the answer. The thread does not keep it."""
 
     def finish(self) -> str:
         """Return the last events, when the answer has ended or the user is asked."""
@@ -63,10 +68,14 @@ class EventStream(StreamingResponse):
 
 async def _events(turn: Turn, writer: EventWriter) -> AsyncGenerator[str, None]:
     yield writer.start()
+    has_sent_notice = False
     try:
         async with aclosing(turn.follow()) as reads:
             async for _ in reads:
                 yield writer.update() or _KEEP_ALIVE
+                if turn.has_waited_for_budget and not has_sent_notice:
+                    has_sent_notice = True
+                    yield writer.notice(NOTICE)
     except Exception:  # noqa: BLE001  # the status is sent, so only an event can tell the client
         _log.exception("could not read the answer of task %s", turn.answer.id)
         yield writer.fail()

@@ -90,12 +90,15 @@ from desk import app, desk
 
 # What the model may do for one customer. Converge enforces it, whatever the model is told. List each new tool here.
 MAY = {"cancel_order": {}, "refund": {"euros": {"max": 50, "total": 80, "per": 86400}}}
+# What one customer may spend on the model each day, so that nobody can use it up for the others.
+# If your model has a known price, you can limit US dollars too: add "money": 0.50.
+BUDGET = {"requests": 200, "tokens": 500_000, "per": 86400}
 # The calls that customers approve themselves. Other approvals wait for your staff: `converge approvals list`.
 MAY_APPROVE = ["cancel_order"]
 
 
 def customer(name: str) -> ChatUser:
-    return ChatUser(name, may=MAY)
+    return ChatUser(name, may=MAY, budget=BUDGET)
 
 
 # The sample login: everybody on this machine is Ann. A deployment refuses to start with it. Replace it with:
@@ -130,11 +133,11 @@ import asyncio
 from converge.coordination.approvals import Approvals
 
 from desk import app, desk
-from web import MAY
+from web import BUDGET, MAY
 
 
 def chat_of(name):
-    return desk.options(session=name, user=name, may=MAY)
+    return desk.options(session=name, user=name, may=MAY, budget=BUDGET)
 
 
 async def test_each_customer_has_a_limit_on_refunds(converge_sandbox):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
-from converge.core._budgets import budgets_of, check_budget, inherit_budgets
+from converge.core._budgets import budgets_of, check_budget, has_task_budget, inherit_budgets
 from converge.core._exact_form import plain_part
 from converge.core._grants.chain import GRANTS, Grants
 from converge.core._lineage import parent_of
@@ -164,7 +164,11 @@ class Task(_WithExactResult):
 
         If `parent` has none, its subtasks share the budget `default`.
         """
-        budgets = budgets_of(parent.id, parent.constraints)
-        if not budgets and default is not None:
-            budgets = {parent.id: default}
-        inherit_budgets(self, budgets)
+        inherit_budgets(self, parent._budgets_of_subtasks(default))
+
+    def _budgets_of_subtasks(self, default: dict[str, Plain] | None) -> dict[str, Plain]:
+        """Return the budgets that its subtasks spend from. Unless one of them is a task's, they include `default`."""
+        budgets = budgets_of(self.id, self.constraints)
+        if default is not None and not has_task_budget(budgets):
+            budgets[self.id] = default
+        return budgets

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, Type
 
 from attrs import define, field, frozen
 
-from converge.core._blocked import BLOCKED
+from converge.core._blocked import BLOCKED, USER_OVER_BUDGET
 from converge.core._hidden_now import hidden_now
 from converge.observability import _opentelemetry
 
@@ -230,8 +230,8 @@ def start_span(
 def end_span(span: Span, error: BaseException | str | None = None, *, end_ns: int | None = None) -> None:
     """End `span` now, or at the Unix time `end_ns`, and export it; `error` is what went wrong, if something did."""
     span.end_ns = max(time.time_ns() if end_ns is None else end_ns, span.start_ns)
-    if error is not None and f"{type(error).__module__}.{type(error).__name__}" == BLOCKED:
-        span.set_attribute("converge.outcome", "declined")  # a check has done its job, which is no error
+    if error is not None and f"{type(error).__module__}.{type(error).__name__}" in (BLOCKED, USER_OVER_BUDGET):
+        span.set_attribute("converge.outcome", "declined")  # a check or a budget has done its job, which is no error
     elif error is not None:
         span.error = error if isinstance(error, str) else _describe(error)
         if hidden := hidden_now.get():

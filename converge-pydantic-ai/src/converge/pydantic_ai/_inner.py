@@ -41,7 +41,7 @@ def guard_all_runs() -> None:
             if not any(isinstance(each, BaseDurabilityCapability) for each in capabilities):  # whose steps are guarded
                 options["capabilities"] = [*capabilities, _Guarding(guard)]
             with suppress(RuntimeError):  # no task runs
-                if options.get("usage_limits") is None and current_call().budgets and not guard.only_charges:
+                if options.get("usage_limits") is None and current_call()._has_task_budget and not guard.only_charges:
                     options["usage_limits"] = UsageLimits(request_limit=None)  # in place of the default of 50
         return original(*args, **options)
 

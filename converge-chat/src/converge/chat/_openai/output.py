@@ -51,6 +51,12 @@ class CompletionWriter:
         text = self._take_text()
         return self._chunk({"content": text}) if text else ""
 
+    def notice(self, text: str) -> str:
+        before = "\n\n" if self._has_text else ""
+        self._has_text = True
+        self._separator = "\n\n"
+        return self._chunk({"content": before + text})
+
     def finish(self) -> str:
         try:
             return self._chunk({}, self._finish_reason()) + DONE

@@ -1,0 +1,32 @@
+"""Tells whether a task waits for the budget of an agent. That may take hours, so its user gets a word."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from converge.inspection import StoreView
+
+if TYPE_CHECKING:
+    from converge.core.store import Store
+
+NOTICE: Final = "We cannot answer right now. Your message is waiting, and will be answered as soon as possible."
+
+
+def waits_for_budget(store: Store, task_id: str) -> bool:
+    """Return whether the task waits for the budget of its own agent, or for that of a specialist. It blocks."""
+    view = StoreView(store)
+    reasons = (agent.last_error or "" for node in view.nodes() for agent in node.agents if agent.blocked)
+    if not any(map(_names_budget, reasons)):  # the usual answer, at the cost of the heartbeats alone
+        return False
+    task = view.task(task_id)
+    if task is None:
+        return False
+    reason = view.why(task)
+    waiting = task if reason.blocker is None else view.task(reason.blocker)
+    is_unclaimed = waiting is not None and waiting.state == "pending"  # a call that has begun is still answered
+    return is_unclaimed and _names_budget(reason.text(view.now))
+
+
+def _names_budget(reason: str) -> bool:
+    """Return whether `reason` has the words of `LLMAgent` for a used-up budget. A limit per minute passes too soon."""
+    return "its budget (" in reason and "its budget (requests per minute" not in reason

@@ -1,0 +1,61 @@
+"""A customer reads why no answer comes: their own budget is used up, or the agent's."""
+
+import json
+
+import pytest
+
+from converge.chat import ChatUser, _turn
+from converge.chat._budget_wait import NOTICE
+from converge.extensions.llm import LLMAgent, ScriptedProvider
+from tests.chat import test_ag_ui as ag_ui
+from tests.chat.pages import events_in, question, shown
+from tests.chat.shop import Shop
+from tests.llm.agent.chatting import calls
+
+LIMIT_REACHED = "You have reached your limit for now. Please try again later."
+COMPLETION = {"messages": [{"role": "user", "content": "Hello."}]}
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    shop = Shop(tmp_path_factory.mktemp("shop"))
+    shop.clerk = shop.app.add("clerk", LLMAgent, ScriptedProvider(["Hello."]), budget={"requests": 1})
+    triage = ScriptedProvider(lambda _: calls("transfer_to_clerk"))
+    shop.front = shop.app.add("front", LLMAgent, triage, handoffs=["clerk"])
+    return shop
+
+
+def customer(request):
+    return ChatUser(request.headers["x-user"], budget={"requests": 1, "per": 30 * 86_400})
+
+
+def test_a_users_budget_counts_over_all_threads_and_protocols(mount):
+    assert shown(mount(user=customer).say("Hello.")) != [LIMIT_REACHED]
+    page = mount(user=customer)
+    answer = page.say("Hello.")
+    assert (shown(answer), answer["metadata"]) == ([LIMIT_REACHED], {"status": "blocked"})
+    assert ag_ui.text_of(ag_ui.run(page, "Hello?")) == LIMIT_REACHED
+    completion = page.request("POST", "/v1/chat/completions", json={"model": "desk", **COMPLETION}).json()
+    assert completion["choices"][0]["message"]["content"] == LIMIT_REACHED
+    assert shown(page.as_user("bob").say("Hello.")) != [LIMIT_REACHED]
+
+
+def test_a_customer_who_waits_for_the_budget_of_an_agent_is_told_so(mount, shop, monkeypatch):
+    monkeypatch.setattr(_turn, "_KEEP_ALIVE_SEC", 0.1)
+    assert shown(mount(shop.clerk).say("Hello.")) == ["Hello."]
+
+    def assert_notice(response):
+        with response as opened:
+            assert any(NOTICE in json.dumps(event) for event in events_in(opened))
+
+    for agent in (shop.clerk, shop.front):
+        page = mount(agent)
+        assert_notice(page.posting(question("Hello.")))
+        assert NOTICE not in json.dumps(page.history())
+    page = mount(shop.clerk)
+    assert_notice(page.stream("POST", "/ag-ui", json=ag_ui.body(page, "Hello.")))
+    assert_notice(page.stream("POST", "/v1/chat/completions", json={"model": "clerk", "stream": True, **COMPLETION}))
+
+    with mount().posting(question("PAUSE")) as slow:  # another agent, whose model is merely slow
+        lines = slow.iter_lines()
+        assert NOTICE not in "".join(next(lines) for _ in range(30))
