@@ -3,6 +3,7 @@
 import pytest
 
 from converge.chat import chat_api, try_chat
+from converge.coordination.task_io import TaskStream
 from tests.chat import test_ag_ui as ag_ui
 from tests.chat.pages import approve_as_staff, assemble, events_in, question, waiting_request
 from tests.chat.shop import SECRET, login
@@ -88,3 +89,9 @@ def test_a_stored_thread_is_filtered_when_it_is_read(mount):
 def test_another_type_is_refused(shop, serve, tool_results, text):
     with pytest.raises(TypeError, match=text):
         serve(shop.app, shop.agent, user=login, tool_results=tool_results)
+
+
+@pytest.mark.parametrize("results", [["track"], "false"])
+def test_a_stream_refuses_a_value_that_would_show_every_result(shop, results):
+    with pytest.raises(TypeError, match="results must be True or False"):
+        TaskStream(shop.app.tasks, "a-task", results=results)
