@@ -71,14 +71,14 @@ class GateWait:
                 except OlderReleaseRuns as refusal:
                     if not streak.failures:
                         _log.warning("task %s waits: %s", self._task_id, refusal)
-                    report("block", str(refusal), None, True)  # for `why` and `doctor`, as a temporary block
+                    report("block", str(refusal), None, True, False)  # for `why` and `doctor`: temporary, and no outage
                     streak.failed()
                     time.sleep(streak.pause)
                     if self._job.state != "running":
                         raise
         finally:
             if streak.failures:
-                report("block", None, None, True)
+                report("block", None, None, True, False)
 
     def before(self, route: Route) -> Route:
         """Return a route that takes this wait, and then `route`. The writes of other jobs do not share it."""
