@@ -20,6 +20,7 @@ def version_of(release):
 
 
 PREVIOUS_RELEASE = max(RELEASES, key=version_of)
+SHUT_OUT_RELEASE = "e29b501"  # 0.4, the last one that the gate keeps out
 
 
 def since(*version):

@@ -15,6 +15,7 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 
 from converge.app import App, Member, TaskFailed, current_call, receive, tool
@@ -23,9 +24,12 @@ from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.inspection import StoreView
 
 SIDE = os.environ["SIDE"]  # "old" or "new"
+IS_SINCE_0_5 = find_spec("converge.chat") is not None
 SHARED = Path(os.environ["SHARED_FOLDER"])  # the only files that both sides see
 SCENARIOS = {}
 app = App()
+if IS_SINCE_0_5:
+    from converge.app import answer, set_state
 
 
 def do(name, effect):
@@ -194,10 +198,7 @@ async def supplier() -> str:
 @app.workflow
 async def buyer(name: str, supplier_id: str) -> str:
     other = supplier.handle(supplier_id)
-    if SIDE == "new":
-        from converge.app import set_state
-
-        await set_state("buying")
+    await set_state("buying")
     await other.send("order", "tea")
     await pay(name)
     goods = await other
@@ -212,7 +213,7 @@ class AwaitingAnotherTask(Scenario):
     def begin(self):
         handle = buyer.submit(self.name, self.supplier().id)
         self.wait_for_effect("pay")
-        time.sleep(0.5)  # for the record of that step: 0.4 does not park here
+        self.wait_until_parked(handle.id)
         return handle.id
 
     def take_over(self, task_id):
@@ -280,6 +281,45 @@ class FailedBeforeTheHandover(FailedAfterTheHandover):
 
     def take_over(self, task_id):
         repair_and_retry(self, task_id)
+
+
+@app.step
+async def pay_out(name: str, euros: int) -> None:
+    do(name, f"{euros} for {current_call().user}")
+
+
+@app.workflow
+async def wallet(name: str) -> None:
+    async def withdraw(euros: int) -> str:
+        try:
+            await pay_out(name, euros)
+        except TaskFailed:
+            return "refused"
+        await set_state(euros)
+        return "paid"
+
+    for _ in range(3):
+        await answer("withdraw", withdraw)
+
+
+class AskedUnderAGrant(Scenario):
+    """A total counts what was paid before the handover."""
+
+    def withdraw(self, task_id, euros):
+        return asyncio.run(wallet.handle(task_id).ask("withdraw", euros))
+
+    def begin(self):
+        handle = wallet.options(user=self.name, may={"pay_out": {"euros": {"total": 80}}}).submit(self.name)
+        expect(self.withdraw(handle.id, 50), "paid")
+        return handle.id
+
+    def take_over(self, task_id):
+        expect([self.withdraw(task_id, euros) for euros in (31, 30)], ["refused", "paid"])
+        self.wait_for_end(task_id)
+
+    def check(self, task_id):
+        expect(wallet.handle(task_id).state(), 30)
+        self.expect_effects(f"50 for {self.name}", f"30 for {self.name}")
 
 
 # A vote
@@ -408,8 +448,8 @@ def transfer(messages):
     return Reply("", (ToolCall("1", "transfer_to_booker", {}),), finish="tool_calls")
 
 
-NEW_OPTIONS = {"memory": {"files": 1_000}} if SIDE == "new" else {}
-reception = app.add("reception", LLMAgent, ScriptedProvider(transfer), handoffs=[booker], concurrency=4, **NEW_OPTIONS)
+KEEP_FILES = {"memory": {"files": 1_000}} if IS_SINCE_0_5 else {}
+reception = app.add("reception", LLMAgent, ScriptedProvider(transfer), handoffs=[booker], concurrency=4, **KEEP_FILES)
 
 
 class Handoff(TurnWithTools):

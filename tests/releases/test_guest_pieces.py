@@ -1,14 +1,17 @@
-"""`--max-bytes` waits for the gateways of the previous release, and that release's guests get whole values."""
+"""`--max-bytes` waits for the gateways of 0.4, and the guests of 0.4 get whole values. 0.5 has pieces too."""
 
 import asyncio
 import json
 
+import pytest
+
 from converge.app import App
 from converge.guests import guest
-from tests.releases import test_guests_beside
+from tests.releases import test_guests_beside, test_side_by_side
 from tests.releases.test_guests_beside import PATIENCE_SEC, free_port, stop
+from tests.releases.test_side_by_side import beside_0_4, beside_the_previous_release, format_of
 
-pytestmark = test_guests_beside.pytestmark
+pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite"])]
 address = test_guests_beside.address
 sides = test_guests_beside.sides
 
@@ -23,6 +26,7 @@ def render(scene: str, size: int = 1) -> str:
 """
 
 
+@beside_0_4
 async def test_large_values_begin_when_the_gateway_is_upgraded(sides, address, monkeypatch):
     monkeypatch.setattr(test_guests_beside, "FARM", FARM)
     port = free_port()
@@ -42,3 +46,16 @@ async def test_large_values_begin_when_the_gateway_is_upgraded(sides, address, m
             handle = guest(name, app).submit("render", scene="a" * 2_000_000, size=size)
             assert await handle == "2000000" * size
     new.output_of("store", "check")
+
+
+@beside_the_previous_release
+async def test_large_values_begin_beside_a_gateway_of_the_previous_release(sides, address, monkeypatch):
+    monkeypatch.setattr(test_guests_beside, "FARM", FARM)
+    new = sides["new"]
+    sides["old"].serve(free_port())
+    new.join("farm", new.invite("farm"))
+    new.output_of("guests", "renew", "farm", "--max-bytes", "5MB")
+    assert format_of(address) == 4
+    async with App(address) as app, asyncio.timeout(PATIENCE_SEC):
+        assert await guest("farm", app).submit("render", scene="a" * 2_000_000, size=300_000) == "2000000" * 300_000
+    sides["old"].output_of("store", "check")

@@ -11,9 +11,9 @@ import pytest
 
 from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC, STOPPED_BY_A_SIGNAL, Side
-from tests.releases.test_side_by_side import format_of, stored
+from tests.releases.test_side_by_side import beside_the_previous_release, format_of, stored
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite"])]
+pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
 address = test_side_by_side.address
 
 FARM = """

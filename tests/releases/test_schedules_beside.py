@@ -1,4 +1,4 @@
-"""Stored schedules wait for the previous release, which would neither run nor erase them, and then keep it out."""
+"""Stored schedules wait for 0.4, which would neither run nor erase them, and then keep it out."""
 
 import signal
 import sys
@@ -9,9 +9,15 @@ import pytest
 
 from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC, Side
-from tests.releases.test_side_by_side import assert_refuses_the_store, effects_in, stored, wait_until_why_says
+from tests.releases.test_side_by_side import (
+    assert_refuses_the_store,
+    beside_0_4,
+    effects_in,
+    stored,
+    wait_until_why_says,
+)
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
+pytestmark = [*test_side_by_side.pytestmark, beside_0_4, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 address = test_side_by_side.address
 old = test_side_by_side.old
 new = test_side_by_side.new
@@ -48,7 +54,7 @@ def wait_for_runs(file, count):
     return [at for at, _side in effects_in(file)]
 
 
-def test_schedules_wait_for_the_previous_release_and_then_run_once_on_two_workers(old, new, address, tmp_path):
+def test_schedules_wait_for_0_4_and_then_run_once_on_two_workers(old, new, address, tmp_path):
     new.add_to_program(SCHEDULES)
     old.start_worker()
     assert "stored schedules cannot be used while process" in new.run("-c", SET_OUTSIDE).stdout

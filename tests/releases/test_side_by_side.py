@@ -9,7 +9,8 @@ side_by_side_program.py, beside the functions that it needs. It has three method
 
 The work notes its effects with `do(name, effect)`, and needs one before the handover and one after it. Nothing else has
 to change: every scenario runs in an upgrade, in a rollback and beside both workers. The previous release runs the same
-file, so put what only the present code has behind `if SIDE == "new"`.
+file, so put what only the present code has behind `if SIDE == "new"`. The tests of the gate load that file
+under 0.4 too. Where the two releases are meant to behave differently, write a test of its own.
 """
 
 import json
@@ -17,20 +18,20 @@ import signal
 import sys
 import time
 from contextlib import closing
-from importlib.metadata import version
 from uuid import uuid4
 
 import pytest
 
 from converge.application import named_store
 from tests.releases.deployment import PATIENCE_SEC, Side
-from tests.releases.recorded import PREVIOUS_RELEASE, ROOT, version_of
+from tests.releases.recorded import PREVIOUS_RELEASE, ROOT, SHUT_OUT_RELEASE
 
 pytestmark = [
     pytest.mark.soak,
     pytest.mark.timeout(600, func_only=True),  # without the installation
-    pytest.mark.parametrize("release", [PREVIOUS_RELEASE]),
 ]
+beside_the_previous_release = pytest.mark.parametrize("release", [PREVIOUS_RELEASE])
+beside_0_4 = pytest.mark.parametrize("release", [SHUT_OUT_RELEASE])
 
 RENAME_THE_FOLLOW_UP = """
 from converge.coordination._tasks.dependents import Dependents
@@ -122,6 +123,7 @@ def work_together(old, new, shared):
         side.client("wait_for_workers", "old", "new")
 
 
+@beside_the_previous_release
 @pytest.mark.parametrize(
     ("kind", "upgrade_signal", "rollback_signal"),
     [
@@ -132,8 +134,6 @@ def work_together(old, new, shared):
 )
 def test_each_release_takes_over_the_work_of_the_other(old, new, address, upgrade_signal, rollback_signal, tmp_path):
     old.start_worker()
-    old_format = format_of(address)
-
     hand_over("upgrade", old, new, upgrade_signal, tmp_path)
     hand_over("rollback", new, old, rollback_signal, tmp_path)
 
@@ -142,11 +142,12 @@ def test_each_release_takes_over_the_work_of_the_other(old, new, address, upgrad
     old.end_worker()
     new.end_worker()
 
-    assert format_of(address) == old_format
+    assert format_of(address) == 4  # the previous release has raised it, with the first grant
     checked = old.converge("store", "check")
     assert (checked.returncode, checked.stdout) == (0, "sound: no problems found\n")
 
 
+@beside_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite"])
 def test_a_follow_up_that_the_previous_release_does_not_know_is_found(old, new, address):
     new.add_to_program(RENAME_THE_FOLLOW_UP)
@@ -174,6 +175,7 @@ SessionNotes(app.tasks, "reception", scenario.name).update("transcript", lambda 
 """
 
 
+@beside_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 def test_the_previous_release_erases_files_stopped_turns_and_notes(old, new, address):
     new.start_worker()
@@ -207,8 +209,9 @@ else:
 """
 
 
+@beside_0_4
 @pytest.mark.parametrize("kind", ["sqlite"])
-def test_a_retry_keeps_the_id_that_the_previous_release_has_shown_it(old, new):
+def test_a_retry_keeps_the_id_that_0_4_has_shown_it(old, new):
     for side in (old, new):
         side.start_worker()
         ran = side.run("-c", RETRY_THAT_USES_ITS_ID)
@@ -243,6 +246,7 @@ assert not (SHARED / "replaced.effects").exists()
 """
 
 
+@beside_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 def test_the_previous_release_runs_sessions_and_erases_states_and_replies(old, new, address):
     new.add_to_program(TALKER)
@@ -273,12 +277,10 @@ def assert_refuses_the_store(side):
     assert "records format" in refused.stdout
 
 
+@beside_0_4
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-def test_a_gated_feature_waits_for_the_previous_release_and_then_keeps_it_out(release, old, new, address, tmp_path):
-    major, minor, _ = version_of(release)
-    if version("converge-core").startswith(f"{major}.{minor}."):
-        pytest.skip("there is no gate between the releases of one minor version")
-    names_the_release = f"runs Converge {major}.{minor}."
+def test_a_gated_feature_waits_for_0_4_and_then_keeps_it_out(old, new, address, tmp_path):
+    names_the_release = "runs Converge 0.4."
     submit = "import jobs; jobs.paint_red.submit('wall').result(60)"
     new.add_to_program(USE_A_GATED_FEATURE)
     old.start_worker()
@@ -316,3 +318,28 @@ def test_a_gated_feature_waits_for_the_previous_release_and_then_keeps_it_out(re
     repaired = new.converge("store", "check", "--repair")
     assert "task:damaged" not in stored(address, "task:"), repaired.stdout
     assert_refuses_the_store(old)
+
+
+FIRST_USES = {
+    "grants": "assert which_side.options(user='ann').submit().result(60) == 'old'",
+    "stored schedules": "which_side.schedule('nightly').set('@daily')",
+}
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize(("kind", "feature"), [("sqlite", "grants"), ("postgres", "stored schedules")])
+def test_a_gated_feature_neither_waits_for_the_previous_release_nor_keeps_it_out(old, new, address, feature):
+    old.start_worker()
+    assert format_of(address) == 3
+
+    used = new.run("-c", f"from jobs import *; {FIRST_USES[feature]}")
+
+    assert used.returncode == 0, used.stdout
+    assert format_of(address) == 4
+    findings = json.loads(new.converge("doctor", "--json").stdout)
+    rollback, other_version = [finding for finding in findings if finding["check"] == "release"]
+    assert f"previous minor release is possible, but not to 0.4, because {feature} have" in rollback["text"]
+    assert (rollback["status"], other_version["status"]) == ("ok", "ok")
+    old.end_worker()
+    old.start_worker()
+    assert old.converge("store", "check").returncode == 0
