@@ -1,0 +1,110 @@
+"""The previous release gives its older answer to a user's budget, and to a request that a chat has shown."""
+
+import json
+import time
+
+import pytest
+
+from tests.releases import test_side_by_side
+from tests.releases.samples import DAY
+from tests.releases.test_side_by_side import beside_the_previous_release, effects_in, stored
+
+pytestmark = [
+    *test_side_by_side.pytestmark,
+    beside_the_previous_release,
+    pytest.mark.parametrize("kind", ["sqlite", "postgres"]),
+]
+address = test_side_by_side.address
+old = test_side_by_side.old
+new = test_side_by_side.new
+
+DESK = """
+@tool(approval=True)
+async def cancel_order() -> str:
+    do("desk", f"cancel for {current_call().user}")
+    return "cancelled"
+
+def desk_model(messages):
+    if messages[-1].role == "user" and "Cancel" in messages[-1].content:
+        return Reply("", (ToolCall("1", "cancel_order", {}),), finish="tool_calls")
+    do("desk", "answer")
+    return "Done."
+
+desk = app.add("desk", LLMAgent, ScriptedProvider(desk_model), tools=[cancel_order])
+"""
+ASK = """
+from jobs import *
+
+budget = {"requests": 2, "per": 86_400}
+handle = desk.options(user=sys.argv[1], budget=budget).submit("Hello")
+print(app.tasks.wait(handle.id, 60).state.value)
+"""
+CHAT = """
+from jobs import *
+from converge.chat import chat_api
+import httpx
+
+async def request(method, path, **options):
+    api = chat_api(app, desk, user=lambda request: "ann", may_approve=["cancel_order"])
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://localhost") as client:
+        return await client.request(method, path, **options)
+
+message = {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "Cancel it."}]}
+response = asyncio.run(request("POST", "/chat", json={"id": "t1", "messages": [message]}))
+assert "tool-approval-request" in response.text, response.text
+"""
+
+
+@pytest.fixture(autouse=True)
+def _desk(old, new):
+    for side in (old, new):
+        side.add_to_program(DESK)
+
+
+def output_of(done):
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+def kinds_of_needs(side):
+    return [need["kind"] for need in json.loads(output_of(side.converge("alerts", "--json")))]
+
+
+def test_both_releases_count_against_a_users_budget_and_only_the_present_one_declines(old, new, tmp_path):
+    if time.time() % DAY > DAY - 600:
+        pytest.skip("the budget would start afresh during the test, at midnight UTC")
+
+    def ask(user):
+        return output_of(new.run("-c", ASK, user)).split()[-1]
+
+    new.start_worker()
+    assert ask("ann") == "completed"
+    new.end_worker()
+
+    old.start_worker()
+    assert [ask(user) for user in ("ann", "ann", "bob")] == ["completed", "failed", "completed"]
+    old.end_worker()
+    (need,) = json.loads(output_of(new.converge("alerts", "--json")))
+    assert (need["kind"], need["count"]) == ("failed", 1)
+
+    new.start_worker()
+    assert [ask(user) for user in ("bob", "bob")] == ["completed", "failed"]
+    new.end_worker()
+    for side in (old, new):  # a declined task is no need
+        assert [need["count"] for need in json.loads(output_of(side.converge("alerts", "--json")))] == [1]
+    assert [side for _, side in effects_in(tmp_path / "desk.effects")] == ["new", "old", "old", "new"]
+    output_of(old.converge("store", "check"))
+
+
+def test_the_previous_release_alerts_the_staff_to_a_shown_request_and_can_approve_it(old, new, address, tmp_path):
+    old.start_worker()
+    output_of(new.run("-c", CHAT))
+    (request,) = stored(address, "approval:").values()
+    assert request["is_for_user"]
+    assert (kinds_of_needs(old), kinds_of_needs(new)) == (["approval"], [])
+    output_of(old.converge("store", "check"))
+
+    output_of(old.converge("approvals", "approve", request["id"]))
+
+    output_of(new.run("-c", f"import jobs; jobs.desk.handle({request['task_id']!r}).result(60)"))
+    assert effects_in(tmp_path / "desk.effects") == [("cancel for ann", "old"), ("answer", "old")]
