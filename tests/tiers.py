@@ -67,6 +67,7 @@ SLOW = (
     "llm/agent/test_delegation.py",
     "llm/agent/test_hidden.py",
     "llm/agent/test_hostile_replies.py",
+    "llm/agent/test_outages.py",
     "llm/agent/test_replicas.py",
     "llm/agent/test_serving.py",
     "llm/agent/test_turn_cost.py",

@@ -69,6 +69,13 @@ def test_the_need_ends_when_the_user_comes_back(page, shop, come_back):
     assert needs(shop, after_sec=60) == []
 
 
+def test_a_request_that_a_deploy_takes_from_the_user_becomes_a_need(page, shop, mount):
+    page.say("CALL cancel:A")
+    deployed = mount(may_approve=[])
+    with deployed.stream("GET", f"/chat/{page.thread}/stream"):
+        wait_until(lambda: needs(shop, after_sec=60) == ["desk needs approval for cancel."])
+
+
 def test_a_request_for_the_staff_is_a_need_at_once(page, shop):
     with page.posting(question("CALL refund:A")):
         waiting_request(shop.app, "refund")

@@ -138,6 +138,20 @@ def test_many_failing_requests_at_night_neither_fill_the_slots_nor_pause_the_age
     run(app, main)
 
 
+def test_repeats_leave_most_of_the_requests_per_minute_to_others():
+    app, desk = shop(Vendor(), concurrency=50, budget={"requests_per_minute": 120})
+
+    async def main():
+        for _ in range(40):
+            desk.options(user="bob").submit("An odd message.")
+            await asyncio.sleep(0.2)
+        for _ in range(30):
+            await asyncio.sleep(5)
+            assert await wait_of(desk, "ann") < 2
+
+    run(app, main)
+
+
 def test_a_wait_that_the_vendor_names_holds_for_all():
     vendor = Vendor(RateLimited("slow down", status=429, retry_after=30.0))
     app, desk = shop(vendor, concurrency=10)
@@ -248,7 +262,6 @@ def test_a_request_that_only_times_out_fails_after_five_tries():
     assert vendor.count("odd") == 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100 if THOROUGH else 4))
 def test_customers_are_served_beside_doomed_requests_and_through_outages(seed):
     chance = random.Random(seed)

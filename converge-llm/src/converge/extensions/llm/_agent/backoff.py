@@ -10,6 +10,7 @@ of further customers fail. The other holds back only repeats, so a new customer 
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from attrs import define, evolve
@@ -24,6 +25,8 @@ _MAX_STREAKS: Final = 1_000
 _BRIEF_PAUSES: Final = 3  # the bad requests of a few customers in a row are no outage yet
 _MIN_REPEATS_AT_ONCE: Final = 10  # likewise
 _SERVED_PER_RECOVERY: Final = 5
+_SHARE_OF_REPEATS: Final = 0.25  # of an agent's requests per minute, which failing requests must not use up
+_MINUTE_SEC: Final = 60.0
 
 
 @define
@@ -67,7 +70,11 @@ class Streak:
 class Backoff:
     """The pauses of one agent. A `request` is the id of the task or the message that the model is asked about."""
 
-    def __init__(self) -> None:
+    def __init__(self, requests_per_minute: float | None) -> None:
+        repeats_per_minute = 0
+        if requests_per_minute is not None:
+            repeats_per_minute = max(int(requests_per_minute * _SHARE_OF_REPEATS), _MIN_REPEATS_AT_ONCE)
+        self._repeats_failed_at: deque[float] = deque(maxlen=repeats_per_minute)  # the latest, as many as are allowed
         self._streaks: dict[str, Streak] = {}  # the one that has failed last comes last
         self._outcomes = _Outcomes()
         self._not_before = 0.0  # for all calls
@@ -88,7 +95,8 @@ class Backoff:
         streak = self._streaks.get(request)
         if streak is None or streak.failures == 1:  # one stray error must not put it behind the bad requests of others
             return 0.0
-        return max(streak.not_before - now, self._repeats_not_before - now, 0.0)
+        not_before = max(streak.not_before, self._repeats_not_before, self._next_repeat_within_share())
+        return max(not_before - now, 0.0)
 
     def may_keep_slot(self, request: str, now: float, concurrency: int) -> bool:
         """Return whether `request` can wait out its own pause in the worker, without keeping other tasks waiting."""
@@ -127,6 +135,11 @@ class Backoff:
     def forget(self, request: str) -> None:
         """Drop the streak of a request that is given up, so that a retry of its task starts afresh."""
         self._streaks.pop(request, None)
+
+    def _next_repeat_within_share(self) -> float:
+        times = self._repeats_failed_at
+        is_share_used_up = bool(times) and len(times) == times.maxlen
+        return times[0] + _MINUTE_SEC if is_share_used_up else 0.0
 
     def _extend_streak(self, request: str, failed: CallFailed) -> Streak:
         streak = self._streaks.pop(request, None)
@@ -167,6 +180,7 @@ class Backoff:
 
     def _count_failed_repeat(self, now: float, concurrency: int) -> None:
         """Hold back all repeats after each batch of them that has failed, for longer each time."""
+        self._repeats_failed_at.append(now)
         self._failed_repeats += 1
         batches, rest = divmod(self._failed_repeats, max(concurrency, _MIN_REPEATS_AT_ONCE))
         if rest == 0:
