@@ -4,8 +4,9 @@ A 500 may mean that the vendor is down, or that it cannot digest this one reques
 the first failure of a request pauses the agent briefly, and a repeat pauses only that request. A request gets a
 *strike* for each failure between which the vendor has served most others, and is *hopeless* after several strikes.
 
-In an outage there are no strikes, and two pauses bound the load on the vendor. That of the agent grows as the requests
-of further customers fail. The other holds back only repeats, so a new customer is served as soon as the vendor is back.
+In an outage there are no strikes, and two pauses bound the load on the vendor. The agent's pause grows as the requests
+of further customers fail. The other pause holds back only repeats, so that they never delay a new customer. Failed
+repeats also get only a share of the agent's requests per minute.
 """
 
 from __future__ import annotations
