@@ -18,7 +18,7 @@ def outputs(message):
 @pytest.mark.parametrize(
     ("tool_results", "is_shown"),
     [
-        *((value, True) for value in (True, 1, "track", ["track"], {"track", "cancel"})),
+        *((value, True) for value in (True, 1, "track", ["track"], ("track", "cancel"), {"track"})),
         *((value, False) for value in (False, 0, None, "", [], ["cancel"], "false", "tracking")),
     ],
     ids=repr,
