@@ -59,3 +59,11 @@ def test_a_customer_who_waits_for_the_budget_of_an_agent_is_told_so(mount, shop,
     with mount().posting(question("PAUSE")) as slow:  # another agent, whose model is merely slow
         lines = slow.iter_lines()
         assert NOTICE not in "".join(next(lines) for _ in range(30))
+
+
+def test_an_answer_that_comes_at_once_costs_no_look_at_the_budgets(page, monkeypatch):
+    looks = []
+    monkeypatch.setattr(_turn, "_FIRST_LOOK_SEC", 15.0)  # so that a busy machine causes none either
+    monkeypatch.setattr(_turn, "waits_for_budget", lambda *arguments: looks.append(arguments))
+    page.say("Hello.")
+    assert looks == []
