@@ -7,6 +7,7 @@ import pytest
 
 from converge.app import App, TaskFailed, Worker, current_journal, receive, sleep
 from converge.coordination._tasks.if_busy import IfBusy
+from converge.coordination._tasks.turns import places_around
 from converge.core.task import TaskState
 from converge.inspection import TaskSubmitter
 
@@ -169,6 +170,26 @@ async def test_a_submitter_that_dies_after_its_first_commit_leaves_one_run(jobs,
             jobs.wait.options(if_busy=if_busy).submit("b")
         await asyncio.sleep(60)
     assert jobs.log == ["b"]
+
+
+def test_a_join_that_sees_only_the_later_of_two_racing_tasks_takes_the_earlier(jobs, monkeypatch):
+    def die(*_):
+        raise SystemExit
+
+    with monkeypatch.context() as patch:  # two submitters have stored their tasks, and have not looked yet
+        patch.setattr(IfBusy, "_join_before", lambda _, own, request: None if own is request else die())
+        for text in ("earlier", "later"):
+            with pytest.raises(SystemExit):
+                jobs.join.submit(text)
+
+    def without_uncommitted(tasks, record):
+        """Read as PostgreSQL may: the first place is visible only after a write of the reader's own."""
+        before, after = places_around(tasks, record)
+        return before if tasks.versions([record.id]) else before[1:], after
+
+    monkeypatch.setattr("converge.coordination._tasks.if_busy.places_around", without_uncommitted)
+    joined = jobs.join.submit("third")
+    assert jobs.app.tasks.get_task(joined.id).inputs == {"text": "earlier"}
 
 
 @pytest.mark.parametrize("if_busy", ["join", "replace"])
