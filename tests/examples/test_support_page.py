@@ -132,7 +132,7 @@ def say(page, text):
 
 def test_the_model_knows_the_customer_and_a_card_number_is_blocked(page):
     suggest(page, "card")
-    page.see("Blocked by a check", LAST)
+    page.see("Not answered", LAST)
     page.see("never send us a card number", LAST)
     suggest(page, "hello")
     page.see("Hello Ann", LAST)
@@ -170,7 +170,7 @@ def test_the_customer_decides_on_a_cancellation_also_after_a_reload(page, button
     reload(page)
     page.click(button)
     page.see(answer, LAST)
-    page.see('buyer: "Ann"', ".call")
+    page.see("Buyer\nAnn", ".call")
     assert page.count(".call") == 2
 
 

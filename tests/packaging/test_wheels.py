@@ -90,7 +90,10 @@ def test_a_wheel_carries_the_modules_of_its_tree_and_nothing_else(one: Built) ->
     if one.name == "converge-cli":
         assets = {f"converge/cli/_templates/{name}.toml" for name in ("package", *GROUPS)}
     if one.name == "converge-chat":
-        assets = {f"converge/chat/_static/{name}" for name in ("chat.js", "index.html", "page.js", "style.css")}
+        scripts = ["calls", "composer", "copy", "dom", "editor", "field", "markdown", "message", "threads"]
+        names = ("chat.js", "index.html", "page.js", "style.css", "vendor/LICENSES.txt", "vendor/markdown-it-15.2.2.js")
+        names += (*(f"builtin/{name}.js" for name in scripts),)
+        assets = {f"converge/chat/_static/{name}" for name in names}
     if one.name == "converge-core":
         assets = SKILL
     assert one.wheel.paths == modules | markers | assets
@@ -124,6 +127,12 @@ def test_the_licence_is_in_the_wheel_and_in_the_sdist(one: Built) -> None:
         licence = archive.extractfile(f"{one.sdist.name.removesuffix('.tar.gz')}/LICENSE")
         assert licence is not None
         assert licence.read().decode() == text
+
+
+def test_the_chat_declares_the_licences_of_the_code_that_it_vendors(built: dict[str, Built]) -> None:
+    wheel = built["converge-chat"].wheel
+    assert "License-Expression: Apache-2.0 AND MIT AND BSD-2-Clause\n" in wheel.metadata_file("METADATA")
+    assert "== markdown-it ==" in wheel.metadata_file("licenses/src/converge/chat/_static/vendor/LICENSES.txt")
 
 
 def test_an_sdist_has_no_tests_no_caches_and_no_rubbish(one: Built) -> None:

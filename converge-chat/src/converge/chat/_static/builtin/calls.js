@@ -1,0 +1,73 @@
+// Draws a tool call in words: its name, its state, its arguments and its result, and the buttons of an approval.
+
+import {button, element} from "./dom.js";
+
+const STATES = {
+  "input-available": "In progress",
+  "approval-requested": "Needs your approval",
+  "output-available": "Done",
+  "output-denied": "Denied",
+  "output-error": "Not completed",
+};
+const HIDDEN_RESULT = "done";  // what the server sends for a tool that `tool_results` leaves out
+const MAX_DEPTH = 4;  // deeper values are shown as JSON, because each level takes some of the width
+
+/** Return the node of a call. `isOpen` says whether its answer still goes on. */
+export function drawCall(part, isOpen, chat) {
+  const name = part.type.slice("tool-".length);
+  const state = isOpen || part.state.startsWith("output-") ? part.state : "output-error";
+  const title = element("strong", "name", inWords(name));
+  const node = element("div", `call ${state}`, title, element("small", "state", stateLabel(state, part, chat)));
+  node.dataset.tool = name;
+  if (!isEmpty(part.input)) node.append(element("div", "detail arguments", drawValue(part.input)));
+  const hasResult = state === "output-available" && part.output !== HIDDEN_RESULT && !isEmpty(part.output);
+  if (hasResult) node.append(element("div", "detail result", drawValue(part.output)));
+  if (state === "approval-requested" && !chat.isBusy) addDecision(node, part, chat);
+  return node;
+}
+
+function stateLabel(state, part, chat) {
+  if (state === "approval-responded") return part.approval.approved ? "Approved" : "Denied";
+  if (state === "input-available" && chat.waitsFor) {
+    // The server does not say which of several calls waits.
+    const unfinished = chat.messages.at(-1).parts.filter(other => other.state === state);
+    if (unfinished.length === 1) return "Waiting";
+  }
+  return STATES[state];
+}
+
+function addDecision(node, part, chat) {
+  const approve = button("approve primary", "Approve", () => chat.decide(part, true));
+  const deny = button("deny", "Deny", () => chat.decide(part, false));
+  node.append(element("div", "detail decision", element("span", "", "Shall we go ahead?"), approve, deny));
+  node.dataset.approval = part.approval.id;  // so that a focused button is never reused for another request
+  node.tabIndex = -1;
+  node.role = "group";
+  node.ariaLabel = `${node.firstChild.textContent}: needs your approval`;
+}
+
+/** Return "Cancel order" for `cancel_order` and for `cancelOrder`. */
+function inWords(name) {
+  const spaced = name.replace(/(?<=[a-z])[A-Z](?=[a-z])/g, capital => ` ${capital.toLowerCase()}`);
+  const words = spaced.replaceAll("_", " ").trim() || name;
+  return words.charAt(0).toUpperCase() + words.slice(1);
+}
+
+function isEmpty(value) {
+  return typeof value === "object" ? Object.keys(value ?? {}).length === 0 : value === undefined || value === "";
+}
+
+// Nothing is cut off, since the user has to see all that they approve.
+function drawValue(value, depth = 0) {
+  if (isEmpty(value)) return element("i", "", "none");
+  if (typeof value === "boolean") return value ? "Yes" : "No";
+  if (typeof value !== "object") return String(value);
+  if (depth === MAX_DEPTH) return JSON.stringify(value);
+  const isArray = Array.isArray(value);
+  const list = element(isArray ? "ul" : "dl", "");
+  for (const [name, field] of Object.entries(value)) {
+    if (!isArray) list.append(element("dt", "", inWords(name)));
+    list.append(element(isArray ? "li" : "dd", "", drawValue(field, depth + 1)));
+  }
+  return list;
+}

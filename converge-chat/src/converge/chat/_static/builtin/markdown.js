@@ -1,0 +1,108 @@
+// Turns a model's Markdown into nodes. markdown-it only tokenizes: no HTML is made or parsed, and nothing is loaded.
+
+import MarkdownIt from "../vendor/markdown-it-15.2.2.js";
+import {copyButton} from "./copy.js";
+import {element} from "./dom.js";
+
+// A text beyond one of these limits is shown as it was written, because it could freeze or crash the tab.
+const MAX_CHARS = 100_000;
+const MAX_TOKENS = 30_000;
+const MAX_DEPTH = 40;
+const MAX_URL_CHARS = 4000;  // a longer link is only text: references could repeat its address thousands of times
+
+const PLAIN_TAGS = new Set(["blockquote", "em", "li", "p", "s", "strong", "table", "tbody", "thead", "tr", "ul"]);
+
+const tokenizer = new MarkdownIt({html: false, linkify: true});
+tokenizer.linkify.set({fuzzyLink: false, fuzzyEmail: false});  // "setup.py" is not an address
+tokenizer.validateLink = () => true;  // `link` decides, and keeps the label of a link that it refuses
+// Short rows of a table are filled up, so a small text can make millions of tokens. Counting afterwards is too late.
+tokenizer.block.State = class extends tokenizer.block.State {
+  push(...description) {
+    if (this.tokens.length > MAX_TOKENS) throw new RangeError("too many tokens");
+    return super.push(...description);
+  }
+};
+
+/** Return the node of a text, which may be unfinished. */
+export function drawMarkdown(text) {
+  try {
+    return build(tokenize(text));
+  } catch {
+    return element("p", "text", text);
+  }
+}
+
+function tokenize(text) {
+  if (text.length > MAX_CHARS) throw new RangeError("too long");
+  const tokens = tokenizer.parse(text, {}).flatMap(token => token.type === "inline" ? token.children : token);
+  if (tokens.length > MAX_TOKENS) throw new RangeError("too many tokens");
+  return tokens.filter(token => !token.hidden);  // the paragraphs of a tight list
+}
+
+function build(tokens) {
+  const root = element("div", "text markdown");
+  root.dir = "auto";
+  const open = [root];
+  for (const token of tokens) {
+    const parent = open.at(-1);
+    if (token.nesting < 0) {
+      open.pop();
+    } else if (token.nesting > 0) {
+      const node = container(token);
+      parent.append(token.tag === "table" ? element("div", "table", node) : node);  // a wide table scrolls
+      open.push(node);
+      if (open.length > MAX_DEPTH) throw new RangeError("nested too deeply");
+    } else {
+      parent.append(leaf(token));
+    }
+  }
+  return root;
+}
+
+function container(token) {
+  switch (token.type) {
+    case "link_open":
+      return link(token.attrGet("href"));
+    case "heading_open":  // the page has the higher levels
+      return element(["h1", "h2"].includes(token.tag) ? "h3" : "h4", "");
+    case "ordered_list_open":
+      return Object.assign(element("ol", ""), {start: token.attrGet("start") ?? 1});
+    case "th_open":
+    case "td_open":
+      return element(token.tag, token.attrGet("style")?.replace("text-align:", "align-"));
+    default:
+      return element(PLAIN_TAGS.has(token.tag) ? token.tag : "span", "");
+  }
+}
+
+function link(href) {
+  const isAllowed = href.length <= MAX_URL_CHARS && /^https?:\/\//i.test(href);
+  if (!isAllowed) return element("span", "");
+  return Object.assign(element("a", ""), {href, title: href, target: "_blank", rel: "noopener noreferrer"});
+}
+
+function leaf(token) {
+  switch (token.type) {
+    case "fence":
+    case "code_block":
+      return codeBlock(token);
+    case "code_inline":
+      return element("code", "", token.content);
+    case "softbreak":  // in a chat, a new line is meant as one
+    case "hardbreak":
+      return element("br", "");
+    case "hr":
+      return element("hr", "");
+    case "image":  // only its description: loading it would tell its host whatever the model put into the address
+      return (token.children ?? []).map(child => child.content).join("");
+    default:
+      return token.content;
+  }
+}
+
+function codeBlock(token) {
+  const [language] = token.info.trim().split(/\s/);
+  const copy = copyButton(node => node.closest(".code").querySelector("pre").textContent);
+  const code = element("pre", "", element("code", "", token.content.replace(/\n$/, "")));
+  return element("div", "code", element("div", "actions", element("small", "", language), copy), code);
+}

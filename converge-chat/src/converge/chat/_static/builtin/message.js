@@ -1,0 +1,70 @@
+// Draws what is inside the `article` of one message.
+
+import {drawCall} from "./calls.js";
+import {copyButton} from "./copy.js";
+import {button, element} from "./dom.js";
+import {drawMarkdown} from "./markdown.js";
+
+const ENDINGS = {
+  stopped: "Stopped",
+  blocked: "Not answered",  // by a check, or at the user's limit: the text above it says which
+  failed: "This answer has failed",
+  expired: "This answer has expired",
+};
+const HANDOFF = "tool-transfer_to_";
+const EARLIER = "earlier-";  // begins the id of a call whose turn an edit has dropped
+
+export const isOpen = message => message?.metadata?.status === "open";
+
+export function textOf(message) {
+  return message.parts.filter(part => part.type === "text").map(part => part.text).join("\n\n");
+}
+
+export function drawQuestion(message, onEdit) {
+  const nodes = message.parts.map(part => part.type === "file" ? drawFile(part) : drawPlainText(part));
+  return [...nodes, drawActions(message, button("edit", "Edit", onEdit))];
+}
+
+export function drawAnswer(message, chat) {
+  const isEarlier = part => part.toolCallId?.startsWith(EARLIER);
+  const draw = part => drawAnswerPart(part, isOpen(message), chat);
+  const nodes = message.parts.filter(part => !isEarlier(part)).flatMap(draw);
+  // An edit ends a handoff, so that one call does not stand.
+  const earlierCalls = message.parts.filter(part => isEarlier(part) && !part.type.startsWith(HANDOFF));
+  if (earlierCalls.length) nodes.unshift(drawEarlier(earlierCalls.flatMap(draw)));
+  if (isOpen(message)) return chat.waitsFor === "staff" ? [...nodes, drawWaiting()] : nodes;
+  const ending = ENDINGS[message.metadata?.status];
+  if (ending) nodes.push(element("small", "ending", ending));
+  return [...nodes, drawActions(message, button("again", "Again", () => chat.again()))];
+}
+
+function drawAnswerPart(part, isAnswerOpen, chat) {
+  if (part.type === "text") return drawMarkdown(part.text);
+  if (part.type === "file") return drawFile(part);
+  if (part.type.startsWith(HANDOFF)) return element("small", "handoff", `Passed to ${part.type.slice(HANDOFF.length)}`);
+  if (part.type.startsWith("tool-")) return drawCall(part, isAnswerOpen, chat);
+  return [];
+}
+
+function drawPlainText(part) {
+  return Object.assign(element("p", "text", part.text), {dir: "auto"});
+}
+
+function drawFile(part) {
+  return element("p", "file", part.filename ?? "A file");
+}
+
+function drawEarlier(calls) {
+  const note = element("small", "", "Made before you edited or asked again. What was done still stands.");
+  return element("div", "earlier", note, ...calls);
+}
+
+function drawWaiting() {
+  const note = element("small", "", "You can leave this page and come back later.");
+  return element("p", "waiting", element("strong", "", "Waiting for our staff"), note);
+}
+
+function drawActions(message, rewindButton) {
+  const copy = textOf(message) ? [copyButton(() => textOf(message))] : [];
+  return element("div", "actions", ...copy, rewindButton);
+}
