@@ -49,7 +49,7 @@ def screen(question: str) -> None:
         raise Blocked("Please never send us a card number. Our assistant has not seen this message.")
 
 
-STYLE = "Answer briefly, in plain text without Markdown."
+STYLE = "Answer briefly."
 COMMON = {"hidden": ["customer"], "memory": {"files": 5 * 2**20}, "concurrency": 50}
 
 triage = app.add(

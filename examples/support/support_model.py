@@ -8,15 +8,18 @@ from collections.abc import AsyncIterator, Sequence
 from converge.extensions.llm import ChatMessage, Reply, ScriptedProvider, ToolCall
 
 SECONDS_PER_WORD = 0.06
-WIFI_ADVICE = """Please restart your router. Here is how:
+WIFI_ADVICE = """Please **restart your router**. Here is how:
 
 1. Pull its plug, and wait until every light has gone out.
 2. Check that the cable from the wall sits firmly in the blue socket.
 3. Plug it in again, and give it two minutes, until the light stays white.
 4. On your phone, forget the network, and join it again with the key on the router's label.
 
-If the light stays orange, the fault is on the line and not in your home. If it is white but pages load slowly, \
-move the router away from thick walls and from the microwave.
+| The light is | What that means |
+|---|---|
+| White | You are online. If pages load slowly, move the router away from thick walls. |
+| Orange | The fault is on the line, and not in your home. |
+| Off | The router has no power. Try another socket. |
 
 That should bring you back online."""
 
@@ -107,7 +110,7 @@ def read_receipt(messages: Sequence[ChatMessage]) -> str:
         return "I am a scripted model, and can read only the sample receipt. Please send me that one."
     if "warranty" in latest_words(messages):
         return f"The receipt that you sent gives you a warranty of {fields['Warranty']}."
-    return f"This is a receipt for one {fields['Item']}. You paid {fields['Total']}."
+    return f"This is a receipt for one {fields['Item']}. You paid **{fields['Total']}**."
 
 
 def wifi(messages: Sequence[ChatMessage]) -> Reply | str:

@@ -33,7 +33,7 @@ desk = app.add(
     "desk",
     LLMAgent,
     MODEL or stand_in,
-    "You serve the customers of a shop. Answer briefly, in plain text without Markdown.",
+    "You serve the customers of a shop. Answer briefly.",
     tools=[refund, cancel_order],
     concurrency=50,  # chats at a time, in each worker
 )
