@@ -7,6 +7,7 @@ import {element} from "./dom.js";
 // A text beyond one of these limits is shown as it was written, because it could freeze or crash the tab.
 const MAX_CHARS = 100_000;
 const MAX_TOKENS = 30_000;
+const MAX_PARAGRAPH_TOKENS = 2000;  // the time to lay out a paragraph grows with the square of its nodes
 const MAX_DEPTH = 40;
 const MAX_URL_CHARS = 4000;  // a longer link is only text: references could repeat its address thousands of times
 
@@ -34,7 +35,9 @@ export function drawMarkdown(text) {
 
 function tokenize(text) {
   if (text.length > MAX_CHARS) throw new RangeError("too long");
-  const tokens = tokenizer.parse(text, {}).flatMap(token => token.type === "inline" ? token.children : token);
+  const blocks = tokenizer.parse(text, {});
+  if (blocks.some(token => token.children?.length > MAX_PARAGRAPH_TOKENS)) throw new RangeError("too many tokens");
+  const tokens = blocks.flatMap(token => token.type === "inline" ? token.children : token);
   if (tokens.length > MAX_TOKENS) throw new RangeError("too many tokens");
   return tokens.filter(token => !token.hidden);  // the paragraphs of a tight list
 }
