@@ -293,8 +293,6 @@ def test_a_given_history_has_only_texts(history):
     shop = Shop()
     with pytest.raises(TypeError, match=r"clerk: history.* must be"):
         shop.agent.options(history=history)
-    with pytest.raises(ValueError, match="either session or history"):
-        shop.chat.options(history=[{"role": "user", "content": "x"}])
 
 
 def test_a_history_that_bypasses_the_option_is_checked_too():

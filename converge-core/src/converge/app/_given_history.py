@@ -1,16 +1,21 @@
 """The option `history`, for clients that keep the conversation themselves.
 
 It travels as an input, so it is part of the request, and an agent that knows no histories sees it as data.
+With a session, the task also gets the constraint `REPLACES_HISTORY`. Strangers can set inputs but no constraints, so
+only the constraint lets that input replace what the session remembers.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from converge.core.agent import Agent
+
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from converge.core.plain import Plain
 
-HISTORY_INPUT: Final = "conversation so far"  # no identifier, so no keyword of `ask` has this name
 _FORM: Final = '{"role": "user" or "assistant", "content": text}'
 
 
@@ -27,3 +32,14 @@ def checked_history(agent: str, history: object) -> list[Plain]:
                 advice = "leave out instructions, tool calls and files, which a client could forge"
                 raise TypeError(f"{agent}: history[{place}] must be {_FORM}; {advice}")
     return messages
+
+
+def replaces_history(kind: object, arguments: Collection[object]) -> bool | None:
+    """Return whether the agent that `kind` makes from `arguments` can replace a history. None if only a run can tell.
+
+    A class for which that depends on an argument, such as a graph, has the method `_replaces_history_with`.
+    """
+    if not (isinstance(kind, type) and issubclass(kind, Agent)):
+        return None
+    judge = getattr(kind, "_replaces_history_with", None)
+    return kind._replaces_history if judge is None else judge(arguments)
