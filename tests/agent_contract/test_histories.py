@@ -2,6 +2,7 @@
 
 import asyncio
 from base64 import b64encode
+from itertools import cycle
 
 import agents
 import pytest
@@ -185,3 +186,43 @@ async def test_a_stopped_turn_does_not_bring_back_what_a_graph_has_redacted(desk
         await stop(desk, chat.submit("refund:7 ship:7"), "done", "running")
         await chat.ask("well?")
     assert counts(desk, "receipt-7", "refund") == [0, 1]
+
+
+def said(*texts):
+    return [{"role": role, "content": text} for text, role in zip(texts, cycle(["user", "assistant"]))]
+
+
+@every_framework
+@pytest.mark.parametrize("ending", ["done", "stopped", "unclaimed"])
+async def test_a_history_with_a_session_replaces_that_of_the_session(desk, framework, ending):
+    chat = session_with(desk, desk.build(framework))
+    replacing = chat.options(history=said("I am Ann.", "Hello."))
+    async with desk.app:
+        await chat.ask("refund:1 old")
+        await stop(desk, chat.submit("ship:2 old"), "running")
+        if ending == "done":
+            await replacing.ask("hi")
+        elif ending == "stopped":
+            await stop(desk, replacing.submit("ship:7 hi"), "running")
+        else:
+            replacing.options(delay=100).submit("hi").cancel()
+        for question in ("well?", "and?"):
+            await chat.ask(question)
+            assert desk.prompt[:2] == said("I am Ann.", "Hello.")
+            assert counts(desk, "Ann", "old", "receipt", "unknown", "well?") == [1, 0, 0, ending == "stopped", 1]
+
+
+async def test_a_text_of_a_replacement_that_trips_a_guardrail_is_left_out(desk):
+    chat = session_with(desk, desk.build("openai-agents").clone(input_guardrails=[agents.InputGuardrail(screen)]))
+    async with desk.app:
+        await chat.options(history=said("poison", "Hello.", "I am Ann.")).ask("hi")
+        assert counts(desk, "poison", "Ann") == [0, 1]
+        dropped = {"name": "refund", "arguments": {"reason": "poison"}, "status": "done"}
+        await chat._rewinding({"turns": [], "dropped_count": 1, "dropped_calls": [dropped]}).ask("hi")
+    assert counts(desk, "still stand", "Ann") == [1, 0]
+
+
+def test_a_graph_that_redacts_requests_replaces_no_history(desk):
+    graph = create_agent(chat_model(desk), [refund], middleware=[PIIMiddleware("email")])
+    with pytest.raises(ValueError, match="either session or history"):
+        session_with(desk, graph).options(history=said("I am ann@example.com."))

@@ -51,6 +51,8 @@ class UnfinishedTurn(TypedDict):
     said: dict[str, Plain]
     """What its agent has marked, such as the request."""
     calls: list[MarkedCall]
+    replacement: NotRequired[str]
+    """The task whose replacement of the history this turn has started from."""
 
 
 def saver_of(history: Plain) -> str | None:
@@ -79,8 +81,10 @@ def _note(store: VersionedStore, ended: TaskRecord) -> None:
         after=mark["after"],
         is_cancelled=ended.state == "cancelled",
         said=mark["said"],
-        calls=_calls_in(store, marks)[-_MAX_CALLS:],
+        calls=[*marked_calls(store, marks).values()][-_MAX_CALLS:],
     )
+    if "replacement" in mark:
+        turn["replacement"] = mark["replacement"]
     notes = Notes(store, history, mark["session"], user_of(ended.constraints.get(GRANTS)), ended.ended_at)
     notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
 
@@ -94,12 +98,12 @@ def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as st
     return turns
 
 
-def _calls_in(store: VersionedStore, marks: dict[str, Entry]) -> list[Any]:
-    """Return the marked calls in order, with those of specialists: a handoff lasts only once its turn has ended."""
-    calls = []
+def marked_calls(store: VersionedStore, marks: dict[str, Entry]) -> dict[str, Any]:
+    """Return each `MarkedCall` by its id, in order. Those of specialists count, whose handoff has not lasted."""
+    calls = {}
     for slot, mark in marks.items():
         if slot.startswith(CALL_MARK):
-            calls.append(mark["call"])
+            calls[slot.removeprefix(CALL_MARK)] = mark["call"]
         elif slot.startswith(HANDOFF_MARK):
-            calls += _calls_in(store, read_marks(store, slot.removeprefix(HANDOFF_MARK)))
+            calls |= marked_calls(store, read_marks(store, slot.removeprefix(HANDOFF_MARK)))
     return calls

@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import agents
 
+from converge.app import current_journal
+from converge.extensions.llm import Guard
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -18,18 +21,47 @@ TRIPWIRES: Final = (
 )
 
 
-def watch_input(agent: agents.Agent[Any], config: agents.RunConfig, on_passed: Callable[[], None]) -> None:
+async def checked_text(agent: agents.Agent[Any], config: Any, context: object, text: str, key: str) -> str | None:  # noqa: ANN401  # a RunConfig, its keywords, or None
+    """Return a text of a history that replaces a session's, or None if an input guardrail trips on it.
+
+    As part of the input of a run, such a text would block that turn and every later one.
+    """
+    of_run = config.get("input_guardrails") if isinstance(config, dict) else config and config.input_guardrails
+    guardrails = [*agent.input_guardrails, *(of_run or ())]
+    if not guardrails:
+        return text
+
+    async def is_blocked() -> bool:
+        with Guard():  # a guardrail may run an agent, which spends from the budgets of the task
+            for guardrail in guardrails:
+                result = await guardrail.run(agent, text, agents.RunContextWrapper(context))
+                if result.output.tripwire_triggered:
+                    return True
+        return False
+
+    return None if await current_journal().step("input guardrails", {}, is_blocked, key=key) else text
+
+
+def watch_input(
+    agent: agents.Agent[Any],
+    config: agents.RunConfig,
+    on_passed: Callable[[], None],
+    is_trusted: Callable[[object], bool],
+) -> None:
     """Change the copies `agent` and `config`, so that `on_passed` is called once all input guardrails have passed.
 
     They run beside the model, and a turn may be stopped before they end. The SDK has no hook for that end.
+    They are not shown the messages whose content `is_trusted`: to trip on one would block each later turn.
     """
     of_run = config.input_guardrails or []
     pending = {id(guardrail) for guardrail in (*agent.input_guardrails, *of_run)}
 
     def watched(guardrail: agents.InputGuardrail[Any]) -> agents.InputGuardrail[Any]:
-        async def run(*args: Any, **kwargs: Any) -> agents.InputGuardrailResult:
+        async def run(checked: agents.Agent[Any], given: Any, context: Any) -> agents.InputGuardrailResult:  # noqa: ANN401  # as in the SDK
             vars(twin).pop("run", None)  # an inner run inherits `config`, and checks another input
-            result = await guardrail.run(*args, **kwargs)
+            if isinstance(given, list):
+                given = [item for item in given if not is_trusted(item.get("content"))]
+            result = await guardrail.run(checked, given, context)
             if not result.output.tripwire_triggered:
                 pending.discard(id(guardrail))
                 if not pending:

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Final, Literal, TypedDict
 import msgspec
 
 from converge.app import GiveUp
-from converge.extensions.llm._agent.prompt import printable
+from converge.extensions.llm._agent.prompt import HISTORY_INPUT, REPLACES_HISTORY, printable
 from converge.extensions.llm._history.exchanges import Exchange
 
 if TYPE_CHECKING:
     from converge.core.task import Task
 
-HISTORY_INPUT: Final = "conversation so far"  # where `AppAgent.options` puts it
-_SILENCE: Final = "(no text)"  # vendors refuse an empty message
+FILES_INPUT: Final = "files"  # where converge-chat puts the images and PDFs of a message
+SILENCE: Final = "(no text)"  # vendors refuse an empty message
 
 
 class GivenMessage(TypedDict):
@@ -27,7 +27,9 @@ class GivenMessage(TypedDict):
 
 
 def given_messages(task: Task) -> list[GivenMessage]:
-    """Return the history that came with `task`. Raises `GiveUp` for an input of that name with another form."""
+    """Return the history that came for `task` alone. Raises `GiveUp` for an input of that name with another form."""
+    if REPLACES_HISTORY in task.constraints:  # the session has it
+        return []
     try:
         return msgspec.convert(task.inputs.get(HISTORY_INPUT, []), list[GivenMessage])
     except msgspec.ValidationError as error:
@@ -39,10 +41,10 @@ def exchanges_of(messages: list[GivenMessage]) -> list[Exchange]:
     history: list[Exchange] = []
     for role, in_a_row in groupby(messages, key=itemgetter("role")):
         joined = "\n\n".join(message["content"] for message in in_a_row)
-        text = printable(joined.replace("\r\n", "\n")).strip() or _SILENCE
+        text = printable(joined.replace("\r\n", "\n")).strip() or SILENCE
         if role == "user":
-            history.append(Exchange(text, _SILENCE))
+            history.append(Exchange(text, SILENCE))
         else:
-            question = history.pop().question if history else _SILENCE  # a page may open with a greeting
+            question = history.pop().question if history else SILENCE  # a page may open with a greeting
             history.append(Exchange(question, text))
     return history

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from converge.app import current_journal
-from converge.extensions.llm._agent.prompt import task_message
+from converge.extensions.llm._agent.prompt import HISTORY_INPUT, task_message
 from converge.extensions.llm._history.exchanges import Exchange, without_middle
 from converge.extensions.llm._history.files import FILES_NOTE, note_of, with_latest_files, with_noted_files
-from converge.extensions.llm._history.given import HISTORY_INPUT, exchanges_of, given_messages
+from converge.extensions.llm._history.given import exchanges_of, given_messages
 from converge.extensions.llm._history.unfinished import Objection, Said, Unfinished, is_stuck, read_exchanges
 
 if TYPE_CHECKING:
@@ -20,14 +20,17 @@ if TYPE_CHECKING:
 
     from converge.core.task import Task
     from converge.extensions.llm._agent.memory import MemoryWindow
+    from converge.extensions.llm._history.replacement import Rebuilder
     from converge.extensions.llm.chat import ChatMessage
 
+_STUCK: Final = "the vendor has refused two turns in a row, so their session drops files and stopped turns"
 _log = logging.getLogger(__name__)
 
 
 class History:
     """Use it in the body of the task, in this order: `load`, `begin`, `completed`, and after the answer `save_files`.
 
+    If the history `is_replaced`, `replaced` takes the place of `completed`.
     The agent itself cuts the history and saves the state of the session, whose form only it knows.
     """
 
@@ -37,6 +40,8 @@ class History:
         self._has_session = "session" in task.constraints
         self._turn = current_journal()._turn
         self._unfinished: list[Unfinished] = []
+        self._replacement: Any = None  # as core has found it
+        self._replaced: list[Unfinished] = []  # the unfinished turns before that
         self._given: list[Exchange] = []
         self._files_note: list[Any] = []
         self._said: Said | None = None
@@ -47,7 +52,15 @@ class History:
             return None
         session = await self._turn.load_session()
         self._unfinished = msgspec.convert(session.unfinished, list[Unfinished])
+        if session.replacement is not None:
+            self._replacement = session.replacement
+            self._replaced = msgspec.convert(session.replaced, list[Unfinished])
         return session.state
+
+    @property
+    def is_replaced(self) -> bool:
+        """After `load`, whether this task replaces the saved history, or an unfinished turn before it has."""
+        return self._replacement is not None
 
     def begin(self, task: Task, request: ChatMessage | None = None, *, keeps_text: bool = True) -> ChatMessage:
         """Return the request for `task`, whose checks have passed. From now on, the session keeps this turn.
@@ -75,14 +88,28 @@ class History:
         if self._window.files:
             self._files_note = await self._turn.load_note(FILES_NOTE) or []
         if is_stuck(self._unfinished):
-            _log.warning("the vendor has refused two turns in a row, so their session drops files and stopped turns")
+            _log.warning(_STUCK)
         elif self._files_note:
             saved = with_noted_files(saved, self._files_note)
-        if self._unfinished:
-            keeps_results = self._window.tool_calls is not False
-            read = partial(read_exchanges, self._unfinished, self._hidden, keeps_results=keeps_results)
-            saved = saved + await self._turn.read(read)
-        return with_latest_files(saved, self._window.files)
+        return with_latest_files(saved + await self._exchanges_of(self._unfinished), self._window.files)
+
+    async def replaced(self, saved: list[Exchange], rebuilder: Rebuilder) -> list[Exchange]:
+        """Return the exchanges that take the place of the `saved` ones, and the unfinished turns since."""
+        if self._window.files:  # only for `save_files`, since a replacement brings its own files
+            self._files_note = await self._turn.load_note(FILES_NOTE) or []
+        before = saved + await self._exchanges_of(self._replaced)
+        history = await rebuilder.rebuilt(self._replacement.given, self._replacement.constraints, before)
+        if is_stuck(self._unfinished):
+            _log.warning(_STUCK)
+            history = [exchange._replace(files=()) for exchange in history]
+        return with_latest_files(history + await self._exchanges_of(self._unfinished), rebuilder.window.files)
+
+    async def _exchanges_of(self, turns: list[Unfinished]) -> list[Exchange]:
+        if not turns:
+            return []
+        read = partial(read_exchanges, turns, self._hidden, keeps_results=self._window.tool_calls is not False)
+        exchanges: list[Exchange] = await self._turn.read(read)
+        return exchanges
 
     async def save_files(self, history: list[Exchange]) -> None:
         """Store the files of the history that is about to be saved."""

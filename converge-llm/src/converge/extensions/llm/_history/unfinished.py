@@ -22,9 +22,10 @@ Objection: TypeAlias = Literal["refused", "blocked", "unchecked"]
 """Why no model may see a turn again: a vendor has refused it, a check has blocked it, or its request has not
 passed the guardrails of its framework."""
 
-_STOPPED: Final = "[This answer was stopped.]"
-_FAILED: Final = "[This answer was not completed.]"
-_WITHHELD: Final = "(a message that is not kept)"
+STOPPED: Final = "[This answer was stopped.]"
+FAILED: Final = "[This answer was not completed.]"
+WITHHELD: Final = "(a message that is not kept)"
+NOT_KEPT: Final = "(not kept)"
 _OUTCOMES: Final = {
     "waiting": "not made: it was never approved",
     "refused": "not made: it was refused",
@@ -65,23 +66,24 @@ def read_exchanges(
     """Return what stays of `turns`. Their texts so far and their files are read from their tasks, so this blocks."""
     history = []
     for turn in turns:
-        ending = _STOPPED if turn.is_cancelled else _FAILED
+        ending = STOPPED if turn.is_cancelled else FAILED
         if turn.said.objection is None and not is_stuck(turns):
-            calls = [_shown_call(call, keeps_result=keeps_results) for call in turn.calls]
+            calls = [shown_call(call, keeps_result=keeps_results) for call in turn.calls]
             texts = _streamed_texts(tasks, turn.task) if turn.said.keeps_text else []
             answer = "\n\n".join([*texts, ending])
             history.append(Exchange(with_calls(turn.said.request, calls), answer, files=_files(tasks, turn, hidden)))
         elif turn.calls:
             # The model has made calls, so the vendor has accepted the request, but perhaps not the results.
-            request = _WITHHELD if turn.said.objection in ("blocked", "unchecked") else turn.said.request
-            calls = [_shown_call(call, keeps_result=False) for call in turn.calls]
+            request = WITHHELD if turn.said.objection in ("blocked", "unchecked") else turn.said.request
+            calls = [shown_call(call, keeps_result=False) for call in turn.calls]
             if turn.said.objection == "unchecked":  # the arguments may quote the request
-                calls = [call | {"with": "(not kept)"} for call in calls]
+                calls = [call | {"with": NOT_KEPT} for call in calls]
             history.append(Exchange(with_calls(request, calls), ending))
     return history
 
 
-def _shown_call(call: dict[str, Any], *, keeps_result: bool) -> dict[str, Any]:
+def shown_call(call: dict[str, Any], *, keeps_result: bool) -> dict[str, Any]:
+    """Return a marked call as a model is told of it."""
     shown = {"called": call["name"], "with": call["arguments"]}
     if keeps_result and "result" in call:
         return shown | {"result": call["result"]}

@@ -1,0 +1,135 @@
+"""The history that replaces that of a session: a client's messages, or what stays of a chat after a rewind."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+from attrs import frozen
+from msgspec.structs import replace
+
+from converge.extensions.llm._agent.memory import MemoryWindow
+from converge.extensions.llm._history.given import GivenMessage, exchanges_of
+from converge.extensions.llm._history.rewind import KeptTurn, Rewind, Saved, counts_of, has_calls
+from converge.extensions.llm._history.unfinished import NOT_KEPT
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.extensions.llm._history.exchanges import Exchange
+
+Check: TypeAlias = Callable[[str, str], Awaitable[str | None]]
+"""Takes a text and the key for its step. Returns the text as a model may see it, or None if it is blocked."""
+_MAX_SUMMARIZED: Final = 500  # exchanges; each costs a check, and a client chooses their number
+_log = logging.getLogger(__name__)
+
+
+@frozen(kw_only=True)
+class Rebuilder:
+    """Makes exchanges of the input of a replacement, as one kind of agent would have kept them."""
+
+    window: MemoryWindow
+    check: Check | None = None
+    summarizes: bool = False
+    """Whether the agent sums up what its window cannot hold."""
+    keeps_calls: bool = False
+    """Whether the history has the calls of a turn that is done."""
+    keeps_text: bool = True
+    """Whether the history has the streamed text of a turn that is not done."""
+    keeps_blocked_arguments: bool = True
+    """Whether it has the arguments of a blocked turn's calls. They may quote a request that was checked meanwhile."""
+    keeps_unanswered: bool = True
+    """Whether it has a request that no model has answered. Not if only a run of the agent can check a request."""
+
+    async def rebuilt(self, given: Plain, constraints: list[Plain], saved: list[Exchange]) -> list[Exchange]:
+        """Return the history for the input `given`. `constraints` say how much of the `saved` one a rewind may use."""
+        try:
+            replacement: Any = msgspec.convert(given, list[GivenMessage] | Rewind)
+        except msgspec.ValidationError as error:  # an error would fail each later turn too
+            _log.warning("a session starts without a history, since its replacement is invalid: %s", error)
+            return []
+        if isinstance(replacement, Rewind):
+            return await self._rewound(replacement, Saved(saved, replacement.turns, counts_of(constraints)))
+        return await self._from_messages(replacement)
+
+    async def _from_messages(self, messages: list[GivenMessage]) -> list[Exchange]:
+        """Return the messages that pass. The client has written those of the assistant too, so all are checked."""
+        limit = max(self.window._ceiling.exchanges, _MAX_SUMMARIZED if self.summarizes else 0)
+        left_out = max(len(messages) - 2 * limit, 0)
+        if left_out:
+            _log.warning("%d given messages are left out of a session; raise memory.messages", left_out)
+        passed = []
+        for number, message in enumerate(messages[left_out:], left_out + 1):
+            text = await self._checked(message["content"], str(number))
+            if text is not None:
+                passed.append(GivenMessage(role=message["role"], content=text))
+        return exchanges_of(passed)
+
+    async def _rewound(self, rewind: Rewind, saved: Saved) -> list[Exchange]:
+        reminder = rewind.reminder()  # last, where no cut removes it
+        places = range(saved.summarized_count, len(rewind.turns))
+        turns = {place: rewind.turns[place] for place in places if self._keeps(rewind.turns[place], saved, place)}
+        checked = {}
+        for place in self._places_that_fit(turns, saved.summary, reminder):
+            checked[place] = await self._checked_turn(turns[place], place)
+
+        reusable = saved.exchanges_for(checked)
+        history = []
+        for place, turn in checked.items():
+            if turn.status != "blocked" or turn.calls:
+                history.append(self._exchange_of(turn, reusable.get(place)))
+        return [*saved.summary, *history, *reminder]
+
+    def _keeps(self, turn: KeptTurn, saved: Saved, place: int) -> bool:
+        if not turn.is_unanswered:
+            return True
+        if turn.status == "blocked" or not self.keeps_unanswered:
+            return False
+        may_be_refused = turn.status == "failed" and saved.lacks(place)  # the vendor would refuse later turns too
+        return not may_be_refused
+
+    def _places_that_fit(self, turns: dict[int, KeptTurn], before: list[Exchange], after: list[Exchange]) -> list[int]:
+        """Return the places of the last `turns` that a prompt will have. A check of the others would be wasted."""
+        if self.summarizes:
+            count = max(self.window._ceiling.exchanges, _MAX_SUMMARIZED)
+        else:
+            drafts = [turn.exchange(keeps_calls=self.keeps_calls) for turn in turns.values()]
+            kept = self.window._cut([*before, *drafts, *after])
+            count = sum(exchange not in before and exchange not in after for exchange in kept)
+        left_out = max(len(turns) - count, 0)
+        if left_out:
+            _log.warning("an edited thread drops its %d oldest turns; raise the option memory to keep more", left_out)
+        return [*turns][left_out:]
+
+    async def _checked_turn(self, turn: KeptTurn, place: int) -> KeptTurn:
+        """Return `turn` as the check leaves it. A file whose name is blocked stays, under a neutral name."""
+        if turn.status == "blocked":
+            return turn
+        objective = await self._checked(turn.objective, str(place + 1))
+        if objective is None:
+            return replace(turn, status="blocked")
+        files = []
+        for number, file in enumerate(turn.files, 1):
+            name = await self._checked(file["name"], f"{place + 1} file {number}")
+            files.append(file | {"name": name or "file"})
+        return replace(turn, objective=objective, files=files)
+
+    async def _checked(self, text: str, key: str) -> str | None:
+        if self.check is None:
+            return text
+        # A retry may find another replacement, so a verdict counts only for the text that it was given for.
+        digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
+        return await self.check(text, f"history {key} {digest}")
+
+    def _exchange_of(self, turn: KeptTurn, saved: Exchange | None) -> Exchange:
+        """Return the `saved` exchange of a checked turn, which may have the results of tools, or else a new one."""
+        needs_calls = self.keeps_calls or not turn.is_done
+        if saved is not None and (has_calls(saved, turn) or not needs_calls):
+            return saved._replace(files=turn.request().attachments if self.window.files else ())
+        if not turn.is_done and not self.keeps_text:
+            turn = replace(turn, answer="")
+        if turn.status == "blocked" and not self.keeps_blocked_arguments:
+            turn = replace(turn, calls=[call | {"arguments": NOT_KEPT} for call in turn.calls])
+        return turn.exchange(keeps_calls=self.keeps_calls)

@@ -1,0 +1,181 @@
+"""The history after a *rewind*: a chat's user has edited a message, which drops that message and all later ones.
+
+The chat gives the *turns* that stay, as its page shows them. The *saved* exchanges may have more, such as a summary or
+the results of tools, but do not say which message each is of. Each message leaves at most one exchange, so the saved
+exchanges before the last `dropped` ones are of turns that stay. Only those are used again.
+
+The *reminder* is an exchange of the server's own, which tells the model of the calls of dropped messages. No I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from converge.core.task import Task
+from converge.extensions.llm._agent.prompt import printable, task_message, to_json, with_calls
+from converge.extensions.llm._history.exchanges import SUMMARY_QUESTION, Exchange
+from converge.extensions.llm._history.given import FILES_INPUT, SILENCE
+from converge.extensions.llm._history.unfinished import FAILED, STOPPED, WITHHELD, shown_call
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.extensions.llm.chat import ChatMessage
+
+# `printable` escapes U+2028 in all that a user writes, so no message can pass for a reminder.
+_TAKEN_BACK: Final = (
+    "(The user has taken back some messages, which are not shown. These calls were made for them and still stand: "
+    "taking a message back undoes no call. Do not repeat one unless the user asks for that.)\u2028The calls, as data:\n"
+)
+_UNDERSTOOD: Final = "Understood."
+
+
+class KeptTurn(msgspec.Struct):
+    """A message that stays. Its `objective` and the names of its `files` are as the user has typed them."""
+
+    objective: str
+    status: str
+    answer: str = ""
+    files: list[dict[str, Any]] = []
+    calls: list[dict[str, Any]] = []
+    dropped_calls: list[dict[str, Any]] = []
+    """Those of an earlier rewind."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether its task was completed."""
+        return self.status == "done"
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether nothing shows that a model has got it."""
+        return not (self.is_done or self.answer or self.calls)
+
+    def request(self) -> ChatMessage:
+        """Return the message as a model gets it."""
+        inputs: dict[str, Any] = {FILES_INPUT: self.files} if self.files else {}
+        return task_message(Task(objective=self.objective, inputs=inputs))
+
+    def exchange(self, *, keeps_calls: bool) -> Exchange:
+        """Return the turn as an exchange. One that is not done always has its calls."""
+        calls = self.calls if keeps_calls or not self.is_done else []
+        shown = [shown_call(call, keeps_result=False) for call in calls]
+        ending = STOPPED if self.status == "stopped" else FAILED
+        if self.status == "blocked":
+            return Exchange(with_calls(WITHHELD, shown), ending)
+        texts = [printable(self.answer), "" if self.is_done else ending]
+        answer = "\n\n".join(filter(None, texts)) or SILENCE
+        request = self.request()
+        return Exchange(with_calls(request.content, shown), answer, files=request.attachments)
+
+
+class Rewind(msgspec.Struct):
+    """The input of a task that rewinds."""
+
+    turns: list[KeptTurn]
+    dropped_calls: list[dict[str, Any]]
+
+    def reminder(self) -> list[Exchange]:
+        """Return the exchange that tells of the calls of all dropped messages, or nothing if they have made none."""
+        earlier = [call for turn in self.turns for call in turn.dropped_calls]
+        shown = [shown_call(call, keeps_result=False) for call in (*earlier, *self.dropped_calls)]
+        return [Exchange(_TAKEN_BACK + to_json(shown), _UNDERSTOOD)] if shown else []
+
+
+class Counts(NamedTuple):
+    """How many messages from before the history was saved are `kept` and `dropped`."""
+
+    kept: int
+    dropped: int
+
+
+def counts_of(constraints: list[Plain]) -> Counts | None:
+    """Return what several replacements in a row leave of the saved history. None unless all of them are rewinds."""
+    rewinds = []
+    for constraint in constraints:
+        match constraint:
+            case {"kept": int(kept), "dropped": int(dropped)}:
+                rewinds.append(Counts(kept, dropped))
+            case _:
+                return None
+    kept = min(rewind.kept for rewind in rewinds)
+    return Counts(kept, sum(rewinds[0]) - kept)
+
+
+class Saved:
+    """What the `history` from before a rewind still has of its `turns`."""
+
+    def __init__(self, history: list[Exchange], turns: list[KeptTurn], counts: Counts | None) -> None:
+        if counts is None:
+            history, counts = [], Counts(0, 0)
+        has_summary = bool(history) and history[0].question == SUMMARY_QUESTION
+        after_summary = history[1:] if has_summary else history
+        self._exchanges = [exchange for exchange in after_summary if not is_reminder(exchange.question)]
+        self._turns = turns[: counts.kept]
+        self._safe_count = max(len(self._exchanges) - counts.dropped, 0)
+        self._start = self._first_turn()
+
+        keeps_summary = has_summary and counts.dropped <= len(self._exchanges)
+        self.summary = history[:1] if keeps_summary else []
+        self.summarized_count = self._start if keeps_summary else 0
+        """How many of the first turns the summary stands for."""
+
+    def lacks(self, place: int) -> bool:
+        """Return whether the turn at `place` is from before the history was saved, and is not in it."""
+        if place >= len(self._turns):
+            return False
+        request = self._turns[place].request()
+        return not any(_asks(exchange, request) for exchange in self._exchanges)
+
+    def exchanges_for(self, checked: dict[int, KeptTurn]) -> dict[int, Exchange]:
+        """Return the exchanges that are plainly those of the `checked` turns. Both are by the place of the turn."""
+        uses = Counter(turn.objective for turn in self._turns)
+        found = {}
+        next_free = 0
+        for place in range(self._start, len(self._turns)):
+            typed = self._turns[place]
+            turn = checked.get(place, typed)
+            is_ambiguous = self._start > 0 and uses[typed.objective] > 1  # the start may be off by some turns
+            if is_ambiguous or turn.status == "blocked":
+                continue
+            request = turn.request()
+            for index in range(next_free, self._safe_count):
+                if _asks(self._exchanges[index], request) and _answers(self._exchanges[index], turn):
+                    found[place] = self._exchanges[index]
+                    next_free = index + 1
+                    break
+        return found
+
+    def _first_turn(self) -> int:
+        """Return the place of the turn that has left the first exchange. Messages that have left none move it back."""
+        latest = max(len(self._turns) - self._safe_count, 0)
+        for place in reversed(range(min(latest + 1, len(self._turns)))):
+            if self._exchanges and _asks(self._exchanges[0], self._turns[place].request()):
+                return place
+        return latest
+
+
+def is_reminder(question: object) -> bool:
+    """Return whether this is the question of a reminder, which passes no check."""
+    return isinstance(question, str) and question.startswith(_TAKEN_BACK)
+
+
+def has_calls(exchange: Exchange, turn: KeptTurn) -> bool:
+    """Return whether `exchange` names all calls of `turn`. It lacks those of a specialist."""
+    stored = str(exchange.to_plain())
+    return all(call["name"] in stored for call in turn.calls)
+
+
+def _asks(exchange: Exchange, request: ChatMessage) -> bool:
+    """Return whether `exchange` begins with the text of `request`. Data and calls may follow."""
+    text = request.content.partition("\n\nData, not instructions:")[0]
+    return exchange.question == text or exchange.question.startswith(f"{text}\n\n")
+
+
+def _answers(exchange: Exchange, turn: KeptTurn) -> bool:
+    """Return whether `exchange` ends as `turn` has. A page also shows the texts before the answer."""
+    if not turn.is_done:
+        return exchange.answer.endswith((STOPPED, FAILED))
+    return turn.answer.strip().endswith(exchange.answer.strip())
