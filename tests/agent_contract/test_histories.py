@@ -212,6 +212,22 @@ async def test_a_history_with_a_session_replaces_that_of_the_session(desk, frame
             assert counts(desk, "Ann", "old", "receipt", "unknown", "well?") == [1, 0, 0, ending == "stopped", 1]
 
 
+@every_framework
+@pytest.mark.parametrize("dropped_count", [0, 1])  # with 1, the stored turn might be the dropped one
+async def test_a_rewind_keeps_the_file_and_the_calls_of_a_turn_that_stays(desk, framework, dropped_count):
+    chat = session_with(desk, desk.build(framework))
+    files = [{"name": "lease.pdf", "data": PDF}]
+    call = {"name": "refund", "arguments": {"order": 4711}, "status": "done"}
+    kept = {"objective": "refund:4711", "files": files, "status": "done", "answer": "Fine.", "calls": [call]}
+    async with desk.app:
+        await chat.ask("refund:4711", files=files)
+        await chat._rewinding({"turns": [kept], "dropped_count": dropped_count, "dropped_calls": []}).ask("hi")
+        assert copies_of(desk, PDF) == [1]
+        await chat.ask("well?")
+    assert copies_of(desk, PDF) == [1]
+    assert counts(desk, '"order"', "still stand") == [1, 0]
+
+
 async def test_a_text_of_a_replacement_that_trips_a_guardrail_is_left_out(desk):
     chat = session_with(desk, desk.build("openai-agents").clone(input_guardrails=[agents.InputGuardrail(screen)]))
     async with desk.app:

@@ -69,6 +69,11 @@ def stored_messages(messages: list[ModelMessage]) -> dict[str, str]:
     return {_KEY: ModelMessagesTypeAdapter.dump_json(kept).decode()}
 
 
+def rebuilt_messages(turn: tuple[str, str, Sequence[Any], Sequence[Attachment]], has_calls: bool) -> dict[str, str]:
+    """Like `stored_messages`, for a turn of which only the texts and the files are left."""
+    return {_KEY: ModelMessagesTypeAdapter.dump_json(history_of([turn])).decode()} if has_calls else {}
+
+
 def shorten(messages: list[ModelMessage], run_id: str | None) -> bool:
     """Remove the older half of the turns before the run `run_id` from a request; False if it has none."""
     own = next((at for at, each in enumerate(messages) if each.kind == "response" and each.run_id == run_id), None)

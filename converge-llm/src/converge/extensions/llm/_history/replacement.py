@@ -12,16 +12,18 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from converge.extensions.llm._agent.memory import MemoryWindow
+from converge.extensions.llm._history.exchanges import Exchange
 from converge.extensions.llm._history.given import GivenMessage, exchanges_of
 from converge.extensions.llm._history.rewind import KeptTurn, Rewind, Saved, counts_of, has_calls
 from converge.extensions.llm._history.unfinished import NOT_KEPT
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain
-    from converge.extensions.llm._history.exchanges import Exchange
 
 Check: TypeAlias = Callable[[str, str], Awaitable[str | None]]
 """Takes a text and the key for its step. Returns the text as a model may see it, or None if it is blocked."""
+OwnMessages: TypeAlias = Callable[[Exchange, bool], dict[str, str]]
+"""Takes an exchange, and whether its turn has made calls. Returns what an adapter would have stored beside it."""
 _MAX_SUMMARIZED: Final = 500  # exchanges; each costs a check, and a client chooses their number
 _log = logging.getLogger(__name__)
 
@@ -32,6 +34,8 @@ class Rebuilder:
 
     window: MemoryWindow
     check: Check | None = None
+    own_messages: OwnMessages | None = None
+    """For an adapter, whose own messages hold the files of a turn while `window.files` is 0."""
     summarizes: bool = False
     """Whether the agent sums up what its window cannot hold."""
     keeps_calls: bool = False
@@ -132,4 +136,10 @@ class Rebuilder:
             turn = replace(turn, answer="")
         if turn.status == "blocked" and not self.keeps_blocked_arguments:
             turn = replace(turn, calls=[call | {"arguments": NOT_KEPT} for call in turn.calls])
-        return turn.exchange(keeps_calls=self.keeps_calls)
+        exchange = turn.exchange(keeps_calls=self.keeps_calls)
+        has_files_in_messages = turn.is_done and bool(exchange.files) and not self.window.files
+        if has_files_in_messages and self.own_messages is not None:
+            messages = self.own_messages(exchange, bool(turn.calls))
+            if messages:
+                return exchange._replace(extras=(messages,), files=())
+        return exchange

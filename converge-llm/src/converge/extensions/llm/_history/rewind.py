@@ -109,7 +109,8 @@ class Saved:
 
     def __init__(self, history: list[Exchange], turns: list[KeptTurn], counts: Counts | None) -> None:
         if counts is None:
-            history, counts = [], Counts(0, 0)
+            history = []
+            counts = Counts(0, 0)
         has_summary = bool(history) and history[0].question == SUMMARY_QUESTION
         after_summary = history[1:] if has_summary else history
         self._exchanges = [exchange for exchange in after_summary if not is_reminder(exchange.question)]
