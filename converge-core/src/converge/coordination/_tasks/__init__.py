@@ -9,6 +9,7 @@ Writing:
 - `planner`: checks a move, and turns it into a change of a record.
 - `record`: the state machine of a task. `rules` parses its constraints.
 - `writer`: commits changes by compare-and-set. `store` reads and writes the records.
+- `companions`: other records that share the commit of a new task.
 
 What one process knows:
 
@@ -31,6 +32,7 @@ After a task has ended:
 - `dependents`: releases, fails or cancels the tasks that are tied to it. `family` finds subtasks and parents.
 - `failures`: reports a final failure once.
 - `retries`: submits it again. `runs` finds the tasks that do the same work.
+- `chat_turns`: keeps a retry within what the thread of a chat shows.
 - `forgetting`: deletes it. `user_erasure` deletes all that belongs to one user.
 - `progress`, `kinds`, `figures`: count tasks, for `TaskManager.progress`, a process's metrics, and the whole store.
 """
