@@ -51,7 +51,10 @@ def test_a_run_streams_and_a_new_client_gets_the_thread(page):
 def test_an_approval_is_an_interrupt_that_a_new_client_can_answer(page, shop, answer, effects):
     asking = run(page, "CALL cancel:A")
     assert run(page)[-1] == asking[-1]
-    assert post(page.as_user("bob"), resume=resume(asking, **answer)).status_code == 409
+    # Anybody may abandon an interrupt for their own client, which decides nothing for its owner.
+    of_bob = post(page.as_user("bob"), resume=resume(asking, **answer))
+    assert of_bob.status_code == (409 if "approved" in answer else 200)
+    assert run(page)[-1] == asking[-1]
     assert text_of(run(page, resume=resume(asking, **answer))) == "Done."
     assert shop.effects() == effects
 

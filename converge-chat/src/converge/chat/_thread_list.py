@@ -1,0 +1,39 @@
+"""The ids of a user's latest threads. They are a note of a session without tasks, which `forget --user` erases."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
+
+from converge.chat._question import digest
+from converge.coordination.task_io import SessionNotes
+
+if TYPE_CHECKING:
+    from converge.chat._settings import Settings
+    from converge.chat._transcript import NoteChange
+    from converge.chat._user import ChatUser
+    from converge.core.plain import Plain
+
+_MAX_THREADS: Final = 100
+_NOTE: Final = "threads"
+
+
+class ThreadList:
+    """The threads of `user` with one agent. The list has no titles, so an erased thread leaves no text in it."""
+
+    def __init__(self, settings: Settings, user: ChatUser) -> None:
+        agent = settings.agent.name
+        self._notes = SessionNotes(settings.app.tasks, agent, f"chats-{digest(agent, user.id)}", user.id)
+
+    def read(self) -> list[str]:
+        """Return the ids, the latest first. It blocks."""
+        return cast("list[str]", self._notes.get(_NOTE) or [])
+
+    def move_to_front(self, thread_id: str) -> NoteChange:
+        """Return the change for a new message. It is made also for the first thread, as retention counts from it."""
+        return self._notes, _NOTE, partial(_with_first, thread_id)
+
+
+def _with_first(thread_id: str, stored: Plain) -> Plain:
+    others = [other for other in cast("list[str]", stored or []) if other != thread_id]
+    return [thread_id, *others[: _MAX_THREADS - 1]]
