@@ -65,6 +65,12 @@ def test_what_it_cannot_do_is_refused(sdk, name, value):
         whole(sdk, "Hello", **{name: value})
 
 
+def test_the_responses_api_names_the_route_that_works(sdk):
+    with pytest.raises(openai.NotFoundError) as caught:
+        sdk.responses.create(model="desk", input="Hello")
+    assert f"use POST {sdk.base_url.path}chat/completions" in caught.value.body["message"]
+
+
 def test_a_block_is_a_filtered_answer(sdk):
     choice = whole(sdk, "A POEM")
     assert (choice.message.content, choice.finish_reason) == ("I only help with orders.", "content_filter")

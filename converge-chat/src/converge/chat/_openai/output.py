@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 _RESTART_NOTICE: Final = "\n\n(The answer was interrupted, and starts again.)"  # a chunk cannot take text back
 # Clients repeat a request after a 5xx or a 409, and that would run the turn's tools again.
-_NOT_RETRIED: Final = HTTPStatus.FAILED_DEPENDENCY
+NOT_RETRIED: Final = HTTPStatus.FAILED_DEPENDENCY
 
 
 def error_body(refusal: Refusal) -> dict[str, object]:
     """Return a refusal in the form of OpenAI's errors."""
-    is_ours = refusal.status in (_NOT_RETRIED, HTTPStatus.SERVICE_UNAVAILABLE)
+    is_ours = refusal.status in (NOT_RETRIED, HTTPStatus.SERVICE_UNAVAILABLE)
     kind = "server_error" if is_ours else "invalid_request_error"
     return {"error": {"message": str(refusal), "type": kind, "param": None, "code": None}}
 
@@ -64,7 +64,7 @@ class CompletionWriter:
             return as_events([error_body(refusal)]) + DONE
 
     def fail(self) -> str:
-        return as_events([error_body(Refusal(FAILURE_TEXT, _NOT_RETRIED))]) + DONE
+        return as_events([error_body(Refusal(FAILURE_TEXT, NOT_RETRIED))]) + DONE
 
     def _take_text(self) -> str:
         text = ""
@@ -90,7 +90,7 @@ class CompletionWriter:
             return "stop"
         if self._answer.status == "blocked":
             return "content_filter"
-        raise Refusal("The answer was stopped." if self._answer.status == "stopped" else FAILURE_TEXT, _NOT_RETRIED)
+        raise Refusal("The answer was stopped." if self._answer.status == "stopped" else FAILURE_TEXT, NOT_RETRIED)
 
     def _chunk(self, delta: dict[str, str], finish_reason: str | None = None) -> str:
         choice = {"index": 0, "delta": delta, "finish_reason": finish_reason}

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from http import HTTPStatus
 from typing import Any, Final, Literal
 
 from pydantic import BaseModel, Field, StrictBool
 
-from converge.chat._question import File, Question
+from converge.chat._question import File, Question, digest
 from converge.chat._refusal import Refusal
 from converge.chat._transcript import MAX_THREAD_BYTES
 
@@ -24,7 +25,7 @@ _SUPPORTED_VALUES: Final[dict[str, list[object]]] = {
 """With any other value of these parameters, the client counts on a form of answer that it would not get."""
 
 
-class _Message(BaseModel):
+class _Message(BaseModel, extra="allow"):
     role: Literal["user", "assistant", "system", "developer", "tool", "function"]
     content: str | list[Any] | None = None
     tool_calls: Any = None
@@ -55,6 +56,15 @@ class CompletionRequest(BaseModel, extra="allow"):
         for name, value in self._parameters().items():
             if name in _SUPPORTED_VALUES and value not in _SUPPORTED_VALUES[name]:
                 raise Refusal(f"$.{name}: this value is not supported, as the agent gives one text; leave {name} out")
+
+    def forbids_tools(self) -> bool:
+        """Return whether the client wants an answer without any call of a tool."""
+        parameters = self._parameters()
+        return "none" in (parameters.get("tool_choice"), parameters.get("function_call"))
+
+    def digest(self) -> str:
+        """Return what equal bodies have in common, whatever the order of their fields."""
+        return digest(json.dumps(self.model_dump(), sort_keys=True))
 
     def question(self) -> Question:
         """Return the last message."""
