@@ -32,6 +32,8 @@ def main() -> None:
         triage,
         user=ChatUser("ann", inputs={"customer": "Ann"}),  # the sample login
         may_approve=["cancel_order"],  # `refund` is not listed, so it waits for the staff
+        if_busy="stop",  # a new message stops an open answer
+        rewind=True,  # the page offers Edit and Again
         tool_results=True,
         page=HERE / "page",
         port=arguments.port,

@@ -111,6 +111,14 @@ def test_the_stand_in_answers_whatever_is_typed(local):
     assert "cancelled order 7 for ann" in shown(local.decide(local.say("cancel order 7")))[-1]
 
 
+def test_the_project_lets_a_customer_edit_a_message(local):
+    page = Page(local.client, local.url)
+    page.say("Hello")
+    page.post(question("Good morning"), after=None).raise_for_status()
+    asked, _ = page.history()
+    assert shown(asked) == ["Good morning"]
+
+
 def test_one_setting_chooses_a_real_model(project, vendor):
     vendor.will(Answer("Good morning."))
     with chatting(project, "python web.py", DESK_MODEL="openai:m", **settings_of(vendor)) as page:

@@ -176,13 +176,27 @@ def test_the_customer_decides_on_a_cancellation_also_after_a_reload(page, button
 
 def test_a_refund_waits_for_the_staff(page, folder):
     suggest(page, "refund")
-    page.see("Waits for the staff")
+    page.see("Waiting for our staff")
+    page.see("To act as the staff", ".waiting")
     with SQLiteStore(folder / "support.db") as store:
         approvals = Approvals(store)
         wait_until(approvals.waiting)
         assert not page.count(".approve")
         approvals.approve(approvals.waiting()[0].id, by="carol")
     page.see("Order 8 is refunded.", LAST)
+
+
+def test_an_edit_ends_a_handoff_and_undoes_no_cancellation(page):
+    suggest(page, "cancel")
+    page.click(".approve")
+    page.see("is cancelled", LAST)
+    page.click(".edit:enabled")
+    page.type(".editor textarea", "Hello!")
+    page.press("\r")
+    page.see("Hello Ann", LAST)
+    page.see("Cancel order\nDone", ".earlier")
+    assert page.count("article") == 2
+    assert not page.count(".handoff")
 
 
 def test_a_follow_up_question_still_has_the_file(page):

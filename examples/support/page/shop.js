@@ -18,8 +18,6 @@ for (const button of suggestions) {
 
 document.addEventListener("drawn", () => {
   for (const button of suggestions) button.disabled = chat.isBusy;
-  for (const call of document.querySelectorAll(".input-available[data-tool=refund]")) {
-    call.querySelector(".state").textContent = "Waits for the staff";
-    call.append(element("small", "detail", "To act as the staff, run “converge dashboard” in examples/support."));
-  }
+  const hint = element("small", "", "To act as the staff, run “converge dashboard” in examples/support.");
+  document.querySelector(".waiting")?.append(hint);
 });

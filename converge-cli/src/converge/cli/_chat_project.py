@@ -110,11 +110,12 @@ login = customer("ann")
 
 
 def create_web():
-    return chat_api(app, desk, user=login, may_approve=MAY_APPROVE, page=True)
+    # With `if_busy`, a new message stops an open answer. With `rewind`, customers can edit a message, or ask again.
+    return chat_api(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, page=True)
 
 
 if __name__ == "__main__":
-    try_chat(app, desk, user=login, may_approve=MAY_APPROVE)
+    try_chat(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True)
 '''
 
 _CONFTEST = '''\
