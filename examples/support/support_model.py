@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Sequence
 from converge.extensions.llm import ChatMessage, Reply, ScriptedProvider, ToolCall
 
 SECONDS_PER_WORD = 0.06
-WIFI_ADVICE = """Please **restart your router**. Here is how:
+WIFI_ADVICE = """Please restart your router. Here is how:
 
 1. Pull its plug, and wait until every light has gone out.
 2. Check that the cable from the wall sits firmly in the blue socket.
-3. Plug it in again, and give it two minutes, until the light stays white.
+3. Plug it in again, and give it **two minutes**, until the light stays white.
 4. On your phone, forget the network, and join it again with the key on the router's label.
 
 | The light is | What that means |
