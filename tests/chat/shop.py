@@ -60,11 +60,11 @@ def login(request):
 
 
 class Shop:
-    def __init__(self, folder):
+    def __init__(self, folder, replies=obey_or_hand_over):
         self.folder = folder
         self.app = App(f"sqlite:{folder}/shop.db")
         self.app._file = folder / "shop.py"  # so that its keys are there too
-        self.model = PausingModel(obey_or_hand_over, folder / "go-on")
+        self.model = PausingModel(replies, folder / "go-on")
         options = {"tools": self._tools(), "hidden": ["customer"], "concurrency": 20}
         self.agent = self.app.add("desk", LLMAgent, self.model, handoffs=["billing"], check_question=screen, **options)
         self.app.add("billing", LLMAgent, PausingModel(obey, folder / "go-on"), **options)

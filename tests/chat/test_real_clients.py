@@ -1,61 +1,18 @@
 """The real `useChat` in Chromium, `@ag-ui/client` and `openai`, against processes that get killed."""
 
 import json
-import os
-import socket
-import subprocess
-import sys
-from pathlib import Path
 
-import httpx
 import openai
 import pytest
 
-from tests.chat.pages import PDF, Page, approve_as_staff, file_part, forged, question, waiting_request
-from tests.chat.shop import Shop
+from tests.chat.clients.deployment import MARKS, deployed
+from tests.chat.pages import PDF, approve_as_staff, file_part, forged, question, waiting_request
 from tests.dashboard.browser import chromium, wait_until
 
-MODULES = Path(os.environ.get("CHAT_CLIENTS", ""), "node_modules").absolute()
-CLIENTS = Path(__file__).parent / "clients"
-DEPLOYED = "tests.chat.clients.deployed"
 ASKING = ["Let me check.", "tool-cancel approval-requested"]
 APPROVED = ["Let me check.", "tool-cancel output-available", "Done."]
 
-pytestmark = [pytest.mark.soak, pytest.mark.skipif("CHAT_CLIENTS" not in os.environ, reason="run `make chat-clients`")]
-
-
-class Deployment:
-    def __init__(self, folder, listener):
-        self.shop = Shop(folder)
-        self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        self._socket = listener.fileno()
-        self._processes = {}
-
-    def start(self, name, *command, **options):
-        self.kill(name)
-        env = os.environ | {"NODE_PATH": str(MODULES), "PYTHONPATH": str(CLIENTS.parents[2])}
-        self._processes[name] = subprocess.Popen(command, cwd=self.shop.folder, env=env, text=True, **options)
-        return self._processes[name]
-
-    def kill(self, *names):
-        for name in self._processes.keys() & names:
-            with self._processes.pop(name) as process:
-                process.kill()
-
-    def restart_worker(self):
-        self.worker = self.start("worker", sys.executable, "-m", DEPLOYED)
-
-    def restart_web(self):
-        command = [sys.executable, "-m", "uvicorn", f"{DEPLOYED}:web", "--fd", str(self._socket)]
-        self.start("web", *command, pass_fds=[self._socket])
-
-    def ag_ui(self, page, text="", approves=""):
-        command = ["node", CLIENTS / "ag_ui.cjs", f"{page.url}/ag-ui", page.thread, text, approves]
-        return self.start("client", *command, stdout=subprocess.PIPE)
-
-    def go_on_until(self, has_ended):
-        """End each pause of the model, also one that a new worker has yet to reach."""
-        wait_until(lambda: self.shop.go_on() or has_ended())
+pytestmark = MARKS
 
 
 class Tab:
@@ -107,16 +64,8 @@ def outcome(client):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("site")
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        site = Deployment(folder, listener)
-        options = ["--bundle", "--format=esm", "--jsx=automatic", "--outdir=static"]
-        assert site.start("bundler", MODULES / ".bin/esbuild", CLIENTS / "page.jsx", *options).wait() == 0
-        (folder / "static/index.html").write_text('<main></main><script type="module" src="page.js"></script>')
-        site.restart_worker()
-        site.restart_web()
+    with deployed(tmp_path_factory.mktemp("site"), "use_chat") as site:
         yield site
-        site.kill("worker", "web", "client")
 
 
 @pytest.fixture(scope="module")
@@ -127,16 +76,13 @@ def browser():
 
 @pytest.fixture
 def page(site):
-    (site.shop.folder / "effects").unlink(missing_ok=True)
-    with httpx.Client(timeout=90, trust_env=False) as client:
-        page = Page(client, f"{site.url}/api")
+    with site.new_thread() as page:
         yield page
-        page.stop()
 
 
 @pytest.fixture
 def tab(browser, site, page):
-    return Tab(browser, f"{site.url}/?{page.thread}")
+    return Tab(browser, f"{site.url}/use_chat.html?{page.thread}")
 
 
 def test_use_chat_shows_text_a_call_and_an_approval(tab):
@@ -211,6 +157,24 @@ def test_use_chat_approves_for_a_specialist_and_reloads(tab, site):
     tab.reload()
     assert tab.answer("Done.")[1:] == APPROVED
     assert site.shop.effects() == ["cancel A"]
+
+
+def test_use_chat_edits_by_the_id_of_the_message(tab, site):
+    for text, reply in (("I live in Oslo.", "Reply 1."), ("Size S.", "Reply 2.")):
+        tab.say(text)
+        tab.answer(reply)
+    tab.browser.evaluate("void chat.sendMessage({ text: 'I live in Rome.', messageId: chat.messages[0].id })")
+    tab.answer("Reply 1.")
+    tab.reload()
+    assert tab.messages() == [["I live in Rome."], ["Reply 1."]]
+    assert site.last_prompt() == ["I live in Rome."]
+
+
+def test_use_chat_lists_the_threads(tab, page):
+    page.say("A late parcel")
+    tab.browser.evaluate("void listThreads().then((threads) => (window.threads = threads))")
+    wait_until(lambda: tab.browser.evaluate("window.threads"))
+    assert tab.browser.evaluate("threads[0]") == {"id": page.thread, "title": "A late parcel"}
 
 
 def test_ag_ui_gets_a_call_and_an_interrupt(site, page):
