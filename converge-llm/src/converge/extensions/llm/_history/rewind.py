@@ -165,7 +165,8 @@ def is_reminder(question: object) -> bool:
 
 def has_calls(exchange: Exchange, turn: KeptTurn) -> bool:
     """Return whether `exchange` names all calls of `turn`. It lacks those of a specialist."""
-    stored = str(exchange.to_plain())
+    after_request = exchange.question.removeprefix(turn.request().content)  # a user may type the name of a tool
+    stored = f"{after_request} {exchange.extras}"
     return all(call["name"] in stored for call in turn.calls)
 
 
