@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from converge.chat._answer import calls_to_keep
 from converge.chat._question import FILES_INPUT
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ def describe_rewind(kept: list[tuple[Question, Answer]], dropped: list[Answer]) 
     return {
         "turns": [_describe_turn(question, answer) for question, answer in kept],
         "dropped_count": len(dropped),
-        "dropped_calls": [_describe_call(call) for answer in dropped for call in answer.calls_to_keep()],
+        "dropped_calls": [_describe_call(call) for call in calls_to_keep(dropped)],
     }
 
 

@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
 
-_KIND_OF_LLM_AGENT: Final = "llm"
 _OWN_STEPS: Final = frozenset({"check_answer", "check_question", "giving up", "instructions", "model", "summarize"})
 """The steps of `LLMAgent` that are no calls of tools. A step that is missing here only makes a retry fail."""
 
 
 def rule_out_tools(tasks: TaskManager, task_id: str) -> bool:
     """Return True if a cancelled task has begun no tool, and make sure that it never will. It blocks."""
-    return tasks._seal_journal(task_id, _KIND_OF_LLM_AGENT, unless=_has_begun_tool)
+    return tasks._seals.seal(task_id, unless=_has_begun_tool)
 
 
 def _has_begun_tool(entries: list[dict[str, Any]]) -> bool:

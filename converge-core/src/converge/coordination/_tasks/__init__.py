@@ -30,6 +30,7 @@ When a task may start:
 After a task has ended:
 
 - `dependents`: releases, fails or cancels the tasks that are tied to it. `family` finds subtasks and parents.
+- `sealing`: keeps its worker from beginning further calls.
 - `failures`: reports a final failure once.
 - `retries`: submits it again. `runs` finds the tasks that do the same work.
 - `chat_turns`: keeps a retry within what the thread of a chat shows.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
-from converge.coordination._session_notes import note_key, value_in
+from converge.coordination._note_layout import note_key, value_in
 from converge.coordination.errors import InvalidTransition
 from converge.core._lineage import first_id
 from converge.core._store.task_layout import HANDOFF, session_name

@@ -1,0 +1,29 @@
+"""The keys and fields of the notes beside a session's history. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core._lineage import digest
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+
+BESIDE: Final = "beside"
+"""The field of a note that has the key of its history. Retention keeps the note for as long as that exists."""
+_INFIX: Final = "+"
+
+
+def note_key(history: str, user: str | None, name: str) -> str:
+    """Return the key of a note. Each user has their own, since no history may say yet whose session this is."""
+    return f"{history}{_INFIX}{digest(user, name)}"
+
+
+def history_of(key: str) -> str:
+    """Return the key of a history, given that key or the key of one of its notes."""
+    return key.partition(_INFIX)[0]
+
+
+def value_in(record: Plain) -> Any:  # noqa: ANN401  # as stored
+    """Return what the record of a note holds, or None without a record."""
+    return record["note"] if isinstance(record, dict) else None
