@@ -1,6 +1,7 @@
 """Stop, edit, regenerate, the list of threads, and the staff's retry."""
 
 import asyncio
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -450,3 +451,18 @@ def test_a_specialist_is_retried_only_through_its_turn(page, shop):
     page.say("Never mind.")
     with pytest.raises(ValueError, match="has gone on since"):
         shop.app.tasks.requeue(specialist.id)
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(page, shop, is_retry):
+    if is_retry:
+        task_id = shop.app.tasks.requeue(stop_before_approval(page, shop, "BILLING CALL refund:A"))
+    else:
+        with page.posting(question("BILLING CALL refund:A")) as response:
+            task_id = next(events_in(response))["messageId"]
+    approve_as_staff(shop.app, "refund")
+    shop.app.tasks.wait(task_id, 30)
+    kept_sec = dict.fromkeys(("completed", "cancelled", "failed"), 0)
+    shop.app.tasks._forgetting.forget_ended(0, None, None, -math.inf, kept_sec)  # as retention does
+    assert shop.app.tasks.get_task(task_id) is None
+    assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.core._lineage import digest
+from converge.core._store.lanes import LANE
+from converge.core._store.task_layout import history_lane
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain
@@ -17,6 +19,22 @@ _INFIX: Final = "+"
 def note_key(history: str, user: str | None, name: str) -> str:
     """Return the key of a note. Each user has their own, since no history may say yet whose session this is."""
     return f"{history}{_INFIX}{digest(user, name)}"
+
+
+def group_prefix(history: str, user: str | None, group: str) -> str:
+    """Return the start of the keys of a group of notes. Each of those keys ends with the plain name of its note."""
+    return f"{note_key(history, user, group)}:"
+
+
+def note_record(value: Plain, history: str, session: str, user: str | None, used_at: float) -> Plain:
+    """Return the record of a note."""
+    return {
+        "note": value,
+        "user": None if user is None else digest(user),
+        "used_at": used_at,
+        BESIDE: history,
+        LANE: [history_lane(session), 0],
+    }
 
 
 def history_of(key: str) -> str:

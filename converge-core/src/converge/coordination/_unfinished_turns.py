@@ -98,6 +98,11 @@ def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as st
     return turns
 
 
+def calls_of_task(store: VersionedStore, task: TaskRecord) -> dict[str, Any]:
+    """Return the `marked_calls` in the journal of a task."""
+    return marked_calls(store, read_marks(store, journal_id(task.id, task.constraints)))
+
+
 def marked_calls(store: VersionedStore, marks: dict[str, Entry]) -> dict[str, Any]:
     """Return each `MarkedCall` by its id, in order. Those of specialists count, whose handoff has not lasted."""
     calls = {}

@@ -33,7 +33,7 @@ After a task has ended:
 - `sealing`: keeps its worker from beginning further calls.
 - `failures`: reports a final failure once.
 - `retries`: submits it again. `runs` finds the tasks that do the same work.
-- `chat_turns`: keeps a retry within what the thread of a chat shows.
+- `chat_turns`: keeps a retry or a deletion from hiding a call from the thread of a chat.
 - `forgetting`: deletes it. `user_erasure` deletes all that belongs to one user.
 - `progress`, `kinds`, `figures`: count tasks, for `TaskManager.progress`, a process's metrics, and the whole store.
 """

@@ -1,7 +1,10 @@
-"""What a retry has to know of a task that answers a message in a thread of `converge.chat`.
+"""What retries and retention have to know of a task that answers a message in a thread of `converge.chat`.
 
 A customer who has seen a message fail often sends it again. A later retry of the failed task would then do the same
 work under another key. So only the last turn of a thread can be retried.
+
+A web process copies each answer into its thread. A turn is *unread* if none may have done so: that process has died, or
+the turn is a retry, which no web process has served. Before retention deletes such a task, it notes the task's calls.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
-from converge.coordination._note_layout import note_key, value_in
+from converge.coordination._note_layout import group_prefix, note_key, note_record, value_in
 from converge.coordination.errors import InvalidTransition
 from converge.core._lineage import first_id
 from converge.core._store.task_layout import HANDOFF, session_name
@@ -17,10 +20,13 @@ from converge.core._store.task_layout import HANDOFF, session_name
 if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
+    from converge.core.plain import Plain
 
-# As `converge.chat` stores a thread: in a session with this prefix, with its messages as JSON in this note.
+# As `converge.chat` stores a thread: in a session with this prefix, with its messages as JSON in a note.
 _SESSION_PREFIX: Final = "chat-"
 _TRANSCRIPT: Final = "chat"
+_ARRIVALS: Final = "chat arrivals"  # a group, with a note for each task whose answer is not in the transcript yet
+_UNREAD: Final = "chat unread"  # a group too, by the first id of the task
 
 
 def turn_to_retry(tasks: TaskStore, failed: TaskRecord) -> str:
@@ -45,6 +51,27 @@ def turn_to_retry(tasks: TaskStore, failed: TaskRecord) -> str:
     return turn.id
 
 
+def is_unread(tasks: TaskStore, ended: TaskRecord) -> bool:
+    """Return whether a task is the last run of a turn in a thread that may lack its answer."""
+    history = _history_of_thread(ended)
+    if history is None or "cleans_up" in ended.constraints:
+        return False
+    if first_id(ended.id) == ended.id:
+        sign = group_prefix(history, ended.user, _ARRIVALS) + ended.id
+    else:
+        sign = note_key(history, ended.user, _TRANSCRIPT)
+    return bool(tasks.store.versions_of([sign])) and not tasks.next_copies([ended.id])
+
+
+def note_unread(tasks: TaskStore, ended: TaskRecord, calls: Plain) -> None:
+    """Store the marked `calls` of a task that `is_unread`, for the next request of its thread."""
+    session = str(ended.constraints["session"])
+    history = session_name(ended.required_capabilities, session)
+    unread: Plain = {"task": ended.id, "resumes": "resumes" in ended.constraints, "calls": calls}
+    key = group_prefix(history, ended.user, _UNREAD) + first_id(ended.id)
+    tasks.store.put(key, note_record(unread, history, session, ended.user, ended.ended_at))
+
+
 def _first_of_handoffs(tasks: TaskStore, record: TaskRecord) -> TaskRecord:
     """Return the task that was handed over to `record` through any number of agents, or `record` itself."""
     while str(record.constraints.get("session")).startswith(HANDOFF) and record.rules.parent is not None:
@@ -57,11 +84,18 @@ def _first_of_handoffs(tasks: TaskStore, record: TaskRecord) -> TaskRecord:
 
 def _last_turn_of_thread(tasks: TaskStore, turn: TaskRecord) -> str | None:
     """Return the id of the last task in the thread of `turn`, or None if its session is no thread."""
-    session = turn.constraints.get("session")
-    if not isinstance(session, str) or not session.startswith(_SESSION_PREFIX):
+    history = _history_of_thread(turn)
+    if history is None:
         return None
-    history = session_name(turn.required_capabilities, session)
     transcript = value_in(tasks.store.get(note_key(history, turn.user, _TRANSCRIPT)))
     if not isinstance(transcript, bytes):
         return None
     return str(json.loads(transcript)[-1]["answer"]["id"])
+
+
+def _history_of_thread(turn: TaskRecord) -> str | None:
+    """Return the key of the history of a task's session, if that session is named like a thread."""
+    session = turn.constraints.get("session")
+    if not isinstance(session, str) or not session.startswith(_SESSION_PREFIX):
+        return None
+    return session_name(turn.required_capabilities, session)
