@@ -67,7 +67,8 @@ class Shop:
         self.model = PausingModel(replies, folder / "go-on")
         options = {"tools": self._tools(), "hidden": ["customer"], "concurrency": 20}
         self.agent = self.app.add("desk", LLMAgent, self.model, handoffs=["billing"], check_question=screen, **options)
-        self.app.add("billing", LLMAgent, PausingModel(obey, folder / "go-on"), **options)
+        self.billing_model = PausingModel(obey, folder / "go-on")
+        self.app.add("billing", LLMAgent, self.billing_model, **options)
 
     def go_on(self):
         with (self.folder / "go-on").open("a") as signal:

@@ -415,7 +415,7 @@ def test_a_turn_that_its_thread_has_gone_on_from_is_not_retried(page, shop, goes
 
 
 def test_another_session_keeps_its_rule_whatever_its_name(page, shop):
-    desk = shop.agent.options(session="chat-17", user="ann")
+    desk = shop.agent.options(session="chat-" + 32 * "a", user="ann")
     failed = desk.submit("GIVE UP")
     desk.submit("Hello").result()
     assert shop.app.tasks.requeue(failed.id) == f"{failed.id}~2"
@@ -436,6 +436,20 @@ def test_a_fresh_retry_shows_the_calls_of_both_runs(page, shop):
     approve_as_staff(shop.app, "refund")
     assemble(events_in(page.resume()))
     assert [name for name, _, _ in calls_in(page)] == ["tool-track", "tool-refund"] * 2
+    page.say("What have you done?")
+    assert '"called":"track"' in last_prompt(shop)  # of the first run; this agent keeps no calls of a completed one
+
+
+@pytest.mark.parametrize("is_handed_over", [False, True])
+def test_the_model_knows_the_calls_of_a_turn_that_the_staff_have_forgotten(page, shop, is_handed_over):
+    if is_handed_over:
+        page.say("BILLING")
+    task_id = stop_before_approval(page, shop, "CALL track:A CALL refund:A")
+    shop.app.tasks.forget_work([task_id])
+    assert shop.app.tasks.get_task(task_id) is None
+    page.say("What have you done?")
+    asked = (shop.billing_model if is_handed_over else shop.model).asked[-1]
+    assert '"called":"track"' in asked.messages[-3].content
 
 
 def test_a_specialist_is_retried_only_through_its_turn(page, shop):

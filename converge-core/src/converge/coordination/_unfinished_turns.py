@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 from converge.coordination._journal import MARK, read_marks
 from converge.coordination._session_notes import Notes
+from converge.coordination._tasks.chat_turns import run_of_turn
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import session_name
@@ -51,6 +52,8 @@ class UnfinishedTurn(TypedDict):
     said: dict[str, Plain]
     """What its agent has marked, such as the request."""
     calls: list[MarkedCall]
+    run: NotRequired[str]
+    """What `run_of_turn` gives, unless that is the first id of its task."""
     replacement: NotRequired[str]
     """The task whose replacement of the history this turn has started from."""
 
@@ -58,6 +61,11 @@ class UnfinishedTurn(TypedDict):
 def saver_of(history: Plain) -> str | None:
     """Return the id of the journal whose turn has saved the record `history`."""
     return str(history["by"]) if isinstance(history, dict) else None
+
+
+def run_of(turn: UnfinishedTurn) -> str:
+    """Return the `run_of_turn` of a noted turn."""
+    return turn.get("run") or first_id(turn["task"])
 
 
 def note_if_unfinished(store: VersionedStore, ended: TaskRecord) -> None:
@@ -85,13 +93,15 @@ def _note(store: VersionedStore, ended: TaskRecord) -> None:
     )
     if "replacement" in mark:
         turn["replacement"] = mark["replacement"]
+    if (run := run_of_turn(ended.id, ended.constraints)) != first_id(ended.id):
+        turn["run"] = run
     notes = Notes(store, history, mark["session"], user_of(ended.constraints.get(GRANTS)), ended.ended_at)
     notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
 
 
 def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as stored
     """Return the noted turns that the history still lacks, and `new`, which replaces the turn that it has retried."""
-    by_id = {first_id(turn["task"]): turn for turn in (*noted, new) if turn["after"] == new["after"]}
+    by_id = {run_of(turn): turn for turn in (*noted, new) if turn["after"] == new["after"]}
     turns: list[Any] = [*by_id.values()]
     while len(turns) > 1 and len(repack(turns)) > _MAX_NOTE_BYTES:
         del turns[0]

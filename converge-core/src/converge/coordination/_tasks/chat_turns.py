@@ -10,20 +10,23 @@ the turn is a retry, which no web process has served. Before retention deletes s
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, Final
 
 from converge.coordination._note_layout import group_prefix, note_key, note_record, value_in
 from converge.coordination.errors import InvalidTransition
-from converge.core._lineage import first_id
+from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import HANDOFF, session_name
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
     from converge.core.plain import Plain
 
-# As `converge.chat` stores a thread: in a session with this prefix, with its messages as JSON in a note.
-_SESSION_PREFIX: Final = "chat-"
+# As `converge.chat` stores a thread: in a session with such a name, with its messages as JSON in a note.
+_SESSION: Final = re.compile("chat-[0-9a-f]{32}")
 _TRANSCRIPT: Final = "chat"
 _ARRIVALS: Final = "chat arrivals"  # a group, with a note for each task whose answer is not in the transcript yet
 _UNREAD: Final = "chat unread"  # a group too, by the first id of the task
@@ -49,6 +52,22 @@ def turn_to_retry(tasks: TaskStore, failed: TaskRecord) -> str:
             failed.id,
         )
     return turn.id
+
+
+def is_in_thread(tasks: TaskStore, record: TaskRecord) -> bool:
+    """Return whether a task is a turn of a thread that has not been erased, or was handed such a turn."""
+    turn = _first_of_handoffs(tasks, record)
+    history = _history_of_thread(turn)
+    return history is not None and bool(tasks.store.versions_of([note_key(history, turn.user, _TRANSCRIPT)]))
+
+
+def run_of_turn(task_id: str, constraints: Mapping[str, Plain]) -> str:
+    """Return the id that a task shares with those of its retries that take its place in the session's history.
+
+    In a thread, a retry that starts over does not: its model has to know of the calls that were made before.
+    """
+    is_in_chat = _SESSION.fullmatch(str(constraints.get("session")))
+    return journal_id(task_id, constraints) if is_in_chat else first_id(task_id)
 
 
 def is_unread(tasks: TaskStore, ended: TaskRecord) -> bool:
@@ -96,6 +115,6 @@ def _last_turn_of_thread(tasks: TaskStore, turn: TaskRecord) -> str | None:
 def _history_of_thread(turn: TaskRecord) -> str | None:
     """Return the key of the history of a task's session, if that session is named like a thread."""
     session = turn.constraints.get("session")
-    if not isinstance(session, str) or not session.startswith(_SESSION_PREFIX):
+    if not isinstance(session, str) or not _SESSION.fullmatch(session):
         return None
     return session_name(turn.required_capabilities, session)
