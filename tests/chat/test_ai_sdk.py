@@ -244,7 +244,7 @@ def test_an_answer_whose_task_was_deleted_before_it_was_saved_says_so(page, shop
     task_id = page.say("CALL cancel:A")["id"]
     shop.app.tasks.cancel_task(task_id)
     assert shop.app.tasks.forget(task_id)
-    assert shown(page.history()[1]) == ["This answer is no longer available."]
+    assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-cancel output-error"]
 
 
 @pytest.mark.parametrize("erased", ["session", "user"])

@@ -19,6 +19,7 @@ import uvicorn
 from converge.app import App, Worker, current_call, tool
 from converge.chat import ChatUser, chat_api
 from converge.chat._openai import retries, routes
+from converge.coordination._tasks.sealing import JournalSeals
 from converge.coordination.task_io import TaskStream
 from converge.core.errors import StoreError
 from converge.core.task import TaskState
@@ -320,7 +321,8 @@ def test_a_worker_that_has_not_noticed_the_cancel_begins_no_tool_beside_the_retr
     assert len(bank.paid) == 1
 
 
-def test_a_tool_that_has_begun_after_the_cancel_is_not_run_again(bank, client, late_worker):
+def test_a_tool_that_has_begun_after_the_cancel_is_not_run_again(bank, client, late_worker, monkeypatch):
+    monkeypatch.setattr(JournalSeals, "seal_with_subtasks", lambda *_: None)  # its web process dies after the cancel
     client.disconnect("think+pay", client.has_stored_items)
     bank.go.set()
     wait_until(lambda: bank.paid)
