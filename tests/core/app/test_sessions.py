@@ -8,6 +8,7 @@ import pytest
 from converge.app import App, TaskFailed, Worker, current_journal, receive, sleep
 from converge.coordination._tasks.if_busy import IfBusy
 from converge.coordination._tasks.turns import places_around
+from converge.core._store.task_layout import TURN
 from converge.core.task import TaskState
 from converge.inspection import TaskSubmitter
 
@@ -355,3 +356,12 @@ async def test_a_key_that_is_submitted_by_name_leads_to_the_retry(jobs):
         retries = [*map(jobs.app.tasks.requeue, first)]
         assert submit() == retries
         assert await jobs.job.handle(retries[0]) == "a"
+
+
+async def test_the_queue_of_a_session_keeps_few_places_of_completed_turns(jobs):
+    lengths = []
+    async with jobs.app:
+        for number in range(9):
+            await jobs.wait.submit(str(number))
+            lengths.append(len(jobs.app.tasks.store.list(TURN)))
+    assert lengths == [1, 2, 3, 4, 1, 2, 3, 4, 1]
