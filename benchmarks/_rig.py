@@ -51,14 +51,18 @@ def tree(pids: Iterable[int]) -> list[psutil.Process]:
     return found
 
 
+def own_cpu(pid: int) -> float:
+    """Processor seconds of one process by its CPU clock, which is finer than ticks. `OSError` if it has ended."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock's id, as clock_getcpuclockid(3) makes it
+
+
 def cpu(pids: Iterable[int]) -> float:
     """Processor seconds of these processes and their descendants, also of those that have ended."""
     total = 0.0
     for process in tree(pids):
         with suppress(psutil.Error, OSError):
             times = process.cpu_times()
-            own = time.clock_gettime(~process.pid << 3 | 2)  # its CPU clock, which is finer than ticks
-            total += own + times.children_user + times.children_system
+            total += own_cpu(process.pid) + times.children_user + times.children_system
     return total
 
 
@@ -206,6 +210,6 @@ def show(title: str, columns: Table) -> None:
             return "-"
         return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
-    print(f"\n{title:36}" + "".join(f"{name:>17}" for name in columns))
+    print(f"\n{title:36}" + "".join(f"{name:>20}" for name in columns))
     for row in dict.fromkeys(row for column in columns.values() for row in column):
-        print(f"{row:36}" + "".join(f"{cell(column.get(row)):>17}" for column in columns.values()), flush=True)
+        print(f"{row:36}" + "".join(f"{cell(column.get(row)):>20}" for column in columns.values()), flush=True)

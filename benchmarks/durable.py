@@ -3,6 +3,7 @@
     python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
 
 step       1,000 steps in a row that take 200 bytes and wait for 1 ms, timed inside the task, in turn with DBOS
+step_cpu   processor time of such steps, in turn with DBOS: that of the process which runs them, and the database's
 workflow   processor time of 300 workflows at once, of three such steps each, in turn with DBOS. One process submits
            them, runs them and reads their results; its time and the database's are added
 resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
@@ -21,6 +22,7 @@ import statistics
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -49,24 +51,40 @@ def step(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
         yield compare("ms a step / DBOS", 0.8, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
 
 
+def metered_ms(entrant: Entrant, function: str, size: int, *, steps: int) -> float:
+    """Return the processor time of the entrant and the database for each of `size`. They must run `steps` in all."""
+    command = entrant.command(function, size)
+    readings = []
+    with subprocess.Popen(
+        command, env=entrant.env, cwd=entrant.folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        for line in process.stdout or ():
+            if line == "paused\n":
+                readings.append(entrant.reading([process.pid]))
+                print(file=process.stdin, flush=True)
+    if process.returncode:
+        raise RuntimeError(f"{entrant.name} exited with code {process.returncode}")
+    before, after = readings
+    used = minus(after, before)
+    if used["calls"] != steps:
+        raise RuntimeError(f"{entrant.name}: {used['calls']} of {steps} steps")
+    return 1000 * (used["cpu"] + used["server"]) / size
+
+
+def step_cpu(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+    our_cost = partial(metered_ms, ours, "metered_steps", size, steps=size)
+    with Entrant("dbos_steps", ours.server) as dbos:
+        for title, function, bar in (
+            ("processor ms a step that awaits 1 ms / DBOS", "metered_steps", 0.85),
+            ("the same / a plain step of DBOS that sleeps 1 ms", "metered_plain_steps", None),
+        ):
+            their_cost = partial(metered_ms, dbos, function, size, steps=size)
+            yield compare(title, bar, rounds, our_cost, their_cost, at_most=True)
+
+
 def workflow(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     def cost(entrant: Entrant) -> float:
-        command = entrant.command("workflows", size)
-        readings = []
-        with subprocess.Popen(
-            command, env=entrant.env, cwd=entrant.folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        ) as process:
-            for line in process.stdout or ():
-                if line == "paused\n":
-                    readings.append(entrant.reading([process.pid]))
-                    print(file=process.stdin, flush=True)
-        if process.returncode:
-            raise RuntimeError(f"{entrant.name} exited with code {process.returncode}")
-        before, after = readings
-        used = minus(after, before)
-        if used["calls"] != 3 * size:
-            raise RuntimeError(f"{entrant.name}: {size} workflows, {used['calls']} steps")
-        return 1000 * (used["cpu"] + used["server"]) / size
+        return metered_ms(entrant, "workflows", size, steps=3 * size)
 
     with Entrant("dbos_steps", ours.server) as dbos:
         title = "processor ms a workflow of 3 steps / DBOS"
@@ -152,6 +170,7 @@ def check(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
 def main() -> int:
     parts = {
         "step": (step, 1000, 200),
+        "step_cpu": (step_cpu, 1000, 200),
         "workflow": (workflow, 300, 50),
         "resume": (resume, 10_000, 1000),
         "restarted": (restarted, 1000, 100),

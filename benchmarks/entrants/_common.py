@@ -22,6 +22,8 @@ Trips = list[tuple[float, float]]
 STORE = os.environ["RACE_STORE"]
 PAYLOAD = random.Random(0).randbytes(int(os.environ.get("RACE_BYTES", 200)) // 2).hex()
 STEP_WAIT_SEC = 0.001  # a step that never waits would share one commit between its beginning and its result
+QUIET_SEC = int(os.environ.get("RACE_QUIET_SEC", 0))  # before each round trip, except those that warm up
+WARM_UP_TRIPS = int(os.environ.get("RACE_WARM_UP_TRIPS", 0))
 _marks = os.open(os.environ["RACE_MARKS"], os.O_RDWR | os.O_APPEND | os.O_CREAT)
 
 
@@ -46,8 +48,9 @@ class Timed(dict[str, float]):
 async def trips(n: int, call: Callable[[], object]) -> Trips:
     """Seconds to the start and to the result of n calls, with uneven pauses so that no poller is in step."""
     pauses, seen = random.Random(1), []
-    for _ in range(n):
-        await asyncio.sleep(pauses.uniform(0.01, 0.03))
+    for number in range(n):
+        quiet_sec = QUIET_SEC if number >= WARM_UP_TRIPS else 0
+        await asyncio.sleep(quiet_sec + pauses.uniform(0.01, 0.03))
         began = time.monotonic()
         if inspect.isawaitable(answer := call()):
             await answer
@@ -57,7 +60,7 @@ async def trips(n: int, call: Callable[[], object]) -> Trips:
     return seen
 
 
-async def metered(n: int, run: Callable[[int], Awaitable[None]]) -> None:
+async def metered(n: int, run: Callable[[int], Awaitable[object]]) -> None:
     """Warm up, and await `run(n)` between two pauses in which the rig reads the clocks of all processes."""
     for count in 10, n:
         await run(count)

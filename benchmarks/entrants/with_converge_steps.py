@@ -67,6 +67,14 @@ def steps(n: int) -> dict[str, float]:
     return chain.submit(n, waits=False).result()
 
 
+async def metered_steps(n: int) -> None:
+    async def run(count: int) -> None:
+        await chain.submit(count, waits=False)
+
+    async with app.workers():
+        await metered(n, run)
+
+
 async def workflows(n: int) -> None:
     async def run(count: int) -> None:
         assert await asyncio.gather(*three_steps.submit_many([PAYLOAD] * count)) == [3] * count

@@ -1,4 +1,4 @@
-"""DBOS workflows with all defaults, for durable.py. In a chain, the faster of its plain and async steps counts."""
+"""DBOS workflows with all defaults, for durable.py. In `steps`, the faster of its plain and async steps counts."""
 
 import asyncio
 import time
@@ -58,6 +58,18 @@ def workflows(n: int) -> None:
 
     launch()
     asyncio.run(metered(n, run))
+    DBOS.destroy()
+
+
+def metered_steps(n: int) -> None:
+    launch()
+    asyncio.run(metered(n, async_chain))
+    DBOS.destroy()
+
+
+def metered_plain_steps(n: int) -> None:
+    launch()
+    asyncio.run(metered(n, lambda count: asyncio.to_thread(chain, count)))
     DBOS.destroy()
 
 
