@@ -20,6 +20,7 @@ LIMIT = 2.0
 FEWEST_ROUNDS = 11
 BARE, LIBRARIES, RUNTIME = "bare python", "seven libraries", "converge.runtime.loop"
 PLUGINS, HELP = "converge.plugins", "converge --help"
+PROVIDER = "a provider"
 CASES = {
     BARE: "pass",
     LIBRARIES: "import attrs, cryptography.hazmat.primitives.asymmetric.ed25519, msgpack, pluggy, importlib_metadata, "
@@ -27,6 +28,7 @@ CASES = {
     RUNTIME: "import converge.runtime.loop",
     PLUGINS: "import converge.plugins",
     HELP: "import sys; sys.argv = ['converge', '--help']; from converge.cli.main import main; main()",
+    PROVIDER: "from converge.extensions.llm import OpenAIProvider; OpenAIProvider('key')",
 }
 UNWANTED = ("anthropic", "apsw", "cattrs", "click", "mistralai", "openai", "rich", "websockets")
 """Top-level packages that nobody pays for who only runs agents."""

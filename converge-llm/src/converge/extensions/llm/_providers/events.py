@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from httpx2 import Response
 
 _DRAIN_SEC: Final = 0.1
+_END_MARKERS: Final = (b"data: [DONE]\n\n", b"data: [DONE]\r\n\r\n")
 
 
 class EventDecoder:
@@ -71,6 +72,14 @@ class Events:
                 except msgspec.DecodeError:  # some servers write NaN, or half of a surrogate pair
                     event = json.loads(data)
                 yield event
+
+
+async def drain_at_end_marker(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield `chunks` to a reader that stops at `[DONE]`, and read to their end before the reader sees that marker."""
+    async for chunk in chunks:
+        if chunk.endswith(_END_MARKERS):
+            await _drain(chunks)
+        yield chunk
 
 
 async def _drain(chunks: AsyncIterator[bytes]) -> None:
