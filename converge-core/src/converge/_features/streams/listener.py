@@ -1,6 +1,6 @@
 """Listening to a store's notices of pages and of tasks, so that readers need not poll a silent stream.
 
-The gain is the delay of the first token in benchmarks/chat_race.py: 52 ms in place of 176.
+The gain is the delay of the first token in benchmarks/chat_race.py.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class _Wait(NamedTuple):
 def wake_readers(tasks: TaskManager, task_id: str) -> None:
     """Tell the readers on the running event loop that a page of this task is stored.
 
-    Without notices, the gain is the first token of `try_chat` in benchmarks/chat_race.py: 11 ms in place of 180.
+    Without notices, the gain is the first token of `try_chat` in benchmarks/chat_race.py.
     """
     poll = tasks._in_use.get((Poll, asyncio.get_running_loop()))
     if isinstance(poll, Poll):
