@@ -111,7 +111,10 @@ NAMES = {
     "extensions.llm.budget": {"extensions.llm": "Budget", "extensions.llm._agent.budget": "Exhausted"},
     "extensions.llm.chat": {"extensions.llm": "as_chat_provider", "extensions.llm._providers.base": "check_ready"},
     "extensions.llm.completions": {"extensions.llm._providers.completions": "CompletionStream completion_reply"},
-    "extensions.llm.connections": {"extensions.llm._providers.vendor": "check_url=_check_url tls_context"},
+    "extensions.llm.connections": {
+        "extensions.llm._providers.connections": "tls_context",
+        "extensions.llm._providers.vendor": "check_url=_check_url",
+    },
     "extensions.llm.counting": {"extensions.llm._agent.agent": "Counts"},
     "extensions.llm.fallback": {
         "extensions.llm": "FallbackProvider",
