@@ -84,6 +84,14 @@ def _note(store: VersionedStore, ended: TaskRecord) -> None:
     mark = marks.get(TURN_MARK)
     if mark is None or mark["after"] != saver_of(store.get(history)):
         return
+    turn = as_unfinished_turn(store, ended, marks)
+    notes = Notes(store, history, mark["session"], user_of(ended.constraints.get(GRANTS)), ended.ended_at)
+    notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
+
+
+def as_unfinished_turn(store: VersionedStore, ended: TaskRecord, marks: dict[str, Entry]) -> UnfinishedTurn:
+    """Return what later turns learn of a task, whose `marks` have a `TURN_MARK`."""
+    mark = marks[TURN_MARK]
     turn = UnfinishedTurn(
         task=ended.id,
         after=mark["after"],
@@ -95,8 +103,7 @@ def _note(store: VersionedStore, ended: TaskRecord) -> None:
         turn["replacement"] = mark["replacement"]
     if (run := run_of_turn(ended.id, ended.constraints)) != first_id(ended.id):
         turn["run"] = run
-    notes = Notes(store, history, mark["session"], user_of(ended.constraints.get(GRANTS)), ended.ended_at)
-    notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
+    return turn
 
 
 def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as stored

@@ -39,7 +39,8 @@ async def checked_text(agent: agents.Agent[Any], config: Any, context: object, t
                     return True
         return False
 
-    return None if await current_journal().step("input guardrails", {}, is_blocked, key=key) else text
+    has_tripped = await current_journal()._agent_step("input guardrails", is_blocked, key=key, purpose="hook")
+    return None if has_tripped else text
 
 
 def watch_input(

@@ -40,7 +40,7 @@ def within_grants(guard: Guard, model: Model, request: ModelRequestParams) -> Mo
     functions = [tool for tool in given.function_tools if is_machinery(tool) or grants.lists(tool.name)]
     hosted = [tool for tool in given.native_tools if tool.kind == _HOSTED_SEARCH or grants.lists(tool.unique_id)]
     offered = replace(given, function_tools=functions, native_tools=hosted)
-    guard._refuse_unchecked(hosted=_hosted_in(offered), settings=[request.model_settings, *settings_of(model)])
+    guard._refuse_unchecked(hosted=hosted_in(offered), settings=[request.model_settings, *settings_of(model)])
     settings = _with_choice_among(request.model_settings, {tool.name for tool in functions})
     return replace(request, model_request_parameters=offered, model_settings=settings)
 
@@ -48,7 +48,7 @@ def within_grants(guard: Guard, model: Model, request: ModelRequestParams) -> Mo
 def refuse_tools(guard: Guard, model: Model, settings: ModelSettings | None, offered: ModelRequestParameters) -> None:
     """Under `may`, raise `GiveUp` if a run without steps offers tools, since nothing checks their calls."""
     functions = [tool.name for tool in offered.function_tools]
-    guard._refuse_unchecked(functions=functions, hosted=_hosted_in(offered), settings=[settings, *settings_of(model)])
+    guard._refuse_unchecked(functions=functions, hosted=hosted_in(offered), settings=[settings, *settings_of(model)])
 
 
 def settings_of(model: Model) -> Iterator[ModelSettings | None]:
@@ -59,7 +59,8 @@ def settings_of(model: Model) -> Iterator[ModelSettings | None]:
             yield from settings_of(fallback)
 
 
-def _hosted_in(offered: ModelRequestParameters) -> list[str]:
+def hosted_in(offered: ModelRequestParameters) -> list[str]:
+    """Return the names of the tools that the vendor runs, except its search among the other tools."""
     return [tool.unique_id for tool in offered.native_tools if tool.kind != _HOSTED_SEARCH]
 
 

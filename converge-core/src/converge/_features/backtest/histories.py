@@ -1,0 +1,198 @@
+"""What a turn of a chat has seen of its session. The store keeps only the latest history, so older ones are rebuilt.
+
+The journal of each turn names the turn that had last saved the history. Those turns are replayed from the first one on,
+with their recorded replies, and each saves its history again: into a cache here. A turn that was stopped or has failed
+saved nothing, and needs no replay: its journal has all that later turns were told of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from converge._features.backtest.past import Skipped
+from converge.coordination._journal import read_marks
+from converge.coordination._replacements import Replacement
+from converge.coordination._sessions import Session
+from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
+from converge.coordination._unfinished_turns import TURN_MARK, UnfinishedTurn, as_unfinished_turn
+from converge.core._lineage import journal_id
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from converge._features.backtest.past import PastReader, PastTask
+    from converge._features.backtest.trial import Trial
+    from converge.coordination._journal import Entry
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+_CACHED: Final = 64  # histories; the chosen turns of a session are tried in their order, so each needs only the last
+_DELETED: Final = "an earlier turn of its chat has been deleted"
+_T = TypeVar("_T")
+
+
+class History(NamedTuple):
+    """What a turn has saved: the state of its session, and the notes beside that, such as files."""
+
+    state: Plain
+    notes: dict[str, Plain]
+
+
+_EMPTY: Final = History(None, {})
+
+
+class Histories:
+    """`rebuild` replays a turn, and returns what it has saved. All methods raise `Skipped`."""
+
+    def __init__(self, reader: PastReader, rebuild: Callable[[PastTask], Awaitable[History]]) -> None:
+        self.tasks = reader.tasks
+        self._reader = reader
+        self._rebuild = rebuild
+        self._cache: OrderedDict[str, History | str] = OrderedDict()  # by journal; a text says why it is unknown
+
+    async def before(self, turn: PastTask) -> tuple[Session, dict[str, Plain]]:
+        """Return the session and its notes as `turn` has found them."""
+        mark = turn.turn_mark
+        assert mark is not None  # without it, nothing says what came before
+        history = await self.saved_by(mark["after"])
+        return await asyncio.to_thread(self._session_of, turn.task, mark, history.state), history.notes
+
+    async def saved_by(self, journal: str | None) -> History:
+        """Return the history that the turn with this journal has saved."""
+        missing: list[str] = []  # the latest first
+        try:
+            while journal is not None and journal not in self._cache:
+                if journal in missing:
+                    raise Skipped("retries have changed the order of the earlier turns of its chat")
+                missing.append(journal)
+                journal = await asyncio.to_thread(self._saver_before, journal)
+            history = _EMPTY if journal is None else self._cached(journal)
+            while missing:
+                turn = await asyncio.to_thread(self._read_turn, missing[-1])
+                history = await self._rebuild(turn)
+                self._remember(missing.pop(), history)
+        except Skipped as skipped:
+            if missing:  # so that the next turn does not walk back through all of them again
+                self._remember(missing[0], str(skipped))
+            raise
+        return history
+
+    def _cached(self, journal: str) -> History:
+        self._cache.move_to_end(journal)
+        history = self._cache[journal]
+        if isinstance(history, str):
+            raise Skipped(history)
+        return history
+
+    def _remember(self, journal: str, history: History | str) -> None:
+        self._cache[journal] = history
+        if len(self._cache) > _CACHED:
+            self._cache.popitem(last=False)
+
+    def _saver_before(self, journal: str) -> str | None:
+        self._record_of(journal)
+        if (mark := read_marks(self.tasks.store, journal).get(TURN_MARK)) is None:
+            raise Skipped("an earlier turn of its chat has not recorded what came before it")
+        saver: str | None = mark["after"]
+        return saver
+
+    def _read_turn(self, journal: str) -> PastTask:
+        record = self._record_of(journal)
+        try:
+            return self._reader.read(record)
+        except Skipped as skipped:
+            raise Skipped(f"an earlier turn of its chat cannot be repeated, as {skipped}") from None
+
+    def _record_of(self, journal: str) -> TaskRecord:
+        record = self.tasks._tasks.latest_copy(journal)
+        if record is None or journal_id(record.id, record.constraints) != journal:
+            raise Skipped(_DELETED)
+        return record
+
+    def _session_of(self, task: Task, mark: Entry, state: Plain) -> Session:
+        since = mark.get("since") or {}
+        turns = [*map(self._unfinished_turn, since.get("turns", ()))]
+        if "replacement" not in mark:
+            return Session(mark["session"], state, turns, mark["after"], False, None, [])
+
+        replacing = task if REPLACES_HISTORY in task.constraints else self.tasks.get_task(mark["replacement"])
+        if replacing is None:
+            raise Skipped(_DELETED)
+        constraints = since.get("replacements") or [replacing.constraints[REPLACES_HISTORY]]
+        replacement = Replacement(mark["replacement"], replacing.inputs.get(HISTORY_INPUT), constraints)
+        replaced = [turn for turn in turns if "replacement" not in turn]
+        unfinished = [turn for turn in turns if "replacement" in turn]
+        return Session(mark["session"], state, unfinished, mark["after"], False, replacement, replaced)
+
+    def _unfinished_turn(self, task_id: str) -> UnfinishedTurn:
+        store = self.tasks._tasks.store
+        found = self.tasks._tasks.read(task_id)
+        marks = {} if found is None else read_marks(store, journal_id(task_id, found[0].constraints))
+        if found is None or TURN_MARK not in marks:
+            raise Skipped(_DELETED)
+        return as_unfinished_turn(store, found[0], marks)
+
+
+class PastSession:
+    """The `SessionAccess` of a rerun. It reads the past, and keeps what is saved to itself."""
+
+    def __init__(self, histories: Histories, turn: PastTask | None, trial: Trial, *, keeps_turn: bool) -> None:
+        self.keeps_turn = keeps_turn
+        self.saved: History | None = None
+        self.is_of_workflow = False
+        self.is_unknown = False
+        """Whether the rerun has loaded a session of which the past has no record, and so has got an empty one."""
+        self._histories = histories
+        self._turn = turn
+        self._trial = trial
+        self._notes: dict[str, Plain] = {}
+
+    async def load(self) -> Session:
+        if self.is_of_workflow:
+            self._trial.skip("it reads the state of its session, of which only the latest is kept")
+            raise asyncio.CancelledError
+        if self._turn is None or self._turn.turn_mark is None:
+            self.is_unknown = self._turn is not None
+            return Session("", None, [], None, False, None, [])
+        session, notes = await self._outside_body(self._histories.before(self._turn))
+        self._notes = {**notes}
+        return session
+
+    async def load_other(self, task: Task) -> Plain:
+        """Return what a specialist has saved in this turn. That decides only what this turn saves."""
+        if not self.keeps_turn or self._turn is None:
+            return None
+        for subtask in self._turn.family():
+            asked = subtask.task
+            is_same = asked.constraints.get("session") == task.constraints["session"]
+            if is_same and asked.required_capabilities == task.required_capabilities and subtask.turn_mark:
+                history = await self._outside_body(self._histories.saved_by(journal_id(asked.id, asked.constraints)))
+                return history.state
+        return None
+
+    async def load_note(self, name: str) -> Plain:
+        return self._notes.get(name)
+
+    async def read(self, read: Callable[[TaskManager], Any]) -> Any:  # noqa: ANN401  # its result
+        return await self._outside_body(asyncio.to_thread(read, self._histories.tasks))
+
+    async def save(self, state: Plain) -> None:
+        self.saved = History(state, self._notes)
+
+    async def save_note(self, name: str, value: Plain) -> None:
+        self._notes[name] = value
+
+    async def _outside_body(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Await `work` as no part of the body, which may open no connection. Its failure skips the trial."""
+        try:
+            return await asyncio.create_task(work, context=Context())
+        except Skipped as skipped:
+            self._trial.skip(str(skipped))
+        except Exception as error:  # noqa: BLE001  # the body would take it for a failure of its own
+            self._trial.skip(f"its earlier turns cannot be read: {error}")
+        raise asyncio.CancelledError

@@ -1,0 +1,92 @@
+"""Which recorded call a new call repeats, and what the new calls leave out or reorder. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from converge.core._grants.chain import GRANTS, user_of
+from converge.core._store.task_layout import HANDOFF
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge._features.backtest.past import PastCall
+    from converge.core.task import Task
+
+
+class Matcher:
+    """Hands out each recorded call of one task at most once."""
+
+    def __init__(self, calls: list[PastCall]) -> None:
+        self._left = dict.fromkeys(calls)
+        self._by_identity: defaultdict[str, list[PastCall]] = defaultdict(list)
+        for call in calls:
+            self._by_identity[call.identity].append(call)
+        self._taken: list[tuple[int, PastCall]] = []  # each with the number of the new call
+
+    def take(self, identities: Iterable[str], branch: str, number: int) -> PastCall | None:
+        """Return the first call left that has one of these identities. `number` orders the new calls."""
+        for identity in identities:
+            left = [call for call in self._by_identity.get(identity, ()) if call in self._left]
+            # What the last try has made comes first. Sleeps of one name differ only in their branches.
+            left.sort(key=lambda call: (call.made is None, call.kind == "sleep" and call.branch != branch))
+            if left:
+                return self._taken_as(left[0], number)
+        return None
+
+    def take_reworded(self, task: Task, number: int) -> PastCall | None:
+        """Return the first subtask left that was asked of the same agent or workflow, in any words."""
+        for call in self._left:
+            if call.subtask is not None and _addressee_of(call.subtask.task) == _addressee_of(task):
+                return self._taken_as(call, number)
+        return None
+
+    def earlier(self, identity: str) -> PastCall | None:
+        """Return the last call with this identity, whether or not it is left."""
+        calls = self._by_identity.get(identity)
+        return calls[-1] if calls else None
+
+    def left_out(self) -> list[PastCall]:
+        """Return the calls that the last try of the task has made, and the new code has not."""
+        return [call for call in self._left if call.made is not None]
+
+    def reordered(self, *, across_branches: bool) -> Iterator[tuple[PastCall, PastCall]]:
+        """Yield each effect that is now made after another, which it had come before.
+
+        In a workflow, only the calls of one branch have an order that its code has chosen. An agent's framework may
+        make each call in a branch of its own, so there all count that had ended before the other began.
+        """
+        latest: dict[str, PastCall] = {}  # by branch: of the calls so far, the one that the past has made last
+        for _, call in sorted(self._taken, key=lambda taken: taken[0]):
+            if call.made is None or call.purpose != "effect" or call.kind not in ("step", "task"):
+                continue
+            rivals = latest.values() if across_branches else filter(None, [latest.get(call.branch)])
+            overtaking = next((rival for rival in rivals if _came_before(call, rival)), None)
+            if overtaking is None:
+                latest[call.branch] = call
+            else:
+                yield call, overtaking
+
+    def ignore_order_of(self, call: PastCall) -> None:
+        """Let a call that was just taken stand anywhere."""
+        assert self._taken[-1][1] is call  # it was just taken
+        self._taken.pop()
+
+    def _taken_as(self, call: PastCall, number: int) -> PastCall:
+        del self._left[call]
+        self._taken.append((number, call))
+        return call
+
+
+def _came_before(call: PastCall, other: PastCall) -> bool:
+    if call.made is None or other.made is None:
+        return False
+    return call.made < other.made if call.branch == other.branch else call.seen < other.made
+
+
+def _addressee_of(task: Task) -> tuple[object, ...]:
+    """Return who is asked, in which session and for which user. The session of a handoff is named after its step."""
+    session = task.constraints.get("session")
+    is_handoff = isinstance(session, str) and session.startswith(HANDOFF)
+    return task.required_capabilities[0], HANDOFF if is_handoff else session, user_of(task.constraints.get(GRANTS))

@@ -1,0 +1,400 @@
+"""One new run of a finished task. It is the `Interceptor` of that run, and so decides which calls really take place.
+
+A call is performed only in `_perform_live`, as a model call, or as the bookkeeping of one of Converge's own agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+
+from attrs import evolve
+
+from converge._features.backtest.call_texts import VERBS, describe_call, describe_subtask
+from converge._features.backtest.histories import PastSession
+from converge._features.backtest.matching import Matcher
+from converge._features.backtest.model_calls import ModelCalls
+from converge._features.backtest.past import FROM_0_5, PastCall, outcome_of, uses_other_tasks
+from converge._features.backtest.race_order import RaceOrder
+from converge._features.backtest.trial import Mode
+from converge._features.durable.identity import identity_of, slot_digest
+from converge.app._endings import GiveUp
+from converge.coordination._grants import ending_of
+from converge.coordination._unfinished_turns import TURN_MARK
+from converge.core._grants.chain import GRANTS, Grants
+from converge.core._lineage import digest, once_key_of
+from converge.core.task import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Iterator
+
+    from converge._features.backtest.histories import Histories
+    from converge._features.backtest.past import PastTask
+    from converge._features.backtest.scratch import Scratch
+    from converge._features.backtest.trial import Totals, Trial
+    from converge._features.durable.identity import Call, Request
+    from converge._features.durable.interceptor import OfferedTools
+    from converge._features.durable.replay import Replay
+    from converge.coordination._journal import Entry
+    from converge.core.agent import Agent
+    from converge.core.task import Task
+
+    _Perform = Callable[[], Awaitable[Entry]]
+
+_SLEPT: Final = {"result": None}
+
+
+class Shared(NamedTuple):
+    """What all reruns of a backtest have in common."""
+
+    scratch: Scratch
+    histories: Histories
+    totals: Totals
+    request_limit: asyncio.Semaphore
+    live: Collection[str]
+    rerun_names: Collection[str]
+    lookups_of: Callable[[Agent], Collection[str]]
+
+
+class _Made(NamedTuple):
+    """A call that the new code has made, as its `number`th."""
+
+    request: Request
+    number: int
+
+
+class Rerun:
+    """Does the task of `past` again. Without a past, it serves a task that live code has submitted."""
+
+    _replay: Replay  # of the latest attempt
+
+    def __init__(self, shared: Shared, trial: Trial, past: PastTask | None) -> None:
+        self.trial = trial
+        self.attempts = 0
+        has_history = past is not None and trial.mode is not Mode.LIST_NAMES
+        is_rebuilding = trial.mode is Mode.REBUILD
+        self.sessions = PastSession(shared.histories, past if has_history else None, trial, keeps_turn=is_rebuilding)
+        self._shared = shared
+        self._past = past
+        self._live = () if trial.mode is Mode.LIST_NAMES else shared.live
+        self._lookups: Collection[str] = ()
+        self._matcher = Matcher(past.calls if past else [])
+        requests = past.requests if past else []
+        self._models = ModelCalls(requests, trial, shared.totals, shared.request_limit, resends="model" in self._live)
+        self._key_salt = os.urandom(8).hex()
+        self._race: RaceOrder | None = None
+        self._made: dict[str, _Made] = {}  # by slot, as are the next two
+        self._matches: dict[str, PastCall] = {}
+        self._subtasks: dict[str, asyncio.Task[Task]] = {}
+        self._compensations: Counter[str] = Counter()  # those that a failure would run
+        self._ends_as_before = False
+        self._grant_ending: str | None = None
+        trial.list_unreached.append(lambda: [call.text for call in self._effects_left_out()])
+
+    async def run(self, task: Task) -> Task:
+        """Run `task`, which asks for what the past did, or for that in other words. Return it as it has ended."""
+        past = self._past
+        assert past is not None  # a stranger is run by the code that has submitted it
+        # An agent goes on from a failed try, so it needs as many tries. A workflow's journal has only the last one.
+        retries = past.failures if past.requests else 0
+        if past.task.state is TaskState.FAILED:
+            retries -= 1
+        once_key = once_key_of(past.task.id, past.task.constraints)
+        copy = self._shared.scratch.copy_of(task, once_key=once_key, retries=max(retries, 0))
+        if self.trial.mode is Mode.REBUILD:  # a rerun of that session may be waiting for this one
+            copy.constraints["session"] = copy.id
+        if grants := past.task.constraints.get(GRANTS):
+            store = self._shared.histories.tasks.store
+            self._grant_ending = await asyncio.to_thread(ending_of, Grants.of(grants), store)
+        try:
+            ended = await self._shared.scratch.run(copy, self)
+            await asyncio.gather(*self._subtasks.values())  # the body need not have awaited them
+        finally:
+            for subtask in self._subtasks.values():
+                subtask.cancel()
+        if self._ends_as_before:
+            ended = past.task
+        elif ended.error is not None:
+            ended.error = ended.error.replace(copy.id, past.task.id)
+        self._conclude(past, ended)
+        return ended
+
+    def intercept(self, replay: Replay) -> Rerun:
+        """Begin to answer the calls of an attempt."""
+        if self.trial.is_stopped:
+            raise GiveUp("the backtest has stopped this task")
+        self.attempts += 1
+        self._replay = replay
+        self._lookups = self._shared.lookups_of(replay.attempt.agent)
+        self.sessions.is_of_workflow = replay.is_strict
+        self.trial.replays.append(replay)
+        if replay.is_strict:
+            self._race = RaceOrder(replay, self._past.timers if self._past else [], self._stop_at_unended)
+        if replay.is_strict and self._past is not None:  # a workflow may pass its ids to a step
+            replay.writer.log.salt = self._past.salt
+            replay.shown_id = self._past.shown_id
+        return self
+
+    # -- the `Interceptor`
+
+    def task_for_body(self, task: Task) -> Task:
+        return evolve(task, id=self._replay.shown_id) if self._replay.is_strict else task
+
+    def once_key(self, key: str, call: Call) -> str:
+        """No service may take a live call for one of the past."""
+        is_bookkeeping = self._made[call.slot].request.purpose == "bookkeeping"
+        return key if is_bookkeeping else digest(key, self._key_salt)
+
+    def note_call(self, call: Call, request: Request) -> None:
+        self._made.setdefault(call.slot, _Made(request, len(self._made)))
+        if call.kind == "step" and request.purpose not in ("model", "bookkeeping"):
+            self._shared.totals.seen_names.add(call.name)
+        has_key = request.key is not None or call.kind == "approval"
+        if call.kind == "restart":
+            self.trial.skip("it would restart, which drops its journal")
+        elif has_key and self._matcher.earlier(slot_digest(request)) is not None:
+            self.trial.skip(FROM_0_5)
+
+    def take_subtask(self, call: Call, task: Task) -> Entry:
+        own_fields: Entry = {"task": task.id}
+        if self.trial.is_stopped or call.slot in self._subtasks:
+            return own_fields
+        is_rerun = call.name in self._shared.rerun_names
+        if self._is_live(call):
+            self._start_live_subtask(call, task)
+            return own_fields
+        if self._past is None and is_rerun:  # a specialist of an agent that live code has asked
+            self._start_stranger(call, task)
+            return own_fields
+
+        match = self._match(call)
+        if match is None and is_rerun:
+            match = self._matcher.take_reworded(task, self._made[call.slot].number)
+        if match is None:
+            self._stop_at_new(call, describe_subtask(task, self.trial.hidden))
+            return own_fields
+        self._accept(call, match)
+        if match.subtask is not None and self.trial.mode is not Mode.REBUILD:
+            self._start(call, Rerun(self._shared, self.trial, match.subtask).run(task))
+        else:
+            self._note_not_run(call)
+        return match.task_fields
+
+    async def answer(self, call: Call, perform: _Perform) -> Entry:
+        self._leave_if_stopped()
+        purpose = self._made[call.slot].request.purpose
+        if purpose == "model":
+            return await self._answer_model(call, perform)
+        if purpose == "bookkeeping":
+            # As long as the conversation is the old one, so is its bookkeeping, such as a try that has given up.
+            recorded = {} if self._past is None or self._models.has_sent else self._past.bookkeeping
+            return {**recorded[call.slot]} if call.slot in recorded else await perform()
+        if call.kind == "task":
+            return await self._answer_subtask(call)
+        if purpose == "permit" and not self._is_live(call):
+            self._skip(f"the tool {call.name} runs outside of any step; {_advice(call.name)}")
+        if self._is_live(call) and self.trial.mode is Mode.COMPARE:
+            return await self._perform_live(call, perform)
+        if (match := self._match(call)) is not None:
+            self._accept(call, match)
+            self._note_not_run(call)
+            return await self._recorded_outcome(call, match)
+        return await self._answer_new(call, perform)
+
+    def note_model_request(self, call: Call, request_digest: str, tools: OfferedTools) -> None:
+        self._shared.totals.seen_names.update(tools.functions, tools.hosted)
+        for name in tools.hosted if self.trial.mode is Mode.COMPARE else ():
+            if name not in self._live:
+                self._skip(f"its model has the tool {name}, which the vendor runs; {_advice(name)}")
+        self._models.reuse_reply(call, request_digest)
+        if tools.hosted and self._grant_ending is not None:
+            self._skip(f"its model is not asked, as the vendor could run {min(tools.hosted)}: {self._grant_ending}")
+        if self.sessions.is_unknown and TURN_MARK in self._replay.marks:
+            self._skip("it has not recorded which turns of its chat came before it")
+
+    # -- answers
+
+    async def _answer_model(self, call: Call, perform: _Perform) -> Entry:
+        outcome = await self._models.answer(call, perform)
+        if outcome is None:
+            self._ends_as_before = True
+            self._replay.fail(GiveUp("its model had not replied"))
+            raise asyncio.CancelledError
+        return {**outcome}
+
+    async def _answer_subtask(self, call: Call) -> Entry:
+        match = self._matches.get(call.slot)
+        subtask: Any = self._subtasks.get(call.slot)
+        if subtask is None:
+            assert match is not None  # or `take_subtask` has stopped the trial
+            return await self._recorded_outcome(call, match)
+        if self._race is not None and match is not None:
+            await self._race.wait_for_turn(match, subtask)
+        if not subtask.done():
+            with self._replay.working():
+                await asyncio.wait([subtask])
+        self._leave_if_stopped()
+        return outcome_of(subtask.result())
+
+    async def _recorded_outcome(self, call: Call, match: PastCall) -> Entry:
+        if self._race is not None:
+            await self._race.wait_for_turn(match)
+        if match.outcome is None and call.kind != "sleep":
+            self._skip(f"its call of {match.text} had not ended")
+        return {**(match.outcome or _SLEPT)}
+
+    async def _answer_new(self, call: Call, perform: _Perform) -> Entry:
+        """Return the outcome of a call that the past lacks, or stop."""
+        request = self._made[call.slot].request
+        mode = self.trial.mode
+        if call.kind == "sleep":
+            if self._race is not None:
+                await self._race.wait_for_turn(None)
+            return {**_SLEPT}
+        if request.purpose == "hook":
+            if not self._is_live(call):
+                self._skip(f"{call.name} has no recorded answer for it; {_advice(call.name)}")
+            return await self._perform_live(call, perform)
+        if call.kind == "approval" and mode is not Mode.COMPARE:  # the call behind it still needs its own outcome
+            return {"result": "backtest"}
+
+        arguments = request.arguments if request.content is None else request.content
+        text = describe_call(call.name, arguments, self.trial.hidden)
+        if not self._is_lookup(call) or mode is not Mode.COMPARE:
+            self._stop_at_new(call, text)
+            raise asyncio.CancelledError
+        self.trial.remarks.append(f"would also look up {text}")
+        earlier = self._matcher.earlier(next(self._identities_of(request)))
+        if earlier is not None and earlier.outcome is not None:
+            return {**earlier.outcome}
+        return await self._perform_live(call, perform)
+
+    async def _perform_live(self, call: Call, perform: _Perform) -> Entry:
+        self._skip_unless_allowed(call)
+        self._leave_if_stopped()
+        return await perform()
+
+    def _start_live_subtask(self, call: Call, task: Task) -> None:
+        self._skip_unless_allowed(call)
+        if not self.trial.is_stopped:
+            self._start_stranger(call, task)
+
+    def _start_stranger(self, call: Call, task: Task) -> None:
+        scratch = self._shared.scratch
+        copy = scratch.copy_of(task, once_key=self._replay.once_key(call))
+        self._start(call, scratch.run(copy, Rerun(self._shared, self.trial, None)))
+
+    def _start(self, call: Call, subtask: Any) -> None:  # noqa: ANN401  # a coroutine that returns the ended task
+        self._subtasks[call.slot] = asyncio.create_task(subtask, context=Context())
+
+    def _skip_unless_allowed(self, call: Call) -> None:
+        """Skip the trial if a call that would really run is known to have an effect, or its grant has ended."""
+        has_asked = self._replay.entries.get(call.slot, {}).get("asks")
+        is_hook = self._made[call.slot].request.purpose == "hook"  # no grant limits those
+        if has_asked or call.compensation or call.undos or call.undoes:
+            self.trial.skip(f"{call.name} is not run, as it needs approval or can be taken back")
+        elif self._grant_ending is not None and not is_hook:
+            self.trial.skip(f"{call.name} is not run, as {self._grant_ending}")
+
+    # -- matching
+
+    def _is_live(self, call: Call) -> bool:
+        may_run = self.trial.mode is Mode.COMPARE or self._made[call.slot].request.purpose in ("hook", "permit")
+        return may_run and call.kind in ("step", "task") and call.name != "model" and call.name in self._live
+
+    def _is_lookup(self, call: Call | PastCall) -> bool:
+        return call.kind == "step" and call.name in self._lookups
+
+    def _identities_of(self, request: Request) -> Iterator[str]:
+        """Yield the identity of a call, and those that it had before a deploy added defaults to it."""
+        hidden = self._replay.attempt.agent._hidden_inputs
+        yield identity_of(request, hidden)
+        for arguments in request.earlier():
+            yield identity_of(request._replace(arguments=arguments), hidden)
+
+    def _match(self, call: Call) -> PastCall | None:
+        """Return the recorded call that `call` repeats. A later try of an agent may make a call once more."""
+        request, number = self._made[call.slot]
+        known = self._matches.get(call.slot)
+        return known or self._matcher.take(self._identities_of(request), call.branch.name, number)
+
+    def _accept(self, call: Call, match: PastCall) -> None:
+        if call.slot in self._matches:
+            return
+        self._matches[call.slot] = match
+        if self._is_lookup(call) or match.was_refused:
+            self._matcher.ignore_order_of(match)
+        if call.compensation is not None:
+            self._compensations[call.compensation[0]] += 1
+
+    def _note_not_run(self, call: Call) -> None:
+        if self.trial.mode is Mode.COMPARE and call.kind in ("step", "task"):
+            self._shared.totals.not_run.add(call.name)
+
+    # -- findings
+
+    def _stop_at_new(self, call: Call, text: str) -> None:
+        """Stop at a call that the past lacks."""
+        verb = VERBS[call.kind]
+        if self._past is None:
+            self.trial.skip(f"an agent that really runs would {verb} {text}")
+            return
+        alike = [past for past in self._matcher.left_out() if (past.kind, past.name) == (call.kind, call.name)]
+        if alike:
+            replaced = alike[0]
+            self._matcher.take([replaced.identity], replaced.branch, self._made[call.slot].number)
+            is_telling = replaced.text not in (text, call.name)
+            text += f" in place of {replaced.text}" if is_telling else ", which had other arguments"
+        self.trial.stop_at(f"would {verb} {text}")
+
+    def _stop_at_unended(self, call: PastCall) -> None:
+        self.trial.stop_at(f"would wait for {call.text}, which had not ended")
+
+    def _effects_left_out(self) -> Iterator[PastCall]:
+        """Yield the recorded effects that the new code has not made, with those of the subtasks among them."""
+        for left_out in self._matcher.left_out():
+            below = [] if left_out.subtask is None else left_out.subtask.family()
+            for call in (left_out, *(call for subtask in below for call in subtask.calls if call.made)):
+                is_harmless = call.name in self._live or self._is_lookup(call) or call.was_refused
+                if call.purpose == "effect" and call.kind != "sleep" and not is_harmless:
+                    yield call
+
+    def _conclude(self, past: PastTask, ended: Task) -> None:
+        """Add what only the end of a rerun shows."""
+        trial = self.trial
+        if self.attempts and uses_other_tasks(self._replay.writer.log):
+            trial.skip("it would use the handle of another task")
+        if trial.is_stopped or trial.mode is not Mode.COMPARE:
+            return
+        if past.has_replied:
+            self._shared.totals.not_run.add("the replies to questions")
+        for call, other in self._matcher.reordered(across_branches=self._race is None):
+            trial.differences.append(f"would {VERBS[call.kind]} {call.text} after {other.text}, not before")
+        trial.differences += [f"would no longer {VERBS[call.kind]} {call.text}" for call in self._effects_left_out()]
+        lookups = [call for call in self._matcher.left_out() if self._is_lookup(call) and call.name not in self._live]
+        trial.remarks += [f"would no longer look up {call.text}" for call in lookups]
+        self._compare_compensations(past, ended)
+        self._matcher = Matcher([])  # a later stop of the trial does not name its calls again
+
+    def _compare_compensations(self, past: PastTask, ended: Task) -> None:
+        before = Counter(call.compensation for call in past.calls if call.compensation is not None)
+        if past.task.state is TaskState.COMPLETED:
+            before.clear()
+        after = Counter[str]() if ended.state is TaskState.COMPLETED else self._compensations
+        self.trial.differences += [f"would run the compensation {name}" for name in after - before]
+        self.trial.differences += [f"would no longer run the compensation {name}" for name in before - after]
+
+    def _skip(self, problem: str) -> NoReturn:
+        self.trial.skip(problem)
+        raise asyncio.CancelledError
+
+    def _leave_if_stopped(self) -> None:
+        if self.trial.is_stopped:
+            raise asyncio.CancelledError
+
+
+def _advice(name: str) -> str:
+    return f"if that does no harm, add --live {name}"

@@ -1,0 +1,205 @@
+"""Runs a backtest. It takes over all apps of its process, so only the command calls it, through an entry point."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import Context
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from converge._features.backtest import selection
+from converge._features.backtest.histories import Histories
+from converge._features.backtest.isolation import guard_bodies, redirect_apps
+from converge._features.backtest.past import PastReader, Skipped
+from converge._features.backtest.rerun import Rerun, Shared
+from converge._features.backtest.scratch import Scratch
+from converge._features.backtest.trial import Mode, Totals, Trial
+from converge._features.backtest.verdicts import Evaluator, skipped, verdict_on
+from converge._features.backtest.workers import Workers
+from converge.application._program import config_of_target
+from converge.application._store_names import NamedStore, named_store
+from converge.coordination.task_manager import TaskManager
+from converge.core._budgets import check_budget
+from converge.core._grants.chain import GRANTS, user_of
+from converge.core._hidden import HiddenValues
+from converge.core.errors import ForeignRecord
+from converge.core.task import Task
+from converge.core.text import did_you_mean
+from converge.inspection import StoreView
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Collection, Sequence
+
+    from converge._features.backtest.histories import History
+    from converge._features.backtest.past import PastTask
+    from converge._features.backtest.selection import Chosen
+    from converge._features.backtest.verdicts import Verdict
+    from converge.core.plain import Plain
+    from converge.core.store import Store
+    from converge.inspection import Selector
+
+_AT_ONCE: Final = 4  # trials, and requests to models: a backtest shares the vendor's rate limit with production
+_TRIAL_SEC: Final = 600.0
+_STRAY_CHECK_SEC: Final = 0.5
+
+
+@asynccontextmanager
+async def open_backtest(
+    program: str, *, store: str | None, live: Collection[str], budget: dict[str, Plain], evaluator: str | None
+) -> AsyncIterator[Backtest]:
+    """Start the workflows and model agents of `program` on a scratch store. `store` replaces the program's.
+
+    Raises `ConfigError` or a `PluginError` for a wrong program or option.
+    """
+    try:
+        check_budget(budget)
+    except ValueError as error:
+        raise ConfigError("--budget", str(error)) from None
+    config, programs = config_of_target(program, [named_store(store).setting] if store else [], os.environ)
+    async with AsyncExitStack() as stack:
+        real = config.given_store or stack.enter_context(NamedStore.of(config).open(create=False, read_only=True))
+        if not getattr(real, "shared", False):
+            raise ConfigError(
+                program, "its store is in memory, and has no tasks; name that of your workers with --store"
+            )
+        scratch = Scratch(budget)
+        judge = None if evaluator is None else Evaluator(evaluator, config.folder, scratch.budgets)
+        workers = Workers(config, scratch, live)
+        redirect_apps(programs, scratch)  # now that all modules of the program are imported
+        guard_bodies()
+        await stack.enter_async_context(workers.running())
+        workers.refuse_harmful_live()
+        strays = asyncio.create_task(_fail_strays(scratch))
+        stack.callback(strays.cancel)
+        yield Backtest(real, scratch, workers, live, judge)
+
+
+class Backtest:
+    """Reads tasks from the `real` store, and tries them on `scratch`."""
+
+    def __init__(
+        self, real: Store, scratch: Scratch, workers: Workers, live: Collection[str], evaluator: Evaluator | None
+    ) -> None:
+        self.totals = Totals()
+        self.obstacles = workers.obstacles
+        self._view = StoreView(real)
+        self._workers = workers
+        self._evaluator = evaluator
+        hidden_names = frozenset[str]().union(*scratch.tasks._terms.hidden.names.values())
+        self._reader = PastReader(TaskManager(real), workers.rerun_names, hidden_names)
+        self._shared = Shared(
+            scratch=scratch,
+            histories=Histories(self._reader, self._rebuild),
+            totals=self.totals,
+            request_limit=asyncio.Semaphore(_AT_ONCE),
+            live=live,
+            rerun_names=workers.rerun_names,
+            lookups_of=workers.lookups_of,
+        )
+        scratch.started_names = workers.started_names
+        scratch.stranger = lambda trial: Rerun(self._shared, trial or Trial(Mode.COMPARE, HiddenValues()), None)
+
+    async def choose(self, task_ids: Sequence[str], selector: Selector, limit: int) -> list[Chosen]:
+        """Return the named tasks, or else the latest that match. An unknown id or live name is a `ConfigError`."""
+        if task_ids:
+            chosen = await asyncio.to_thread(selection.by_ids, self._view, task_ids)
+        else:
+            chosen = await asyncio.to_thread(selection.latest, self._view, selector, self._workers.rerun_names, limit)
+        await self._require_known_live(chosen)
+        return chosen
+
+    async def try_all(self, tasks: list[Chosen], report: Callable[[Verdict], object]) -> None:
+        """Try the tasks, a few at a time, and call `report` with each verdict as soon as it is known."""
+        groups = iter(selection.by_session(tasks))
+
+        async def work() -> None:
+            for group in groups:
+                for task in group:
+                    report(await self._try(task))
+
+        workers = [asyncio.create_task(work()) for _ in range(_AT_ONCE)]
+        try:
+            await asyncio.gather(*workers)
+        finally:
+            for worker in workers:
+                worker.cancel()
+            await asyncio.wait(workers)
+
+    async def _try(self, chosen: Chosen) -> Verdict:
+        try:
+            past = await self._read(chosen)
+        except Skipped as problem:
+            task = await asyncio.to_thread(self._reader.tasks.get_task, chosen.id) or Task(id=chosen.id)
+            return skipped(task, str(problem), self._reader.hidden_in([task]))
+        rerun = self._rerun_of(past, Mode.COMPARE)
+        ended = await self._run(rerun, past)
+        verdict = await verdict_on(rerun.trial, past.task, ended, self._evaluator)
+        verdict["id"] = chosen.id  # a repeated subtask has the past of an earlier one
+        return verdict
+
+    async def _read(self, chosen: Chosen) -> PastTask:
+        if not self._workers.rerun_names.issuperset(chosen.name.split(",")):
+            unknown = f"this program has no workflow or model agent {chosen.name or 'for it'}"
+            raise Skipped(self.obstacles.get(chosen.name, unknown))
+        try:
+            return await asyncio.to_thread(self._reader.read_chosen, chosen.id)
+        except ForeignRecord as error:
+            raise Skipped(f"it cannot be read; run `converge store check`: {error}") from None
+
+    def _rerun_of(self, past: PastTask, mode: Mode) -> Rerun:
+        hidden = self._reader.hidden_in(member.task for member in past.family())
+        return Rerun(self._shared, Trial(mode, hidden), past)
+
+    async def _run(self, rerun: Rerun, past: PastTask) -> Task | None:
+        """Return the task of a trial as it has ended, or None if the trial was stopped."""
+        trial = rerun.trial
+        try:
+            async with asyncio.timeout(_TRIAL_SEC):
+                ended = await rerun.run(past.task)
+        except TimeoutError:
+            trial.skip(f"it has not ended within {_TRIAL_SEC:.0f} s")
+            return None
+        else:
+            return None if trial.is_stopped else ended
+        finally:
+            trial.stop()  # for the tasks that live code has left behind
+            trial.replays.clear()  # these cycles would keep each trial until a full garbage collection
+            trial.list_unreached.clear()
+            if (user := user_of(past.task.constraints.get(GRANTS))) is not None:
+                self._shared.scratch.tasks._grants.forget_totals(user)  # the trials of days would add up within seconds
+
+    async def _rebuild(self, turn: PastTask) -> History:
+        """Replay an earlier turn of a chat, and return the history that it has saved."""
+        if not self._workers.rerun_names.issuperset(turn.task.required_capabilities):
+            raise Skipped("this program lacks the agent of an earlier turn of its chat")
+        rerun = self._rerun_of(turn, Mode.REBUILD)
+        ended = await asyncio.create_task(self._run(rerun, turn), context=Context())
+        if rerun.sessions.saved is not None:
+            return rerun.sessions.saved
+        trial = rerun.trial
+        why = trial.problem or next(iter(trial.differences), None) or (ended and ended.error) or "it saves no history"
+        raise Skipped(f"this program cannot repeat an earlier turn of its chat: {trial.hidden.redact(str(why))}")
+
+    async def _require_known_live(self, tasks: list[Chosen]) -> None:
+        """Raise `ConfigError` for an unknown live name. Some tools show only in a request, so this may run tasks."""
+        known = self._workers.known_names()
+        for chosen in reversed(tasks):
+            if (known | self.totals.seen_names).issuperset(self._shared.live):
+                return
+            try:
+                past = await self._read(chosen)
+            except Skipped:
+                continue
+            await self._run(self._rerun_of(past, Mode.LIST_NAMES), past)
+        known |= self.totals.seen_names
+        for name in self._shared.live:
+            if name not in known and tasks:
+                raise ConfigError("--live", f"no tool, step or check is named {name!r}.{did_you_mean(name, known)}")
+
+
+async def _fail_strays(scratch: Scratch) -> NoReturn:
+    while True:
+        await asyncio.sleep(_STRAY_CHECK_SEC)
+        scratch.fail_strays()

@@ -1,0 +1,193 @@
+"""The agents that a backtest starts: workflows, model agents, and the functions that `--live` names.
+
+No service of a feature starts, and no hook plugin, so no schedule fires and nobody is alerted.
+"""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import evolve
+
+from converge.app._agents import AgentFunction
+from converge.app._class_agent import ClassAgent
+from converge.app._functions import FunctionWorker, TaskFunction
+from converge.app._worker import Worker
+from converge.application._builder import RuntimeBuilder
+from converge.application._keys import Member
+from converge.application._program_config import ProgramAgent
+from converge.core.decisions import InvokeTool
+from converge.core.identity import Identity
+from converge.core.tools import FunctionTool
+from converge.policy.limits import Limits
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection
+
+    from converge._features.backtest.scratch import Scratch
+    from converge.application._program_config import ProgramConfig
+    from converge.application.config import AgentConfig
+    from converge.core.agent import Agent
+
+_HOOKS: Final = ("instructions", "check_question", "check_answer", "summarize")
+_CONCURRENCY: Final = 10_000  # a rerun keeps its slot while it waits for a subtask; requests have a limit of their own
+
+
+class Workers:
+    """Builds the agents of `config` on the scratch store. Raises `ConfigError` or a `PluginError`."""
+
+    def __init__(self, config: ProgramConfig, scratch: Scratch, live: Collection[str]) -> None:
+        self._config = _for_scratch(config, scratch)
+        self._builder = RuntimeBuilder(self._config, scratch.store, tasks=scratch.tasks)
+        self._live = live
+        self._started: dict[Agent, Member] = {}
+        self.rerun_names: set[str] = set()
+        """The names under which workflows and model agents take tasks."""
+        self.started_names: set[str] = set()
+        """Those, and the live functions."""
+        self.obstacles: dict[str, str] = {}
+        """By name, why the tasks of an agent or of a function with `durable=True` cannot be tried."""
+        self._functions: set[str] = set()  # those that `--live` can start
+        for entry in self._config.agents:
+            self._add(entry)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run the agents during the block."""
+        builder = self._builder
+        async with builder, AsyncExitStack() as stack:
+            runtimes = [builder._runtime(member, agent) for agent, member in self._started.items()]
+            await builder._tool_sources.open()
+            for runtime in runtimes:
+                stack.push_async_callback(runtime.stop)
+                await runtime.start()
+            yield
+
+    @staticmethod
+    def lookups_of(agent: Agent) -> set[str]:
+        """Return the names of the read-only tools of a running agent."""
+        registry = agent.context.tools
+        tools = [registry.get(name) for name in registry.list_names()]
+        own = {tool.name for tool in tools if isinstance(tool, FunctionTool) and tool.read_only}
+        return own | {*agent._foreign_read_only}
+
+    def known_names(self) -> set[str]:
+        """Return what `--live` can name, as far as the running agents say without a task."""
+        names = {"model", *_HOOKS, *self._functions}
+        for agent in self._started:
+            names.update(agent.context.tools.list_names(), agent.foreign_tools or (), agent._step_names)
+        return names
+
+    def refuse_harmful_live(self) -> None:
+        """Raise `ConfigError` if `--live` names an agent, or what the program itself marks as having an effect."""
+        taken_back = self._names_taken_back()
+        for name in self._live:
+            if name in self.rerun_names:
+                raise ConfigError("--live", f"{name} runs anyway; name one of its tools or steps, or `model`")
+            if name in self.obstacles:
+                raise ConfigError("--live", f"{name} cannot be started: {self.obstacles[name]}")
+            if name in taken_back:
+                raise ConfigError(
+                    "--live", f"{name} has a compensation or an undo, or is one; a backtest never runs it"
+                )
+            if any(_needs_approval(agent, name) for agent in self._started):
+                raise ConfigError("--live", f"{name} needs approval, so a backtest never runs it")
+
+    def _add(self, entry: AgentConfig) -> None:
+        source = entry.source if isinstance(entry, ProgramAgent) else None
+        name = entry.name if source is None else source.name
+        is_function = isinstance(source, AgentFunction) or (isinstance(source, TaskFunction) and not source._durable)
+        if is_function or (source is None and entry.kind == "function"):
+            self._functions.add(name)
+            if name in self._live:
+                self._build(entry)
+            return
+
+        agent = self._build(entry) if self._may_fit(entry) else None
+        if agent is not None and _can_rerun(agent):
+            self.rerun_names.update(agent.capabilities.names())
+            return
+        if agent is not None:
+            del self._started[agent]
+            self.started_names.difference_update(agent.capabilities.names())
+        for capability in entry.capabilities or [name]:
+            self.obstacles[capability] = _obstacle_of(agent, is_function=isinstance(source, TaskFunction))
+
+    def _may_fit(self, entry: AgentConfig) -> bool:
+        """Return whether an entry may be a workflow or a model agent. No constructor of another class is called."""
+        kind: Any = self._builder._plugins._agent_driver(entry)
+        if isinstance(kind, ClassAgent):
+            kind = getattr(kind._kind, "func", kind._kind)  # behind a `partial`
+            if not isinstance(kind, type):  # a factory does not show what it makes
+                return True
+        is_workflow = getattr(kind, "_is_workflow", False) or getattr(kind, "durable", None) == "strict"
+        return is_workflow or getattr(kind, "_supports_backtests", False)
+
+    def _build(self, entry: AgentConfig) -> Agent:
+        member = Member(entry, 1, Identity.generate())
+        agent = self._builder._plugins.agent(member)
+        agent._is_in_backtest = True
+        if isinstance(agent, FunctionWorker):
+            agent._timetable = None
+            agent._subscribe = None
+        if isinstance(agent, Worker) and agent.durable:
+            agent.concurrency = _CONCURRENCY
+        self._started[agent] = member
+        self.started_names.update(agent.capabilities.names())
+        return agent
+
+    def _names_taken_back(self) -> set[str]:
+        """Return the steps and task functions that have a compensation or an undo, and those steps themselves."""
+        names: set[str] = set()
+        for program in self._config.changes_seen:
+            functions = {name: step._typed for name, step in getattr(program, "_steps", {}).items()}
+            for name, source in program._registered.items():
+                if isinstance(source, TaskFunction):
+                    functions[name] = source.typed
+            for name, function in functions.items():
+                if function.compensation is not None:
+                    names.update([name, function.compensation.name])
+                if function.undos:
+                    names.update([name, *function.undos])
+        return names
+
+
+def _for_scratch(config: ProgramConfig, scratch: Scratch) -> ProgramConfig:
+    """Return the configuration with all agents, and without what is shared with other processes or tells others."""
+    entries = [*config.agents, *config.agents_elsewhere]
+    return evolve(
+        config,
+        agents=[evolve(entry, count=1, identity=None, pools=[], limits=None) for entry in entries],
+        agents_elsewhere=[],
+        pools=[],
+        limits=Limits(),
+        store={"use": "memory"},
+        given_store=scratch.store,
+        transport={"use": "local"},
+        plugins=evolve(config.plugins, hooks=[]),
+    )
+
+
+def _can_rerun(agent: Agent) -> bool:
+    if not isinstance(agent, Worker):
+        return False
+    has_tagged_steps = agent.durable == "strict" or (agent._supports_backtests and bool(agent.durable))
+    return has_tagged_steps and agent._acts_only_in_tasks()
+
+
+def _obstacle_of(agent: Agent | None, *, is_function: bool) -> str:
+    if is_function:
+        return "it has durable=True; make it an @app.workflow"
+    if agent is not None and (agent._supports_backtests or getattr(agent, "durable", None) == "strict"):
+        return "its agent acts outside of its tasks too, through decide, on_tick or ClaimTask"
+    return "its agent is no workflow, LLMAgent, or agent of Pydantic AI or OpenAI's SDK, so its effects are not known"
+
+
+def _needs_approval(agent: Agent, name: str) -> bool:
+    if name in agent._foreign_to_approve:
+        return True
+    context = agent.context
+    has_tool = name in context.tools or name in (agent.foreign_tools or ()) or name in agent._step_names
+    return has_tool and context._gate is not None and context._gate.needs(InvokeTool.__name__, InvokeTool(name, {}))

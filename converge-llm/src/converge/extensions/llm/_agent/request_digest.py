@@ -1,0 +1,50 @@
+"""What a journal keeps of a request, so that a backtest can tell whether a new program would send the same one."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from converge.extensions.llm._providers.unchecked import tools_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.extensions.llm._providers.base import Request
+
+_SETTINGS: Final = ("model", "base_url", "max_output_tokens", "reasoning_effort", "extra_body")
+
+
+def digest_of(request: Request, provider: object, own_settings: object) -> str:
+    """Return a digest of all that a model is told, of which model that is, and of the agent's `own_settings`."""
+    models = [_settings_of(layer) for layer in _layers(provider)]
+    try:
+        packed = msgspec.msgpack.encode([models, own_settings, request], enc_hook=repr)
+    except (TypeError, ValueError, OverflowError, RecursionError):  # a backtest always sends such a request
+        return os.urandom(16).hex()
+    return hashlib.sha256(packed).hexdigest()[:32]
+
+
+def tool_names(request: Request, provider: object) -> tuple[list[str], list[str]]:
+    """Return the names of the functions in `request`, and of the tools that the vendor runs for it."""
+    added = [tool for layer in _layers(provider) for tool in tools_in(getattr(layer, "extra_body", None))]
+    return [tool.name for tool in request.tools], [tool.name for tool in added if tool.is_hosted]
+
+
+def _settings_of(provider: object) -> list[object]:
+    """Return what decides the replies of one provider. Its key is not among that."""
+    return [type(provider).__name__, *(getattr(provider, name, None) for name in _SETTINGS)]
+
+
+def _layers(provider: object) -> Iterator[object]:
+    """Yield `provider`, and the providers that it wraps."""
+    yield provider
+    attributes = getattr(provider, "__dict__", {})  # a mock would have any attribute, without end
+    wrapped = attributes.get("provider", attributes.get("_provider"))
+    several = attributes.get("providers")
+    for inner in several if isinstance(several, list | tuple) else [wrapped]:
+        if inner is not None:
+            yield from _layers(inner)

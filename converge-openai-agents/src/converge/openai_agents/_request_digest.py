@@ -1,0 +1,61 @@
+"""What a journal keeps of a request, so that a backtest can tell whether a new program would send the same one."""
+
+from __future__ import annotations
+
+import os
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
+
+import agents
+from pydantic_core import to_json
+
+if TYPE_CHECKING:
+    from converge.extensions.llm import Guard
+
+
+def digest_of(model: agents.Model, request: dict[str, Any]) -> str:
+    """Return a digest of all that `model` is told, and of which model it is. `request` is as for `get_response`."""
+    client = getattr(model, "_client", None)  # the SDK has no public way
+    name = [type(model).__name__, getattr(model, "model", None), str(getattr(client or model, "base_url", None))]
+    output = request.get("output_schema")
+    schema = None if output is None or output.is_plain_text() else output.json_schema()
+    handoffs = [
+        [handoff.tool_name, handoff.tool_description, handoff.input_json_schema]
+        for handoff in request.get("handoffs") or ()
+    ]
+    tools = [*map(_definition_of, request["tools"])]
+    said = [request["system_instructions"], request.get("prompt"), _sorted(request["input"])]
+    try:
+        sent = to_json([name, vars(request["model_settings"]), tools, handoffs, schema, said], fallback=repr)
+    except ValueError:  # a backtest always sends such a request
+        return os.urandom(16).hex()
+    return sha256(sent).hexdigest()[:32]
+
+
+def offered_tools(guard: Guard, request: dict[str, Any]) -> tuple[list[str], list[str]]:
+    """Return the names of the functions in `request`, and of what the vendor runs or changes for it."""
+    functions = [tool.name for tool in request["tools"] if isinstance(tool, agents.FunctionTool)]
+    functions += [handoff.tool_name for handoff in request.get("handoffs") or ()]
+    others = [tool for tool in request["tools"] if not isinstance(tool, agents.FunctionTool | agents.ToolSearchTool)]
+    hosted = [tool.name for tool in others]
+    settings: agents.ModelSettings = request["model_settings"]
+    for body in (settings.extra_body, settings.extra_args):
+        hosted += [tool.name for tool in guard._tools_in(body) if tool.is_hosted]
+    if request.get("prompt"):  # a prompt that the vendor stores may have tools
+        hosted.append("prompt")
+    if request.get("conversation_id"):  # the vendor adds the request to a conversation that it stores
+        hosted.append("conversation")
+    return functions, hosted
+
+
+def _definition_of(tool: agents.Tool) -> object:
+    if isinstance(tool, agents.FunctionTool):
+        return [tool.name, tool.description, tool.params_json_schema, tool.strict_json_schema]
+    return [tool.name, {name: value for name, value in vars(tool).items() if not callable(value)}]
+
+
+def _sorted(items: Any) -> object:  # noqa: ANN401  # input items, or a text
+    """Return the items with their fields in one order. An item from a journal has another than one from a vendor."""
+    if isinstance(items, dict):
+        return {name: _sorted(items[name]) for name in sorted(items) if items[name] is not None}
+    return [*map(_sorted, items)] if isinstance(items, list) else items

@@ -1,0 +1,67 @@
+"""What a journal keeps of a request, so that a backtest can tell whether a new program would send the same one."""
+
+from __future__ import annotations
+
+import os
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_core import to_json
+
+from converge.pydantic_ai._grants import hosted_in, settings_of
+from converge.pydantic_ai._model import layers
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from pydantic_ai import ModelMessage
+    from pydantic_ai.durable_exec import ModelRequestParams
+    from pydantic_ai.models import Model
+
+    from converge.extensions.llm import Guard
+
+_SENT_FIELDS: Final = ("part_kind", "content", "tool_name", "args")  # times and the ids of runs differ each time
+_CONVERSATION_SETTING: Final = "openai_conversation_id"
+
+
+def digest_of(model: Model, request: ModelRequestParams) -> str:
+    """Return a digest of all that `model` is told, and of which model it is."""
+    offered = request.model_request_parameters
+    tools = [offered.function_tools, offered.native_tools]
+    output = [offered.output_mode, offered.output_object, offered.output_tools, offered.prompted_output_template]
+    settings = [request.model_settings, *settings_of(model)]
+    instructions = getattr(request.messages[-1], "instructions", None)
+    sent = [[*_names_of(model)], settings, tools, output, instructions, [*map(_parts_of, request.messages)]]
+    try:
+        return sha256(to_json(sent, bytes_mode="base64", fallback=repr)).hexdigest()[:32]
+    except ValueError:  # a backtest always sends such a request
+        return os.urandom(16).hex()
+
+
+def tool_names(guard: Guard, model: Model, request: ModelRequestParams) -> tuple[list[str], list[str]]:
+    """Return the names of the functions in `request`, and of what the vendor runs or changes for it."""
+    offered = request.model_request_parameters
+    hosted = hosted_in(offered)
+    for settings in filter(None, [request.model_settings, *settings_of(model)]):
+        hosted += [tool.name for tool in guard._tools_in(settings) if tool.is_hosted]
+        if settings.get(_CONVERSATION_SETTING):  # the vendor adds the request to a conversation that it stores
+            hosted.append("conversation")
+    return [tool.name for tool in offered.function_tools], hosted
+
+
+def _parts_of(message: ModelMessage) -> list[list[object]]:
+    return [_fields_of(part) for part in message.parts]
+
+
+def _fields_of(part: object) -> list[object]:
+    return [getattr(part, name, None) for name in _SENT_FIELDS]
+
+
+def _names_of(model: Model) -> Iterator[object]:
+    inner = layers(model)[-1]
+    if isinstance(inner, FallbackModel):
+        for fallback in inner.models:
+            yield from _names_of(fallback)
+    else:
+        yield inner.system, inner.model_name, inner.base_url
