@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from converge.coordination._journal import Entry
 
 
-class _NotSent(BaseException):
-    """Leaves a model step before its request is sent. It is no `Exception`, so that no agent tries again."""
+class _NotSent(Retry):
+    """Leaves a model step before its request is sent. As a `Retry`, it is not recorded as a failure."""
 
     def __init__(self, outcome: Entry | None) -> None:
         super().__init__()
