@@ -15,6 +15,7 @@ SLOW = (
     # Folders whose tests start servers, programs or a framework. `QUICK` keeps a part of most.
     "agent_contract/*",
     "chat/*",
+    "core/features/backtest/*",
     "core/features/durable/*",
     "core/testing/*",
     "dashboard/*",
@@ -32,6 +33,7 @@ SLOW = (
     "websocket/*",
     "with_*",
     # The costly files of the other folders.
+    "cli/test_backtest.py",
     "cli/test_check.py",
     "cli/test_env_file.py",
     "cli/test_init.py",

@@ -1,0 +1,197 @@
+"""What `converge backtest` costs as its tasks grow, and what its records cost a turn in production. On SQLite.
+
+    python benchmarks/backtest.py [--only tasks,chat,turn] [--small]
+
+tasks  the whole command on 1,000 tasks and on 100: its peak memory and its time. Half are workflows of three steps,
+       and half are turns with a tool call. The prompt has changed, so a scripted model is asked for each turn
+chat   how many turns the command runs for a chat of 50 turns. Each is tried once, and all but the last rebuilt once
+turn   processor time of a turn with ten tool calls, with the digests that only backtests read and without, in turn.
+       The model and the tools do nothing. The long turn has a history of 200 messages of 500 bytes
+
+The last line is JSON. Exit code 1 when a bar is missed. It needs Linux or macOS.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+from unittest.mock import patch
+
+from figures import Figure, header, report, summary
+from grants import NAMES, model, pay
+
+from converge.app import App, tool
+from converge.extensions.llm import LLMAgent, ScriptedProvider
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+PARTS = ("tasks", "chat", "turn")
+PROGRAM = '''
+import asyncio, os, sys
+from converge.app import App, tool
+from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+
+app = App("sqlite:shop.db")
+
+@app.step
+async def charge(order: int, part: int) -> str:
+    return "receipt"
+
+@app.workflow
+async def bill(order: int) -> list[str]:
+    return [await charge(order, part) for part in range(3)]
+
+@tool
+async def refund(euros: int) -> str:
+    """Pay back."""
+    return "paid"
+
+def reply(messages):
+    return "Done." if messages[-1].role == "tool" else Reply("", (ToolCall("1", "refund", {"euros": 5}),))
+
+class Desk(LLMAgent):
+    async def work(self, task):
+        print("a turn", file=sys.stderr)
+        return await super().work(task)
+
+prompt = os.environ.get("PROMPT", "Help.")
+options = {"tools": [refund], "concurrency": 50, "budget": {"requests_per_minute": None}}
+desk = app.add("desk", Desk, ScriptedProvider(reply), prompt, **options)
+
+async def main(kind, count):
+    if kind == "chat":
+        for number in range(count):
+            await desk.options(session="ann").ask(f"Question {number}")
+    else:
+        await bill.submit_many(range(count // 2))
+        await asyncio.gather(*(desk.ask(f"Question {number}") for number in range(count // 2)))
+
+if __name__ == "__main__":
+    app.run(main(sys.argv[1], int(sys.argv[2])))
+'''
+
+
+class Cost(NamedTuple):
+    """Of one backtest."""
+
+    seconds: float
+    peak_memory: int
+    turns: int
+
+
+def record(folder: str, kind: str, count: int) -> None:
+    """Run the program for real."""
+    Path(folder, "shop.py").write_text(PROGRAM)
+    subprocess.run([sys.executable, "shop.py", kind, str(count)], cwd=folder, check=True, capture_output=True)
+
+
+def backtest(folder: str, count: int) -> Cost:
+    """Try the `count` latest tasks with another prompt. Raises unless all are the same."""
+    command = [sys.executable, "-m", "converge.cli", "backtest", "shop.py", "--limit", str(count)]
+    command += ["--budget", '{"requests": 100000}']
+    with tempfile.TemporaryFile("w+") as output:
+        began = time.perf_counter()
+        process = subprocess.Popen(
+            command, cwd=folder, env=os.environ | {"PROMPT": "Be kind."}, stdout=output, stderr=output
+        )
+        _, _, usage = os.wait4(process.pid, 0)  # which, unlike `wait`, gives the memory of this one process
+        seconds = time.perf_counter() - began
+        process.poll()
+        output.seek(0)
+        printed = output.read()
+    if f"{count:,} the same." not in printed:
+        raise RuntimeError(f"the backtest has printed: {printed[-1000:]}")
+    return Cost(seconds, usage.ru_maxrss, printed.count("a turn"))
+
+
+def measure_tasks(count: int) -> Iterator[Figure]:
+    """Yield the memory and the time for `count` tasks over those for a tenth of them."""
+    with tempfile.TemporaryDirectory() as few_folder, tempfile.TemporaryDirectory() as many_folder:
+        record(few_folder, "tasks", count // 10)
+        record(many_folder, "tasks", count)
+        few = backtest(few_folder, count // 10)
+        many = backtest(many_folder, count)
+    sizes = f"{count:,} tasks / {count // 10:,}"
+    growth = many.peak_memory / few.peak_memory
+    yield Figure(f"peak memory, {sizes}", many.peak_memory / 1000, few.peak_memory / 1000, growth, 1.3, at_most=True)
+    yield Figure(f"seconds, {sizes}", many.seconds, few.seconds, many.seconds / few.seconds, 12, at_most=True)
+
+
+def measure_chat(turns: int) -> Iterator[Figure]:
+    """Yield how often a turn is run. Without a cache of histories, that would grow with the length of the chat."""
+    with tempfile.TemporaryDirectory() as folder:
+        record(folder, "chat", turns)
+        cost = backtest(folder, turns)
+    yield Figure(f"runs of a turn, in a chat of {turns}", cost.turns, turns, cost.turns / turns, 2, at_most=True)
+
+
+def without_digests() -> ExitStack:
+    """Return a block in which a turn computes and stores nothing for backtests."""
+    stack = ExitStack()
+    stack.enter_context(patch("converge._features.durable.replay.fields_for_backtests", lambda *_: {}))
+    stack.enter_context(patch("converge.extensions.llm._agent.model.digest_of", lambda *_: ""))
+    return stack
+
+
+async def measure_turn(name: str, history: list[dict[str, str]], rounds: int) -> Figure:
+    """Return the processor time of a turn with the digests over that without."""
+    taken: dict[bool, list[float]] = {True: [], False: []}
+    with tempfile.TemporaryDirectory() as folder:
+        app = App(f"sqlite:{folder}/turns.db")
+        app._file = Path(folder, "turns.py")  # so that the keys are there too
+        tools = [tool(name=tool_name)(pay) for tool_name in NAMES]
+        limits = {"budget": {"requests_per_minute": None}, "memory": {"messages": 200, "bytes": 200_000}}
+        desk = app.add("desk", LLMAgent, ScriptedProvider(model), tools=tools, **limits)
+        async with app.workers():
+            for number in range(rounds + 1):
+                for has_digests in (True, False) if number % 2 else (False, True):
+                    with ExitStack() if has_digests else without_digests():
+                        began = time.process_time()
+                        await desk.options(history=history).ask("Pay me.")
+                        taken[has_digests].append(1000 * (time.process_time() - began))
+    ours = taken[True][1:]
+    theirs = taken[False][1:]
+    ratio = statistics.median(with_them / without for with_them, without in zip(ours, theirs, strict=True))
+    title = f"ms of a {name} turn / without digests"
+    return Figure(title, statistics.median(ours), statistics.median(theirs), ratio, 1.03, at_most=True)
+
+
+def measure(parts: set[str], *, is_small: bool) -> Iterator[Figure]:
+    """Yield the figures of these parts."""
+    if "tasks" in parts:
+        yield from measure_tasks(40 if is_small else 1_000)
+    if "chat" in parts:
+        yield from measure_chat(5 if is_small else 50)
+    if "turn" in parts:
+        rounds = 2 if is_small else 150
+        history = [{"role": role, "content": "words" * 100} for role in ("user", "assistant") * 100]
+        yield asyncio.run(measure_turn("short", [], rounds))
+        yield asyncio.run(measure_turn("long", history, rounds))
+
+
+def main() -> int:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--only", default=",".join(PARTS), help=f"some of {','.join(PARTS)}")
+    parser.add_argument("--small", action="store_true", help="small sizes, to try the script")
+    options = parser.parse_args()
+    parts = {*options.only.split(",")}
+    if unknown := parts - {*PARTS}:
+        parser.error(f"unknown: {', '.join(unknown)}")
+    load = os.getloadavg()[0]
+    print(header(""))
+    return summary("backtest", report(measure(parts, is_small=options.small)), small=options.small, load=load)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
