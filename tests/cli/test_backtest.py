@@ -28,6 +28,7 @@ def note(text):
 async def refund(euros: int, token: str) -> str:
     """Pay back."""
     note(f"refund {euros}")
+    await book.options(detached=True).submit(euros)
     return "paid"
 
 
@@ -95,6 +96,11 @@ async def order(kind: str, round: int = 0) -> int:
     return await double.submit(4) if kind == "doubles" else 0
 
 
+@app.workflow
+async def book(euros: int) -> None:
+    await charge(euros + len(NEW))
+
+
 @app.task(durable=True)
 async def lenient() -> None:
     await charge_nothing()
@@ -152,7 +158,7 @@ class Shop:
 
     def verdicts(self, *arguments, new=""):
         self.code = self.run("--json", *arguments, new=new)
-        return {verdict["title"].split("(token")[0]: verdict for verdict in map(json.loads, self.out.splitlines())}
+        return {verdict["title"]: verdict for verdict in map(json.loads, self.out.splitlines())}
 
     def take_effects(self):
         file = self.folder / "effects.txt"
@@ -177,7 +183,7 @@ def test_an_unchanged_program_runs_nothing_and_says_what_it_has_left_out(shop):
     assert "skipped: it has restarted" in shop.out
     assert "skipped: its code starts a process outside of any step or tool" in shop.out
     assert shop.out.splitlines()[-4:] == [
-        "8 tasks: 6 the same, 2 skipped.",
+        "9 tasks: 7 the same, 2 skipped.",
         "Models: 0 requests for $0.00; 6 unchanged ones were not sent.",
         "Not run, so changes in them are not tested: charge, check_answer, double, refund, search.",
         "Not tried: the tasks of lenient. With --name, the report says why.",
@@ -201,6 +207,10 @@ def test_the_report_marks_changed_words_ends_with_the_worst_and_shows_no_secret(
     (lookup,) = shop.take_effects()
     assert lookup.startswith("search policyx")
     assert not any(lookup.split()[-1] in effect for effect in shop.real_effects)
+
+
+def test_a_workflow_that_a_tool_has_started_is_tried_by_itself(shop):
+    assert shop.verdicts(new="x")["book(euros=20)"]["verdict"] == "calls"
 
 
 def test_a_new_failure_names_the_compensation_and_runs_none(shop):

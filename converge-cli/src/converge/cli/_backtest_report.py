@@ -25,7 +25,7 @@ _VERDICTS: Final = {
     "calls": "with other calls",
 }
 """The worst last, which is where a terminal leaves the reader."""
-_CONTEXT_WORDS: Final = 8  # on each side of a change
+_CONTEXT_CHARS: Final = 40  # on each side of a change
 _MAX_COMPARED_WORDS: Final = 3_000  # the comparison takes quadratic time
 _MAX_CHANGE_CHARS: Final = 1_000
 _MAX_NOTE_CHARS: Final = 1_000
@@ -150,7 +150,7 @@ def _compared(before: str, after: str) -> tuple[list[_Piece], list[_Piece]]:
     matcher = SequenceMatcher(None, old_words, new_words, autojunk=is_long)
     for change, old_start, old_end, new_start, new_end in matcher.get_opcodes():
         if change == "equal":
-            shared = _Piece(_shortened(old_words[old_start:old_end]), is_changed=False)
+            shared = _Piece(_shortened("".join(old_words[old_start:old_end])), is_changed=False)
             old.append(shared)
             new.append(shared)
         else:
@@ -159,11 +159,10 @@ def _compared(before: str, after: str) -> tuple[list[_Piece], list[_Piece]]:
     return old, new
 
 
-def _shortened(words: list[str]) -> str:
-    kept = 2 * _CONTEXT_WORDS  # each space counts as a word
-    if len(words) <= 3 * kept:
-        return "".join(words)
-    return f"{''.join(words[:kept]).rstrip()} … {''.join(words[-kept:]).lstrip()}"
+def _shortened(text: str) -> str:
+    if len(text) <= 3 * _CONTEXT_CHARS:
+        return text
+    return f"{text[:_CONTEXT_CHARS].rstrip()} … {text[-_CONTEXT_CHARS:].lstrip()}"
 
 
 def _cut(text: str, max_chars: int) -> str:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import evolve
 
-from converge.core._lineage import first_id
+from converge.core._lineage import first_id, parent_of
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Sequence
 
     from converge.inspection import Selector, Status, StoreView, TaskSummary
 
@@ -47,17 +46,27 @@ def by_ids(view: StoreView, starts: Sequence[str]) -> list[Chosen]:
 
 def latest(view: StoreView, selector: Selector, names: Collection[str], limit: int) -> list[Chosen]:
     """Return the `limit` latest tasks that match, oldest first. Unless the selector has a name, `names` count."""
-    # A subtask is tried with its parent, unless the user has asked for its agent or its session.
-    wants_subtasks = selector.name is not None or selector.session is not None
+    statuses = selector.statuses or _ENDED
 
-    def newest(name: str, status: Status) -> Iterator[Chosen]:
-        matches = view.select(evolve(selector, name=name, statuses=[status]))
-        tasks = (task for task in matches if "cleans_up" not in task._record.constraints)
-        return map(_chosen, islice((task for task in tasks if wants_subtasks or task.parent_id is None), limit))
+    def is_tried_with_parent(task: TaskSummary) -> bool:
+        link = parent_of(task._record.constraints)
+        if link is None or link.attempt is not None:  # a tool, a step or a plain function has submitted it
+            return False
+        parent = view.task(link.id)
+        if parent is None or not {*parent._record.required_capabilities} <= {*names}:
+            return False
+        parent = view.latest_retry(parent.id) or parent
+        return view.status(parent) in statuses and selector.matches(parent)
 
     searched = sorted(names) if selector.name is None else [selector.name]
-    found = {task for name in searched for status in selector.statuses or _ENDED for task in newest(name, status)}
-    return sorted(heapq.nlargest(limit, found))
+    searches = [view.select(evolve(selector, name=name, statuses=[status])) for name in searched for status in statuses]
+    chosen: set[Chosen] = set()
+    for task in heapq.merge(*searches, key=lambda task: task.changed_at, reverse=True):
+        if "cleans_up" not in task._record.constraints and not is_tried_with_parent(task):
+            chosen.add(_chosen(task))
+        if len(chosen) == limit:
+            break
+    return sorted(chosen)
 
 
 def by_session(tasks: list[Chosen]) -> list[list[Chosen]]:

@@ -51,8 +51,7 @@ class Evaluator:
 
     async def judge(self, before: Task, after: Task) -> tuple[Kind, list[str]]:
         """Return the verdict on a changed result, and its notes."""
-        is_function_call = before.objective in before.required_capabilities
-        question = before.inputs if is_function_call else before.objective
+        question = before.inputs if _is_function_call(before) else before.objective
         arguments = question, before.result, after.result
         try:
             with calling(ToolCall("evaluator", "", os.urandom(16).hex(), budgets=self._budgets)):
@@ -100,14 +99,19 @@ def _verdict(kind: Kind, notes: list[str], before: Task, after: Task | None, hid
     def shown(task: Task | None) -> dict[str, object] | None:
         return None if task is None or not task.state.is_final else hidden.redact_inputs(_ending_of(task))
 
+    arguments = before.inputs if _is_function_call(before) else {}  # those of an agent are files and histories
     return Verdict(
         id=before.id,
-        title=call_text(before.objective, before.inputs, before.required_capabilities, hidden),
+        title=call_text(before.objective, arguments, before.required_capabilities, hidden),
         verdict=kind,
         notes=[hidden.redact(note) for note in notes],
         before=shown(before),
         after=shown(after),
     )
+
+
+def _is_function_call(task: Task) -> bool:
+    return task.objective in task.required_capabilities
 
 
 def _ending_of(task: Task) -> dict[str, Plain]:
