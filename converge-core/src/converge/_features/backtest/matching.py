@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._store.task_layout import HANDOFF
@@ -15,6 +15,15 @@ if TYPE_CHECKING:
     from converge.core.task import Task
 
 
+class _Taken(NamedTuple):
+    """A recorded call that the new code has made as its `number`th."""
+
+    number: int
+    call: PastCall
+    after: PastCall | None
+    """Of the calls that had ended by then, the one that the past has made last."""
+
+
 class Matcher:
     """Hands out each recorded call of one task at most once."""
 
@@ -23,7 +32,8 @@ class Matcher:
         self._by_identity: defaultdict[str, list[PastCall]] = defaultdict(list)
         for call in calls:
             self._by_identity[call.identity].append(call)
-        self._taken: list[tuple[int, PastCall]] = []  # each with the number of the new call
+        self._taken: list[_Taken] = []
+        self._latest_ended: PastCall | None = None
 
     def take(self, identities: Iterable[str], branch: str, number: int) -> PastCall | None:
         """Return the first call left that has one of these identities. `number` orders the new calls."""
@@ -51,17 +61,27 @@ class Matcher:
         """Return the calls that the last try of the task has made, and the new code has not."""
         return [call for call in self._left if call.made is not None]
 
+    def note_end(self, call: PastCall) -> None:
+        """Learn that a workflow has got the outcome of a call."""
+        if call.made is None or not _has_order(call):
+            return
+        latest_place = None if self._latest_ended is None else self._latest_ended.made
+        if latest_place is None or latest_place < call.made:
+            self._latest_ended = call
+
     def reordered(self, *, across_branches: bool) -> Iterator[tuple[PastCall, PastCall]]:
         """Yield each effect that is now made after another, which it had come before.
 
-        In a workflow, only the calls of one branch have an order that its code has chosen. An agent's framework may
-        make each call in a branch of its own, so there all count that had ended before the other began.
+        In a workflow, the calls of one branch have an order that its code has chosen. So has a call that waits for the
+        end of one in another branch, as after `gather`. An agent's framework may make each call in a branch of its own,
+        so there all count that had ended before the other began.
         """
         latest: dict[str, PastCall] = {}  # by branch: of the calls so far, the one that the past has made last
-        for _, call in sorted(self._taken, key=lambda taken: taken[0]):
-            if call.made is None or call.purpose != "effect" or call.kind not in ("step", "task"):
+        for _, call, after in sorted(self._taken, key=lambda taken: taken.number):
+            if not _has_order(call):
                 continue
-            rivals = latest.values() if across_branches else filter(None, [latest.get(call.branch)])
+            elsewhere = None if after is None or after.branch == call.branch else after
+            rivals = latest.values() if across_branches else filter(None, [latest.get(call.branch), elsewhere])
             overtaking = next((rival for rival in rivals if _came_before(call, rival)), None)
             if overtaking is None:
                 latest[call.branch] = call
@@ -70,13 +90,18 @@ class Matcher:
 
     def ignore_order_of(self, call: PastCall) -> None:
         """Let a call that was just taken stand anywhere."""
-        assert self._taken[-1][1] is call  # it was just taken
+        assert self._taken[-1].call is call  # it was just taken
         self._taken.pop()
 
     def _taken_as(self, call: PastCall, number: int) -> PastCall:
         del self._left[call]
-        self._taken.append((number, call))
+        self._taken.append(_Taken(number, call, self._latest_ended))
         return call
+
+
+def _has_order(call: PastCall) -> bool:
+    """Return whether it matters when a call is made. An event counts: a step must not move ahead of a confirmation."""
+    return call.made is not None and call.purpose == "effect" and call.kind != "sleep"
 
 
 def _came_before(call: PastCall, other: PastCall) -> bool:

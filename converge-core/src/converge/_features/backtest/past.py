@@ -90,6 +90,7 @@ class PastTask:
     shown_id: str
     turn_mark: Entry | None
     timers: list[PastTimer]
+    is_workflow: bool = False
     has_replied: bool = False
     """Whether it has answered a question of a caller."""
     calls: list[PastCall] = Factory(list)
@@ -144,6 +145,7 @@ class PastReader:
 
         shown_id = log.shown_id()
         past = PastTask(task, record.failures, log.salt, shown_id, log.marks.get(TURN_MARK), _timers_in(log))
+        past.is_workflow = MARK + "workflow" in log.marks
         hidden = self.hidden_in([task])
         asked: list[dict[str, Any]] = []  # the calls in the replies of its models
         last_slot = next(reversed(log.calls), None)
@@ -176,7 +178,7 @@ class PastReader:
             purpose=entry.get("purpose", "effect"),
             text=describe_call(entry["name"], _arguments_of(identity, entry, asked), hidden),
             branch=entry.get("branch", ""),
-            made=entry.get("place"),
+            made=None if entry.get("loose") else entry.get("place"),
             seen=entry.get("seen") or _NEVER,
             ended_at=entry.get("due") or entry.get("ended_at") or math.inf,
             outcome=_outcome_in(entry),
@@ -250,10 +252,16 @@ class _Changes(JournalLog):
     def __init__(self, store: Store, journal: str) -> None:
         super().__init__(store, journal)
         self.changes: list[tuple[str, Entry]] = []
+        self.last_attempt_at = 0
+        """The index of the first change of the last attempt that has changed a call."""
+        self._last_attempt: object = None
 
     def _read_page(self, page: Any) -> bool:  # noqa: ANN401  # as stored
         is_valid = super()._read_page(page)
         if is_valid and "~cleanup" not in page["by"][0]:
+            if page["calls"] and page["by"] != self._last_attempt:
+                self._last_attempt = page["by"]
+                self.last_attempt_at = len(self.changes)
             self.changes += [*page["calls"], *page.get("marks", ())]
         return is_valid
 
@@ -268,8 +276,9 @@ def _last_try(store: Store, journal: str, *, has_failed: bool) -> JournalLog:
     if has_failed:
         call_events = [place for place, (_, fields) in enumerate(changes) if fields.keys() & {"ended_at", "guarded"}]
         last_event = max((place for place in call_events if not _prepares_retry(changes[place][1])), default=0)
-        later = [change for change in changes[last_event + 1 :] if not _prepares_retry(change[1])]
-        changes = [*changes[: last_event + 1], *later]
+        tail_at = max(last_event + 1, log.last_attempt_at)  # what earlier tries have prepared has taken place
+        tail = [change for change in changes[tail_at:] if not _prepares_retry(change[1])]
+        changes = [*changes[:tail_at], *tail]
     log.calls.clear()
     log.marks.clear()
     log.merge(changes)
@@ -277,7 +286,8 @@ def _last_try(store: Store, journal: str, *, has_failed: bool) -> JournalLog:
 
 
 def _prepares_retry(fields: Entry) -> bool:
-    if "kind" in fields:
+    is_made = "kind" in fields or "task" in fields  # a subtask that is tried again gets only its new id
+    if is_made:
         return False
     drops_fact = any(name in fields and fields[name] is None for name in ("place", "seen"))
     return drops_fact or not _RETRY_FIELDS.isdisjoint(fields)

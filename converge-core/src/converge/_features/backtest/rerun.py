@@ -99,11 +99,12 @@ class Rerun:
         past = self._past
         assert past is not None  # a stranger is run by the code that has submitted it
         # An agent goes on from a failed try, so it needs as many tries. A workflow's journal has only the last one.
-        retries = past.failures if past.requests else 0
+        retries = past.failures if past.requests and not past.is_workflow else 0
         if past.task.state is TaskState.FAILED:
             retries -= 1
         once_key = once_key_of(past.task.id, past.task.constraints)
         copy = self._shared.scratch.copy_of(task, once_key=once_key, retries=max(retries, 0))
+        copy.constraints.setdefault("max_retries", 0)  # or the `retries` of its function would apply
         if self.trial.mode is Mode.REBUILD:  # a rerun of that session may be waiting for this one
             copy.constraints["session"] = copy.id
         if grants := past.task.constraints.get(GRANTS):
@@ -141,7 +142,12 @@ class Rerun:
     # -- the `Interceptor`
 
     def task_for_body(self, task: Task) -> Task:
-        return evolve(task, id=self._replay.shown_id) if self._replay.is_strict else task
+        if self._replay.is_strict:
+            return evolve(task, id=self._replay.shown_id)
+        parent = None if self._past is None else self._past.task.constraints.get("parent")
+        if parent is None:
+            return task
+        return evolve(task, constraints=task.constraints | {"parent": parent})  # a subtask words a handoff otherwise
 
     def once_key(self, key: str, call: Call) -> str:
         """No service may take a live call for one of the past."""
@@ -233,6 +239,7 @@ class Rerun:
             return await self._recorded_outcome(call, match)
         if self._race is not None and match is not None:
             await self._race.wait_for_turn(match, subtask)
+            self._matcher.note_end(match)
         if not subtask.done():
             with self._replay.working():
                 await asyncio.wait([subtask])
@@ -242,6 +249,7 @@ class Rerun:
     async def _recorded_outcome(self, call: Call, match: PastCall) -> Entry:
         if self._race is not None:
             await self._race.wait_for_turn(match)
+            self._matcher.note_end(match)
         if match.outcome is None and call.kind != "sleep":
             self._skip(f"its call of {match.text} had not ended")
         return {**(match.outcome or _SLEPT)}
