@@ -25,8 +25,9 @@ def digest_of(model: agents.Model, request: dict[str, Any]) -> str:
     ]
     tools = [*map(_definition_of, request["tools"])]
     said = [request["system_instructions"], request.get("prompt"), _sorted(request["input"])]
+    settings = _settings_without_cache_key(request["model_settings"])
     try:
-        sent = to_json([name, vars(request["model_settings"]), tools, handoffs, schema, said], fallback=repr)
+        sent = to_json([name, settings, tools, handoffs, schema, said], fallback=repr)
     except ValueError:  # a backtest always sends such a request
         return os.urandom(16).hex()
     return sha256(sent).hexdigest()[:32]
@@ -40,12 +41,19 @@ def offered_tools(guard: Guard, request: dict[str, Any]) -> tuple[list[str], lis
     hosted = [tool.name for tool in others]
     settings: agents.ModelSettings = request["model_settings"]
     for body in (settings.extra_body, settings.extra_args):
-        hosted += [tool.name for tool in guard._tools_in(body) if tool.is_hosted]
+        hosted += guard._hosted_names_in(body)
     if request.get("prompt"):  # a prompt that the vendor stores may have tools
         hosted.append("prompt")
     if request.get("conversation_id"):  # the vendor adds the request to a conversation that it stores
         hosted.append("conversation")
     return functions, hosted
+
+
+def _settings_without_cache_key(settings: agents.ModelSettings) -> dict[str, object]:
+    """For api.openai.com, the SDK makes up a key for each run. The key changes no reply."""
+    extra_args = dict(settings.extra_args or {})
+    extra_args.pop("prompt_cache_key", None)
+    return vars(settings) | {"extra_args": extra_args}
 
 
 def _definition_of(tool: agents.Tool) -> object:

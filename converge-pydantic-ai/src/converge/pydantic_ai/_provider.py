@@ -44,6 +44,7 @@ class PydanticAIProvider(BlockingChat):
 
     def __init__(self, model: str | Model, *, timeout_sec: float | None = None) -> None:
         from converge.pydantic_ai import _direct  # imports the framework, which takes a second
+        from converge.pydantic_ai._grants import settings_of
 
         if timeout_sec is not None and not 0 < timeout_sec < math.inf:
             raise ValueError(f"timeout_sec must be a number of seconds above 0, or None; not {timeout_sec!r}")
@@ -51,6 +52,7 @@ class PydanticAIProvider(BlockingChat):
         self.timeout_sec = timeout_sec
         self.max_output_tokens = None if isinstance(model, str) else (model.settings or {}).get("max_tokens")
         self._given = model
+        self._model_settings = [] if isinstance(model, str) else [*settings_of(model)]  # a backtest reads them
         self._model_url: str | None = None  # selects the list prices
         self._models: WeakKeyDictionary[asyncio.AbstractEventLoop, Model] = WeakKeyDictionary()
         with suppress(KeyMissing):  # a fallback may stand in for this provider

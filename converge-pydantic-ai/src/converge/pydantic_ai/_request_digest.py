@@ -44,7 +44,7 @@ def tool_names(guard: Guard, model: Model, request: ModelRequestParams) -> tuple
     offered = request.model_request_parameters
     hosted = hosted_in(offered)
     for settings in filter(None, [request.model_settings, *settings_of(model)]):
-        hosted += [tool.name for tool in guard._tools_in(settings) if tool.is_hosted]
+        hosted += guard._hosted_names_in(settings)
         if settings.get(_CONVERSATION_SETTING):  # the vendor adds the request to a conversation that it stores
             hosted.append("conversation")
     return [tool.name for tool in offered.function_tools], hosted

@@ -21,6 +21,12 @@ _SOCKET_EVENTS: Final = frozenset({"socket.connect", "socket.sendto", "socket.se
 _PROCESS_EVENTS: Final = frozenset(
     {"subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.exec", "os.fork"}
 )
+_ACTIONS: Final = {
+    **dict.fromkeys(_SOCKET_EVENTS, "opens a connection"),
+    **dict.fromkeys(_PROCESS_EVENTS, "starts a process"),
+    # converge-llm raises this event, since a model's client may use a connection that a step has left open.
+    "converge.model_call": "asks a model",
+}
 
 
 def redirect_apps(programs: Sequence[Program], scratch: Scratch) -> None:
@@ -39,16 +45,16 @@ def redirect_apps(programs: Sequence[Program], scratch: Scratch) -> None:
 
 
 def guard_bodies() -> None:
-    """Skip each trial whose body opens a connection or starts a process, and keep that from happening."""
+    """Skip each trial whose body opens a connection, starts a process or asks a model, and prevent that."""
     sys.addaudithook(_refuse_in_body)
 
 
 def _refuse_in_body(event: str, _arguments: object) -> None:
-    if event not in _SOCKET_EVENTS and event not in _PROCESS_EVENTS:
+    what = _ACTIONS.get(event)
+    if what is None:
         return
     replay: Any = current_replay.get()
     if replay is None:
         return
-    what = "opens a connection" if event in _SOCKET_EVENTS else "starts a process"
     replay.interceptor.trial.skip(f"its code {what} outside of any step or tool; move that into one")
     raise PermissionError(f"a backtest stops code that {what} outside of any step or tool")

@@ -66,12 +66,13 @@ class Workers:
             yield
 
     @staticmethod
-    def lookups_of(agent: Agent) -> set[str]:
+    def lookups_of(agent: Agent) -> Collection[str]:
         """Return the names of the read-only tools of a running agent."""
+        if agent.foreign_tools is not None:
+            return agent._foreign_read_only  # no copy: the agent removes a name that it finds on another tool too
         registry = agent.context.tools
         tools = [registry.get(name) for name in registry.list_names()]
-        own = {tool.name for tool in tools if isinstance(tool, FunctionTool) and tool.read_only}
-        return own | {*agent._foreign_read_only}
+        return {tool.name for tool in tools if isinstance(tool, FunctionTool) and tool.read_only}
 
     def known_names(self) -> set[str]:
         """Return what `--live` can name, as far as the running agents say without a task."""

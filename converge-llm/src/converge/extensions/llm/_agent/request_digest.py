@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from converge.extensions.llm._providers.unchecked import tools_in
+from converge.extensions.llm._providers.unchecked import hosted_names_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from converge.extensions.llm._providers.base import Request
 
-_SETTINGS: Final = ("model", "base_url", "max_output_tokens", "reasoning_effort", "extra_body")
+_SETTINGS: Final = ("model", "base_url", "max_output_tokens", "reasoning_effort")
 
 
 def digest_of(request: Request, provider: object, own_settings: object) -> str:
@@ -30,13 +30,21 @@ def digest_of(request: Request, provider: object, own_settings: object) -> str:
 
 def tool_names(request: Request, provider: object) -> tuple[list[str], list[str]]:
     """Return the names of the functions in `request`, and of the tools that the vendor runs for it."""
-    added = [tool for layer in _layers(provider) for tool in tools_in(getattr(layer, "extra_body", None))]
-    return [tool.name for tool in request.tools], [tool.name for tool in added if tool.is_hosted]
+    added = [fields for layer in _layers(provider) for fields in _added_fields_of(layer)]
+    hosted = [name for fields in added for name in hosted_names_in(fields)]
+    return [tool.name for tool in request.tools], hosted
 
 
 def _settings_of(provider: object) -> list[object]:
     """Return what decides the replies of one provider. Its key is not among that."""
-    return [type(provider).__name__, *(getattr(provider, name, None) for name in _SETTINGS)]
+    settings = [getattr(provider, name, None) for name in _SETTINGS]
+    return [type(provider).__name__, *settings, *_added_fields_of(provider)]
+
+
+def _added_fields_of(provider: object) -> list[object]:
+    """Return what one provider adds to each request. That of Pydantic AI has the settings of its model."""
+    model_settings = getattr(provider, "__dict__", {}).get("_model_settings", ())
+    return [getattr(provider, "extra_body", None), *model_settings]
 
 
 def _layers(provider: object) -> Iterator[object]:

@@ -13,6 +13,7 @@ ADD_THE_AGENT: Final = "add its agent to the app with app.add, and ask that agen
 USE_OWN_TOOLS: Final = "give the tool to the agent itself, or leave out `may`"
 _SEARCH_OPTIONS: Final = ("web_search_options", "search_parameters", "enable_search")  # OpenAI, xAI, Alibaba
 _HOSTED_LISTS: Final = ("mcp_servers", "plugins", "data_sources")  # Anthropic, OpenRouter, Azure
+_STORED_OBJECTS: Final = ("prompt", "conversation")  # OpenAI: the first may have tools, and the second is added to
 _DECLARATIONS: Final = ("functionDeclarations", "function_declarations")  # Gemini
 _FUNCTION_TYPES: Final = (None, "function", "custom", "namespace")
 
@@ -68,6 +69,15 @@ def tools_in(body: object) -> Iterator[OfferedTool]:
             yield OfferedTool("web_search", is_hosted=True)
         elif field in _HOSTED_LISTS:
             yield from (OfferedTool(_name_of(entry, field), is_hosted=True) for entry in _items(value))
+
+
+def hosted_names_in(settings: object) -> list[str]:
+    """Return the names of what the vendor runs or changes for a request with these fields."""
+    names = [tool.name for tool in tools_in(settings) if tool.is_hosted]
+    while isinstance(settings, Mapping):
+        names += [name for name in _STORED_OBJECTS if settings.get(name)]
+        settings = settings.get("extra_body")
+    return names
 
 
 def _tools_of(entry: object) -> Iterator[OfferedTool]:

@@ -1,4 +1,4 @@
-"""A worker process for the contract to kill. It ends by itself when its standard input is closed."""
+"""The contract's agent in another process. As a script, it is a worker that ends when its standard input is closed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from typing import Any
 from converge.extensions.llm.testing._scene import Scene
 
 
-async def _work(file: str, module_name: str, class_name: str, url: str, folder: str, store: str) -> None:
+def load_scene(file: str, module_name: str, class_name: str, url: str, folder: str, store: str) -> Scene:
+    """Return a scene of the named subclass of the contract, with its agent added."""
     spec = importlib.util.spec_from_file_location(module_name, file)  # pytest's name for a module may not be importable
     assert spec is not None
     assert spec.loader is not None
@@ -21,6 +22,11 @@ async def _work(file: str, module_name: str, class_name: str, url: str, folder: 
     contract: Any = reduce(getattr, class_name.split("."), module)
     scene = Scene(contract(), url, Path(folder), store)
     scene.add()
+    return scene
+
+
+async def _work(*arguments: str) -> None:
+    scene = load_scene(*arguments)
     async with scene.app.workers():
         await asyncio.to_thread(sys.stdin.read)
 
