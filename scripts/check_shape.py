@@ -13,7 +13,7 @@ from hard_statements import hard_statements
 
 # These only fall.
 MAX_CYCLE_FILES = 14
-MAX_HARD_STATEMENTS = 810
+MAX_HARD_STATEMENTS = 809
 
 LOWER_IT = "Keep the gain: set {name} = {figure} in scripts/check_shape.py."
 

@@ -1,8 +1,10 @@
 """An agent of the OpenAI Agents SDK keeps the contract of agents."""
 
 from agents import Agent, OpenAIChatCompletionsModel, Runner, function_tool
+from agents.tool_context import ToolContext
 from openai import AsyncOpenAI
 
+from converge.app import tool
 from converge.extensions.llm.testing import AgentContract
 from tests.thorough import examples
 
@@ -17,3 +19,14 @@ class TestOpenAIAgents(AgentContract):
 
     async def run_alone(self, agent, prompt):
         return (await Runner.run(agent, prompt)).final_output
+
+
+async def test_the_sdk_awaits_an_async_tool_of_converge():
+    @tool(read_only=True)
+    async def double(number: int) -> int:
+        """Double it."""
+        return 2 * number
+
+    arguments = '{"number": 4}'
+    context = ToolContext(None, tool_name="double", tool_call_id="1", tool_arguments=arguments)
+    assert await function_tool(double).on_invoke_tool(context, arguments) == 8

@@ -125,7 +125,7 @@ def say_yes(question, before, after):
 
 async def main():
     for text in ("It is broken.", "Your policy?", "Open on Sunday?"):
-        await desk.options(user="ann", key=text).ask(text, token="s3cr3t-token")
+        await desk.options(user="ann", key=text, may={"refund": {"euros": {"max": 25}}, "search": {}}).ask(text, token="s3cr3t-token")
     await checked.ask("Hello")
     await order.submit_many(["fails", "process", "restarts", "doubles"])
     await lenient.submit()
@@ -199,7 +199,7 @@ def test_the_report_marks_changed_words_ends_with_the_worst_and_shows_no_secret(
     assert " … " in old
     assert old[carets.index("^") :].startswith("nine.")
     assert "We open at ten" in new
-    assert lines[9] == "  would call refund(euros=30, token=<hidden>) in place of refund(euros=20)"
+    assert lines[9] == "  would call refund(euros=30) in place of refund(euros=20); its grant may refuse that"
     assert lines[10] == "3 tasks: 1 the same, 1 in other words (not judged), 1 with other calls."
     assert "s3cr3t" not in shop.out + shop.errors
     assert "\x1b" not in shop.out
@@ -207,6 +207,13 @@ def test_the_report_marks_changed_words_ends_with_the_worst_and_shows_no_secret(
     (lookup,) = shop.take_effects()
     assert lookup.startswith("search policyx")
     assert not any(lookup.split()[-1] in effect for effect in shop.real_effects)
+
+
+def test_the_end_of_the_budget_names_its_option(shop):
+    verdicts = shop.verdicts("--name", "desk", "--budget", '{"requests": 1}', new="x")
+    notes = [verdict["notes"][-1] for verdict in verdicts.values() if verdict["verdict"] == "skipped"]
+    assert notes
+    assert all(note.endswith("; raise --budget") for note in notes)
 
 
 def test_a_workflow_that_a_tool_has_started_is_tried_by_itself(shop):

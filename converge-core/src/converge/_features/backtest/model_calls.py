@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NoReturn
 
+from converge._features.backtest.scratch import BUDGET_NAME
 from converge._features.backtest.trial import Mode
 from converge.app._endings import Retry
 
@@ -73,5 +74,6 @@ class ModelCalls:
 
     def _skip(self, reason: str) -> NoReturn:
         """A vendor's failure or the end of the budget says nothing about the program."""
-        self._trial.skip(f"no reply from its model: {reason.removeprefix('model failed: ')}")
+        advice = "; raise --budget" if f"budget of task {BUDGET_NAME} " in reason else ""
+        self._trial.skip(f"no reply from its model: {reason.removeprefix('model failed: ')}{advice}")
         raise asyncio.CancelledError

@@ -24,7 +24,8 @@ from converge._features.durable.identity import identity_of, slot_digest
 from converge.app._endings import GiveUp
 from converge.coordination._grants import ending_of
 from converge.coordination._unfinished_turns import TURN_MARK
-from converge.core._grants.chain import GRANTS, Grants
+from converge.core._exact_form import plain_inputs
+from converge.core._grants.chain import GRANTS, Grants, Use
 from converge.core._lineage import digest, once_key_of
 from converge.core.task import TaskState
 
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from converge._features.durable.replay import Replay
     from converge.coordination._journal import Entry
     from converge.core.agent import Agent
+    from converge.core.plain import Plain
     from converge.core.task import Task
 
     _Perform = Callable[[], Awaitable[Entry]]
@@ -270,9 +272,9 @@ class Rerun:
             return {"result": "backtest"}
 
         arguments = request.arguments if request.content is None else request.content
-        text = describe_call(call.name, arguments, self.trial.hidden)
+        text = describe_call(call.name, self._without_hidden(arguments), self.trial.hidden)
         if not self._is_lookup(call) or mode is not Mode.COMPARE:
-            self._stop_at_new(call, text)
+            self._stop_at_new(call, text, remark=self._remark_on_grant(request, arguments))
             raise asyncio.CancelledError
         self.trial.remarks.append(f"would also look up {text}")
         earlier = self._matcher.earlier(next(self._identities_of(request)))
@@ -344,7 +346,22 @@ class Rerun:
 
     # -- findings
 
-    def _stop_at_new(self, call: Call, text: str) -> None:
+    def _without_hidden(self, arguments: Plain) -> Plain:
+        """Return the arguments that a model has written. Only those are known of the past."""
+        if not isinstance(arguments, dict):
+            return arguments
+        hidden = self._replay.attempt.agent._hidden_inputs
+        return {name: value for name, value in arguments.items() if name not in hidden}
+
+    def _remark_on_grant(self, request: Request, arguments: Plain) -> str:
+        """Say so if the task's grant is against a new call. Its totals, and the callee's validation, are not known."""
+        grants = self._replay.attempt.task.constraints.get(GRANTS)
+        if not grants or not isinstance(arguments, dict):
+            return ""
+        use = Use(request.name, plain_inputs(arguments), is_chosen=request.content is not None)
+        return "; its grant may refuse that" if Grants.of(grants).refusal(use) else ""
+
+    def _stop_at_new(self, call: Call, text: str, remark: str = "") -> None:
         """Stop at a call that the past lacks."""
         verb = VERBS[call.kind]
         if self._past is None:
@@ -356,7 +373,8 @@ class Rerun:
             self._matcher.take([replaced.identity], replaced.branch, self._made[call.slot].number)
             is_telling = replaced.text not in (text, call.name)
             text += f" in place of {replaced.text}" if is_telling else ", which had other arguments"
-        self.trial.stop_at(f"would {verb} {text}")
+            text += ", which was refused" if is_telling and replaced.was_refused else ""
+        self.trial.stop_at(f"would {verb} {text}{remark}")
 
     def _stop_at_unended(self, call: PastCall) -> None:
         self.trial.stop_at(f"would wait for {call.text}, which had not ended")

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from converge._features.durable.replay import Replay
     from converge.core.plain import Plain
 
+BUDGET_NAME: Final = "backtest"
+"""The task that errors name as the holder of `--budget`."""
 _KEPT_CONSTRAINTS: Final = ("session", DIGITS, "budget", REPLACES_HISTORY)  # no time, limit or key of the past applies
 _KEPT_OF_GRANTS: Final = ("to", "at", "user", "may", "undoes")  # whether a grant has ended is read from the real store
 _LEASE_SEC: Final = 3_600.0
@@ -57,7 +59,7 @@ class Scratch:
     def __init__(self, budget: dict[str, Plain]) -> None:
         self.store = ScratchStore(self._interceptor_for)
         self.tasks = TaskManager(self.store)
-        self.budgets: dict[str, Plain] = {"backtest": budget}
+        self.budgets: dict[str, Plain] = {BUDGET_NAME: budget}
         self.started_names: Collection[str] = ()
         """The capabilities of the workers that run."""
         self._owners: dict[str, Owner] = {}
