@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from support_model import billing_model, triage_model, wifi_model
 
-from converge.app import App, current_call, tool
+from converge.app import App, current_call, recall, remember, tool
 from converge.extensions.llm import Blocked, LLMAgent
 
 app = App()
@@ -57,6 +57,7 @@ triage = app.add(
     LLMAgent,
     MODEL or triage_model,
     ["You greet our customers, and find the specialist that they need.", STYLE, about],
+    tools=[recall, remember],  # what a customer tells it in one chat, it knows in the next
     handoffs={"billing": "Orders, receipts and refunds.", "wifi": "Trouble with the connection."},
     check_question=screen,  # it also covers the messages that go on to a specialist
     **COMMON,

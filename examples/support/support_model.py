@@ -33,7 +33,7 @@ class TypingProvider(ScriptedProvider):
             yield piece
 
 
-def call(name: str, **arguments: float) -> Reply:
+def call(name: str, **arguments: float | str) -> Reply:
     return Reply("", (ToolCall(name, name, dict(arguments)),))
 
 
@@ -59,6 +59,12 @@ def latest_results(messages: Sequence[ChatMessage]) -> list[str]:
     return results
 
 
+def facts(messages: Sequence[ChatMessage]) -> dict[str, str]:
+    """Return what is remembered about the customer. It stands at the start of the first question."""
+    line = re.match(r"recall\(\) .*?: (\{.*\})\n", questions(messages)[0].content)
+    return json.loads(line[1]) if line else {}
+
+
 def topic(messages: Sequence[ChatMessage]) -> str | None:
     """Return whom the latest message is for."""
     words = latest_words(messages)
@@ -70,7 +76,12 @@ def topic(messages: Sequence[ChatMessage]) -> str | None:
 def triage(messages: Sequence[ChatMessage]) -> Reply | str:
     if specialist := topic(messages):
         return call(f"transfer_to_{specialist}")
+    if latest_results(messages):
+        return "I will remember that, also in your next chat."
+    if nickname := re.search(r"call me (\w+)", latest_words(messages)):
+        return call("remember", about="nickname", fact=nickname[1].title())
     name, weekday = re.findall(r"You talk to (.+)\. Today is (\w+)", messages[0].content)[0]
+    name = facts(messages).get("nickname", name)
     return f"Hello {name}, and happy {weekday}! Is it about an order, or about your wifi?"
 
 

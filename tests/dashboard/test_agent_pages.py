@@ -240,6 +240,24 @@ async def test_a_denied_call_is_not_shown_as_made_and_a_form_outlasts_its_worker
     )
 
 
+async def test_the_page_of_a_session_shows_the_facts_about_its_user_as_text():
+    app = App(store := MemoryStore())
+    desk = app.add("desk", LLMAgent, ScriptedProvider(lambda _: "Fine."), tools=[recall])
+
+    @app.task
+    async def note(fact: str) -> None:
+        await remember("diet", fact)
+
+    async with app.workers():
+        await note.options(user="ann").submit("<b>no nuts</b>")
+        await note.options(user="bob").submit("no milk")
+        await desk.options(user="ann", session="monday").ask("Cake?")
+    page = Pages(store).render("session", {"name": "monday"}, Rights.SUBMIT)
+    assert "&lt;b&gt;no nuts&lt;/b&gt;" in page
+    assert "Remembered about ann" in page
+    assert "no milk" not in page
+
+
 def test_now_fits_one_screen_in_an_incident(browser):
     tasks = TaskManager()
     fill(tasks.store)

@@ -6,13 +6,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
-from converge.core._store.task_layout import history_lane
+from converge.core._store.task_layout import history_lane, session_name
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 BESIDE: Final = "beside"
 """The field of a note that has the key of its history. Retention keeps the note for as long as that exists."""
+FACTS_USED_AT: Final = "facts_used_at"
+"""The field from which retention counts for the note with a user's facts, in place of `used_at`."""
 _INFIX: Final = "+"
 
 
@@ -24,6 +26,16 @@ def note_key(history: str, user: str | None, name: str) -> str:
 def group_prefix(history: str, user: str | None, group: str) -> str:
     """Return the start of the keys of a group of notes. Each of those keys ends with the plain name of its note."""
     return f"{note_key(history, user, group)}:"
+
+
+def facts_session(user: str) -> str:
+    """Return the session that has the facts about `user`. It never has a task."""
+    return f"$facts:{digest(user)}"
+
+
+def facts_key(user: str) -> str:
+    """Return the key of the note with the facts about `user`."""
+    return note_key(session_name([], facts_session(user)), user, "facts")
 
 
 def note_record(value: Plain, history: str, session: str, user: str | None, used_at: float) -> Plain:

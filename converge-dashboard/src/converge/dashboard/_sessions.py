@@ -75,7 +75,10 @@ class Sessions:
             turns.append((task, happened, timeline if task.is_open else None))
             total.update(happened.usage)
         calls = len(in_session) - len(tasks)
-        return {"name": name, "turns": turns, "total": total, "omitted": len(tasks) - len(turns), "calls": calls}
+        users = sorted({task.user for task in tasks if task.user is not None})
+        facts = {user: view._facts_about(user) for user in users}
+        omitted = len(tasks) - len(turns)
+        return {"name": name, "turns": turns, "total": total, "omitted": omitted, "calls": calls, "facts": facts}
 
     def _turns_among(self, tasks: list[TaskSummary]) -> list[TaskSummary]:
         """Leave out the calls of functions, whose session only makes them run one after the other."""

@@ -1,0 +1,55 @@
+"""The previous release leaves the facts about a user alone, and erases them with that user."""
+
+import pytest
+
+from tests.releases import test_side_by_side
+from tests.releases.test_customers_beside import output_of
+from tests.releases.test_side_by_side import beside_the_previous_release, stored
+
+pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
+address = test_side_by_side.address
+old = test_side_by_side.old
+new = test_side_by_side.new
+
+NOTE = """
+from converge.app import recall, remember
+
+
+@app.workflow
+async def note(fact: str | None = None) -> dict[str, str]:
+    if fact:
+        await remember("diet", fact)
+    return await recall()
+"""
+SUBMIT = 'from jobs import *\nprint(note.options(user="{}").submit({}).result(60))'
+SWEEP = """
+from jobs import *
+from converge.coordination.retention import Retention, Sweeper
+
+app.tasks.store.delete("retention:turn")
+sweeper = Sweeper(app.tasks.store, {})
+while sweeper.step():
+    pass
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_the_previous_release_keeps_facts_and_erases_them_with_their_user(old, new, address):
+    new.add_to_program(NOTE)
+    old.start_worker()
+    new.start_worker()
+    for user in ("ann", "bob"):
+        output_of(new.run("-c", SUBMIT.format(user, f"'nuts for {user}'")))
+    new.end_worker()
+    output_of(new.run("-c", SWEEP.format("Retention(facts_sec=1e9)")))
+
+    output_of(old.run("-c", SWEEP.format("None")))  # it reads the times that the new release has stored
+    output_of(old.run("-c", SWEEP.format("Retention(sessions_sec=0, grants_sec=0, completed_tasks_sec=0)")))
+    output_of(old.converge("store", "check"))
+    old.end_worker()
+    assert "nuts for ann" in str(stored(address, "agent-session:"))
+
+    output_of(old.converge("forget", "--user", "ann", "--yes"))
+    assert "nuts for ann" not in str(stored(address, ""))
+    new.start_worker()
+    assert "nuts for bob" in new.run("-c", SUBMIT.format("bob", "")).stdout
