@@ -124,8 +124,9 @@ def say_yes(question, before, after):
 
 
 async def main():
+    may = {"refund": {"euros": {"max": 25}}, "search": {}}
     for text in ("It is broken.", "Your policy?", "Open on Sunday?"):
-        await desk.options(user="ann", key=text, may={"refund": {"euros": {"max": 25}}, "search": {}}).ask(text, token="s3cr3t-token")
+        await desk.options(user="ann", key=text, may=may).ask(text, token="s3cr3t-token")
     await checked.ask("Hello")
     await order.submit_many(["fails", "process", "restarts", "doubles"])
     await lenient.submit()

@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import pytest
 
-from converge.app import App
+from converge.app import App, recall, remember
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.message import Message

@@ -138,6 +138,17 @@ def test_the_model_knows_the_customer_and_a_card_number_is_blocked(page):
     page.see("Hello Ann", LAST)
 
 
+def test_a_new_chat_knows_the_nickname(browser, tmp_path):
+    with demo(copy_to(tmp_path)) as url:
+        visit(browser, url)
+        suggest(browser, "memory")
+        browser.see("I will remember that", LAST)
+        visit(browser, url)
+        suggest(browser, "hello")
+        browser.see("Hello Annie", LAST)
+        assert browser.count("article.user") == 1
+
+
 def test_an_answer_goes_on_after_a_reload(page, folder):
     (folder / "hold").touch()
     suggest(page, "wifi")

@@ -206,7 +206,7 @@ from converge.app import App, recall, remember
 from converge.extensions.llm import ScriptedProvider
 
 app = App("sqlite:facts.db")
-model = ScriptedProvider(lambda messages: messages[-1].content.splitlines()[0].partition(": ")[2] + " known")
+model = ScriptedProvider(lambda messages: "I know " + messages[-1].content.splitlines()[0].partition(": ")[2])
 desk = app.add("desk", "llm", provider=model, tools=["recall", "remember"])
 
 
@@ -230,4 +230,4 @@ if __name__ == "__main__":
 def test_a_plain_function_in_a_process_and_the_tools_by_name(tmp_path):
     (tmp_path / "shop.py").write_text(PROGRAM)
     done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == ["{'diet': 'vegan'}", '{"diet":"vegan"} known'], done.stderr
+    assert done.stdout.splitlines() == ["{'diet': 'vegan'}", 'I know {"diet":"vegan"}'], done.stderr

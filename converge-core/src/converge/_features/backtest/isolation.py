@@ -49,6 +49,16 @@ def guard_bodies() -> None:
     sys.addaudithook(_refuse_in_body)
 
 
+def guard_facts(scratch: Scratch) -> None:
+    """Skip each trial in which code that really runs calls `recall`, which would find no facts."""
+
+    def skip_at_recall(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "converge.recall" and (trial := scratch.trial_of(arguments[0])) is not None:
+            trial.skip("code that really runs has called recall, and the facts of that time are not known")
+
+    sys.addaudithook(skip_at_recall)
+
+
 def _refuse_in_body(event: str, _arguments: object) -> None:
     what = _ACTIONS.get(event)
     if what is None:

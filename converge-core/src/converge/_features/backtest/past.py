@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from converge.core.store import Store
 
 FROM_0_5: Final = "a worker of 0.5 has recorded it, without the arguments of some calls"
+RECALL: Final = identity_of(Request("step", "recall", content={}))
+"""The identity of a call that reads the facts about a user, as a tool and as a step."""
 _OUTCOME_FIELDS: Final = ("result", "error", "final", "state", "types", "cause")
 _RETRY_FIELDS: Final = frozenset({"again", "undone", "loose", "guarded"})
 _NEVER: Final = [math.inf]
@@ -42,6 +44,7 @@ class PastCall:
     kind: str
     name: str
     purpose: str
+    """As in its entry; or "recall", which is no effect."""
     text: str
     branch: str
     made: list[float] | None
@@ -175,7 +178,7 @@ class PastReader:
             identity=identity,
             kind=kind,
             name=entry["name"],
-            purpose=entry.get("purpose", "effect"),
+            purpose="recall" if identity == RECALL else entry.get("purpose", "effect"),
             text=describe_call(entry["name"], _arguments_of(identity, entry, asked), hidden),
             branch=entry.get("branch", ""),
             made=None if entry.get("loose") else entry.get("place"),

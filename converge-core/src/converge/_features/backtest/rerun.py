@@ -17,7 +17,7 @@ from converge._features.backtest.call_texts import VERBS, describe_call, describ
 from converge._features.backtest.histories import PastSession
 from converge._features.backtest.matching import Matcher
 from converge._features.backtest.model_calls import ModelCalls
-from converge._features.backtest.past import FROM_0_5, PastCall, outcome_of, uses_other_tasks
+from converge._features.backtest.past import FROM_0_5, RECALL, PastCall, outcome_of, uses_other_tasks
 from converge._features.backtest.race_order import RaceOrder
 from converge._features.backtest.trial import Mode
 from converge._features.durable.identity import identity_of, slot_digest
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     _Perform = Callable[[], Awaitable[Entry]]
 
 _SLEPT: Final = {"result": None}
+_NO_FACTS: Final = {"result": {"status": "done", "value": {}, "error": None}}  # as `LLMAgent` records a decision
 
 
 class Shared(NamedTuple):
@@ -270,6 +271,10 @@ class Rerun:
             return await self._perform_live(call, perform)
         if call.kind == "approval" and mode is not Mode.COMPARE:  # the call behind it still needs its own outcome
             return {"result": "backtest"}
+        if next(self._identities_of(request)) == RECALL:
+            if mode is Mode.COMPARE:
+                self._skip("it has no recorded recall, so the facts about its user at that time are not known")
+            return {**_NO_FACTS}  # its model gives the recorded replies, and no history has the facts
 
         arguments = request.arguments if request.content is None else request.content
         text = describe_call(call.name, self._without_hidden(arguments), self.trial.hidden)

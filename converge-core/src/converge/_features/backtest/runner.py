@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from converge._features.backtest import selection
 from converge._features.backtest.histories import Histories
-from converge._features.backtest.isolation import guard_bodies, redirect_apps
+from converge._features.backtest.isolation import guard_bodies, guard_facts, redirect_apps
 from converge._features.backtest.past import PastReader, Skipped
 from converge._features.backtest.rerun import Rerun, Shared
 from converge._features.backtest.scratch import Scratch
@@ -69,6 +69,7 @@ async def open_backtest(
         workers = Workers(config, scratch, live)
         redirect_apps(programs, scratch)  # now that all modules of the program are imported
         guard_bodies()
+        guard_facts(scratch)
         await stack.enter_async_context(workers.running())
         workers.refuse_harmful_live()
         strays = asyncio.create_task(_fail_strays(scratch))

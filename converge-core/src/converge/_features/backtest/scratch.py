@@ -108,6 +108,11 @@ class Scratch:
                 if (trial := self._trial_above(task)) is not None:
                     trial.skip(problem)
 
+    def trial_of(self, task_id: str) -> Trial | None:
+        """Return the trial that a running task is part of."""
+        owner = self._owners.get(task_id)
+        return self._trial_above(self.tasks.get_task(task_id)) if owner is None else owner.trial
+
     def _skip_if_stuck(self, task_id: str, owner: Owner) -> None:
         record, _ = self.tasks._tasks.read_existing(task_id)
         ended_attempts = owner.attempts - 1 if record.is_assigned else owner.attempts

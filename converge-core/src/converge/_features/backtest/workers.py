@@ -87,6 +87,8 @@ class Workers:
         for name in self._live:
             if name in self.rerun_names:
                 raise ConfigError("--live", f"{name} runs anyway; name one of its tools or steps, or `model`")
+            if name in ("recall", "remember"):
+                raise ConfigError("--live", f"{name} cannot run, as a backtest has only the facts that tasks recalled")
             if name in self.obstacles:
                 raise ConfigError("--live", f"{name} cannot be started: {self.obstacles[name]}")
             if name in taken_back:

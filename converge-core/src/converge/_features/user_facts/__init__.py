@@ -3,6 +3,6 @@
 - `functions` has `recall` and `remember`, and their tool plugins.
 - `stored` reads and changes the record of one user.
 
-Retention and `forget --user` belong to the kernel, so the key of that record is in `converge.coordination._note_layout`.
+Retention and `forget --user` belong to the kernel, so that record's key is in `converge.coordination._note_layout`.
 An `LLMAgent` calls `recall` itself; see its `job`. No hooks.
 """

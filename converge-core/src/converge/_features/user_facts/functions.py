@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -61,8 +62,11 @@ def remember_tool() -> Tool:
 
 
 async def _read() -> dict[str, str]:
-    user = _call_in_task().user
-    facts: dict[str, str] = {} if user is None else await _access("recall", user)
+    call = _call_in_task()
+    if call.user is None:
+        return {}
+    sys.audit("converge.recall", call.task_id)  # a backtest listens, as its store does not have the facts
+    facts: dict[str, str] = await _access("recall", call.user)
     return facts
 
 

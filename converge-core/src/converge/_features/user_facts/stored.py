@@ -52,7 +52,8 @@ def write_fact(store: VersionedStore, user: str, about: str, fact: str | None, o
         facts = _with_fact(known["note"], about, fact)
         if record is None:  # first, so that no crash leaves facts which 0.5 cannot find
             update(store, user_session_key(user, session), lambda listed: with_turn(listed, session, None, time.time()))
-        return known | {  # with the fields of a later release
+        return {
+            **known,  # with the fields of a later release
             "note": facts,
             "calls": [*known["calls"], call][-_REMEMBERED_CALLS:],
             "user": digest(user),
