@@ -47,7 +47,8 @@ if TYPE_CHECKING:
     _Perform = Callable[[], Awaitable[Entry]]
 
 _SLEPT: Final = {"result": None}
-_NO_FACTS: Final = {"result": {"status": "done", "value": {}, "error": None}}  # as `LLMAgent` records a decision
+# As `LLMAgent` records a decision.
+_NO_FACTS: Final[Entry] = {"result": {"status": "done", "value": {}, "error": None}}
 
 
 class Shared(NamedTuple):

@@ -74,7 +74,8 @@ async def _write(about: str, fact: str | None) -> str:
     call = _call_in_task()
     if call.user is None:
         raise ValueError("not stored: this task works for no user; submit it with options(user=…)")
-    if not isinstance(about, str) or not about.strip() or not isinstance(fact, str | None):
+    has_right_types = isinstance(about, str) and isinstance(fact, str | None)
+    if not has_right_types or not about.strip():
         raise ValueError("not stored: about is a label, and fact is a text or None")
     if attempt_state() != "running":  # a thread that outlives a cancel must not undo `converge forget`
         raise RuntimeError("not stored: the task has ended")
