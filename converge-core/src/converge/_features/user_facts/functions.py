@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge._features.durable.steps import Step
 from converge._features.user_facts.stored import ACCESSES
@@ -74,7 +74,7 @@ async def _write(about: str, fact: str | None) -> str:
     call = _call_in_task()
     if call.user is None:
         raise ValueError("not stored: this task works for no user; submit it with options(user=…)")
-    has_right_types = isinstance(about, str) and isinstance(fact, str | None)
+    has_right_types = isinstance(cast("object", about), str) and isinstance(fact, str | None)
     if not has_right_types or not about.strip():
         raise ValueError("not stored: about is a label, and fact is a text or None")
     if attempt_state() != "running":  # a thread that outlives a cancel must not undo `converge forget`
