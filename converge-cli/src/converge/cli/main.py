@@ -164,7 +164,7 @@ def cli(debug: bool) -> None:
 def main() -> None:
     """Run the command. A Converge error prints one line to standard error and exits with 2 (usage, config) or 1."""
     debug = "--debug" in sys.argv[1:]
-    if sys.argv[1:] and sys.argv[1] in _COMMANDS and sys.argv[1] != "run":
+    if sys.argv[1:] and sys.argv[1] in _COMMANDS and sys.argv[1] not in ("run", "backtest"):
         # Garbage collection, including at exit, takes a third of the time of `converge tasks` (benchmarks/commands.py).
         gc.set_threshold(500_000)
         atexit.register(gc.freeze)
