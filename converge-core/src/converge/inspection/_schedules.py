@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
-from converge._features.schedules.record import SEPARATOR, Found, ScheduleRecord, schedule_key
+from converge._features.schedules.listing import stored_pages
+from converge._features.schedules.record import GRANT_ENDS_FIRST, Found, ScheduleRecord, schedule_key
 from converge._features.schedules.runs import BATCH_SIZE, as_pause_reason, submit_runs
 from converge.coordination._grants import ending_of, endings_of
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.rules import IF_BUSY
-from converge.core._store.schedule_layout import BY_NAME, by_user, links_of
-from converge.core._store.task_layout import user_lane
+from converge.core._store.schedule_layout import links_of
 from converge.core._store.updates import read_some, resolve
 from converge.core.errors import ForeignRecord, OutcomeUnknown
 from converge.core.plain import check_text, same
@@ -24,12 +25,15 @@ from converge.core.store import Write
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from converge._features.schedules.listing import Listed
     from converge.coordination.task_manager import TaskManager
 
 __all__ = ["FEATURE", "ScheduleRecord", "ScheduleSummary", "StoredSchedules"]
 
 FEATURE: Final = "stored schedules"
 """Their name at the release gate."""
+
+_log = logging.getLogger("converge.app._schedule")
 
 
 @dataclass(frozen=True, kw_only=True)  # so that a web framework can return it
@@ -69,7 +73,9 @@ class StoredSchedules:
         """Yield up to `limit` schedules, sorted by function and name, from those `after` such a pair. Never writes."""
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
-        return islice(self._summaries(function, after, min(limit or BATCH_SIZE, BATCH_SIZE)), limit)
+        size = min(limit or BATCH_SIZE, BATCH_SIZE)
+        pages = stored_pages(self._tasks._tasks, function, user=self._user, after=after, size=size)
+        return islice((summary for page in pages for summary in self._summaries(page)), limit)
 
     def pause(self, function: str, name: str, *, reason: str = "paused by the program") -> None:
         """Skip the times of a schedule until `resume`. Raises `LookupError` if there is no such schedule."""
@@ -81,9 +87,9 @@ class StoredSchedules:
 
         def resumed(record: ScheduleRecord) -> ScheduleRecord:
             self._require_grant(record)
-            if record.paused is None:  # a run may be due
-                return record
-            return evolve(record, paused=None, next_at=record.times.following(self._now()))
+            if record.paused is not None:  # otherwise a run may be due
+                record = evolve(record, paused=None, next_at=record.times.following(self._now()))
+            return _paused_if_it_cannot_run(record)
 
         self._change(function, name, resumed)
 
@@ -139,11 +145,12 @@ class StoredSchedules:
         links = [Write(key, link, 0) for key, link in new.links().items()]
         found = self._find(new.function, new.name)
         if found is None:
-            return self._commit([*links, Write(new.key, new.replacing(None, self._now()).to_plain(), 0)])
+            record = _paused_if_it_cannot_run(new.replacing(None, self._now()))
+            return self._commit([*links, Write(new.key, record.to_plain(), 0)])
         old = found.record
         if old.user != new.user:  # to replace it would lift its grant, or hide it from an erasure
             raise _not_same_user(old)
-        record = new.replacing(old, self._now())
+        record = _paused_if_it_cannot_run(new.replacing(old, self._now()))
         if same(evolve(record, token=old.token).to_plain(), old.to_plain()):
             return True
         if not self._commit([*links, found.write(record)]):
@@ -189,43 +196,48 @@ class StoredSchedules:
         return found
 
     def _require_grant(self, record: ScheduleRecord) -> None:
-        if (ending := record.grant_ended or ending_of(record.grants, self._store)) is not None:
+        seen_ending = None if record.grant_ended == GRANT_ENDS_FIRST else record.grant_ended
+        if (ending := seen_ending or ending_of(record.grants, self._store)) is not None:
             raise PermissionError(
                 f"the schedule {record.name!r} of {record.function} cannot run: {as_pause_reason(ending)}; "
                 "set it again under a new grant"
             )
 
-    def _summaries(self, function: str | None, after: tuple[str, str] | None, size: int) -> Iterator[ScheduleSummary]:
-        index = BY_NAME if self._user is None else by_user(user_lane(self._user))
-        start = index if function is None else index + function + SEPARATOR
-        last = "" if after is None else index + SEPARATOR.join(after)
-        while lanes := self._tasks._tasks.lanes.names(start, after=last, limit=size):
-            yield from self._page([lane.removeprefix(index) for lane in lanes])
-            last = lanes[-1]
-
-    def _page(self, places: list[str]) -> list[ScheduleSummary]:
-        """Return the schedules that these links name. A link may have outlived its schedule."""
-        named = {}
-        for place in places:
-            function, _, name = place.rpartition(SEPARATOR)
-            named[schedule_key(function, name)] = ScheduleSummary(function=function, name=name)
+    def _summaries(self, page: list[Listed]) -> list[ScheduleSummary]:
         summaries = []
         records = []
-        for key, stored, version in read_some(self._store, [*named]):
+        for function, name, record in page:
+            if isinstance(record, ForeignRecord):
+                summaries.append(_damaged_summary(function, name, record))
+                continue
             try:
-                record = Found.of(key, stored, version).record
                 _check_task(record)
             except (ValueError, TypeError) as error:
-                summaries.append(replace(named[key], paused=f"it is damaged; delete it, and set it again: {error}"))
-                continue
-            if self._user in (None, record.user):
+                summaries.append(_damaged_summary(function, name, error))
+            else:
                 records.append(record)
         summaries += map(_summary, records, endings_of([record.grants for record in records], self._store))
         return sorted(summaries, key=lambda summary: (summary.function, summary.name))
 
 
+def _paused_if_it_cannot_run(record: ScheduleRecord) -> ScheduleRecord:
+    """Return the record to store, and warn if its grant does not last until its next run."""
+    record = record.paused_if_grant_ends_first()
+    if record.grant_ended == GRANT_ENDS_FIRST:
+        _log.warning(
+            "a schedule of %s is paused: %s; set it under a grant with a later `expires`, or with none",
+            record.function,
+            GRANT_ENDS_FIRST,
+        )
+    return record
+
+
+def _damaged_summary(function: str, name: str, error: Exception) -> ScheduleSummary:
+    return ScheduleSummary(function=function, name=name, paused=f"it is damaged; delete it, and set it again: {error}")
+
+
 def _summary(record: ScheduleRecord, ending: str | Exception | None) -> ScheduleSummary:
-    paused = record.grant_ended or record.paused
+    paused = record.paused_if_grant_ends_first().grant_ended or record.paused  # it may have had its last run
     if ending is not None:  # a worker stores that only when the schedule is due
         paused = as_pause_reason(str(ending))
     return ScheduleSummary(

@@ -79,7 +79,8 @@ async def test_a_schedule_is_set_paused_resumed_backfilled_and_deleted():
 
 async def test_virtual_time_skips_to_the_next_run():
     office = Office()
-    office.report.schedule("ann").set(100 * DAY, "a")
+    with pytest.warns(UserWarning, match="counted from 1970"):
+        office.report.schedule("ann").set(100 * DAY, "a")
     async with office.app:
         await asyncio.sleep(200 * DAY + 1)
     assert len(office.runs) == 2
@@ -237,6 +238,46 @@ async def test_the_end_of_its_grant_pauses_a_schedule_until_it_gets_a_new_one(en
         office.report.options(user="ann").schedule("ann").set(HOUR, "a")
         await hours()
     assert office.runs == [("a", "ann")]
+
+
+@pytest.mark.parametrize("way", ["own grant", "inherited grant", "replacing", "delay", "resume"])
+async def test_a_schedule_whose_grant_ends_before_its_next_run_is_stored_as_paused_with_a_warning(way, caplog):
+    office = Office()
+    for_ann = office.report.options(user="ann")
+    async with office.app:
+        await hours()
+        if way == "inherited grant":
+            await office.in_task(lambda: office.report.schedule("ann").set(HOUR, "a"), user="ann", expires=60)
+        elif way == "delay":
+            for_ann.options(expires=2 * HOUR, delay=2 * HOUR).schedule("ann").set(HOUR, "a")
+        elif way == "resume":
+            schedule = for_ann.options(expires=1.5 * HOUR).schedule("ann")
+            schedule.set(HOUR, "a")
+            schedule.pause()
+            await hours()
+            schedule.resume()
+        else:
+            if way == "replacing":
+                for_ann.schedule("ann").set(HOUR, "a")
+            for_ann.options(expires=60).schedule("ann").set(HOUR, "a")
+    reason = "its grant will have expired before its next run"
+    [summary] = office.report.schedules()
+    [key] = office.store.list("task-schedule:")
+    assert (summary.paused, summary.next_at, office.store.get(key)["grant_ended"]) == (reason, None, reason)
+    assert caplog.text.count(f"a schedule of report is paused: {reason}") == 1
+    assert len(for_ann.schedule("ann").backfill("now")) == 1, "the grant is still valid"
+    for_ann.schedule("ann").set(HOUR, "a")
+    assert office.report.schedules()[0].paused is None
+
+
+async def test_a_listing_promises_no_run_after_the_last_that_the_grant_allows():
+    office = Office()
+    async with office.app:
+        await hours()
+        office.report.options(user="ann", expires=1.5 * HOUR).schedule("ann").set(HOUR, "a")
+        assert office.report.schedules()[0].paused is None
+        await hours()
+    assert (len(office.runs), office.report.schedules()[0].next_at) == (1, None)
 
 
 async def test_a_revocation_outlasts_retention_while_the_schedule_is_paused():

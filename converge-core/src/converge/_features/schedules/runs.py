@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from attrs import evolve
 
 from converge._features.schedules.record import Found
+from converge._features.schedules.skipping import SkipLog, holds_up
 from converge.coordination._grants import endings_of
-from converge.coordination._tasks.rules import IF_BUSY
 from converge.coordination.errors import TaskConflict
 from converge.coordination.task_manager import SubmitMove
 from converge.core._batcher import commit_ranges
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from converge._features.schedules.record import ScheduleRecord
     from converge._features.schedules.times import Schedule
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import LaneEntry, Write
     from converge.core.task import Task
@@ -50,8 +51,15 @@ class _Run(NamedTuple):
     task: Task
 
 
+class _Skip(NamedTuple):
+    """A time that a schedule has skipped for the task `task_id`."""
+
+    schedule: ScheduleRecord
+    task_id: str
+
+
 def submit_runs(tasks: TaskManager, new_tasks: Sequence[Task]) -> list[str | Exception]:
-    """Submit the tasks in few commits. Return for each its id, or why it was not stored."""
+    """Submit the tasks in few commits. Return for each its id, that of a task that it has joined, or its error."""
     results: list[str | Exception] = []
     for part in commit_ranges(task_sizes(new_tasks)) if new_tasks else ():
         outcomes = tasks.carry_out(SubmitMove(task) for task in new_tasks[part])
@@ -60,7 +68,7 @@ def submit_runs(tasks: TaskManager, new_tasks: Sequence[Task]) -> list[str | Exc
             if isinstance(outcome, Exception) and not isinstance(outcome, TaskConflict):
                 results.append(outcome)
             else:
-                results.append(task.id)
+                results.append(outcome if isinstance(outcome, str) else task.id)
     return results
 
 
@@ -77,6 +85,7 @@ class DueSchedules:
         self._store = tasks._tasks.store
         self._failed: set[int] = set()  # their versions, so that one which is set again is tried at once
         self._retry_at = math.inf
+        self._skips = SkipLog()
 
     def submit_batch(self) -> float:
         """Submit some of the tasks that are due, and return the seconds until more are. Store errors propagate."""
@@ -112,47 +121,63 @@ class DueSchedules:
 
     def _advance(self, schedules: list[Found], now: float) -> None:
         """Run, skip or pause each of these due schedules."""
-        unstarted = self._unstarted([found.record.last_task for found in schedules if found.record.last_task])
+        last_tasks = self._read_tasks([found.record.last_task for found in schedules if found.record.last_task])
         endings = endings_of([found.record.grants for found in schedules], self._store)
         writes: list[Write] = []
         runs: list[_Run] = []
+        skips: list[_Skip] = []
         for found, ending in zip(schedules, endings, strict=True):
             record = found.record
             latest, following = _times_around(record.times, now)
+            last = last_tasks.get(record.last_task or "")
             if isinstance(ending, Exception):
                 self._put_off(record.key, found.version, ending)
             elif ending is not None:
                 _log.info("a schedule of %s is paused: %s", record.function, as_pause_reason(ending))
                 writes.append(found.write(evolve(record, grant_ended=as_pause_reason(ending))))
-            elif record.last_task in unstarted and record.template.constraints.get(IF_BUSY) != "replace":
+            elif last is not None and holds_up(last, record.overlap):
+                skips.append(_Skip(record, last.id))
                 writes.append(found.write(evolve(record, next_at=following)))
             else:
                 runs.append(_Run(found, evolve(record, next_at=following), record.task_at(latest)))
-        writes += self._submit(runs)
+        moves, joins = self._submit(runs)
+        writes += moves
         if writes:
-            self._store.compare_and_set_many(writes)
+            versions = self._store.compare_and_set_many(writes)
+            # Of the processes that have seen a skipped time, only one has stored it.
+            stored = {write.key for write, version in zip(writes, versions, strict=True) if version is not None}
+            self._log_skips([skip for skip in skips + joins if skip.schedule.key in stored], now)
 
-    def _submit(self, runs: list[_Run]) -> list[Write]:
-        """Submit the tasks, and return the writes that move their schedules on."""
+    def _log_skips(self, skips: list[_Skip], now: float) -> None:
+        for schedule, task_id in skips:
+            latest, _ = _times_around(schedule.times, now)
+            self._skips.note_skip(schedule.function, schedule.times.local(latest), task_id, now)
+
+    def _submit(self, runs: list[_Run]) -> tuple[list[Write], list[_Skip]]:
+        """Submit the tasks. Return the writes that move their schedules on, and the times that have joined a task."""
         # The last look before the commit, for a pause or a deletion that has come meanwhile.
         current = {*self._store.versions_of([run.schedule.key for run in runs]).values()}
         runs = [run for run in runs if run.found.version in current]
         results = submit_runs(self._tasks, [run.task for run in runs])
         writes = []
+        joins = []
         for run, result in zip(runs, results, strict=True):
-            if isinstance(result, str):
-                writes.append(run.found.write(evolve(run.schedule, last_task=result)))
+            if result == run.task.id:
+                writes.append(run.found.write(evolve(run.schedule, last_task=run.task.id)))
+            elif isinstance(result, str):
+                writes.append(run.found.write(run.schedule))
+                joins.append(_Skip(run.schedule, result))
             elif not isinstance(result, ValueError | TypeError):  # the store is down, and all are tried again
                 raise result
             else:
                 self._put_off(run.schedule.key, run.found.version, result)
-        return writes
+        return writes, joins
 
-    def _unstarted(self, task_ids: list[str]) -> set[str]:
-        """Return those of the tasks that wait for their first attempt. A damaged one holds nothing up."""
+    def _read_tasks(self, task_ids: list[str]) -> dict[str, TaskRecord]:
+        """Return the tasks by id. A damaged one is left out, and so holds nothing up."""
         stored = read_some(self._store, [TASK + task_id for task_id in task_ids])
         records = self._tasks._tasks.decode({key: (value, version) for key, value, version in stored if version})
-        return {record.id for record, _ in records.values() if record.is_pending and not record.attempt}
+        return {record.id: record for record, _ in records.values()}
 
     def _put_off(self, key: str, version: int, error: Exception) -> None:
         _log.error("cannot run the schedule %s: %s; `converge schedules` shows its name", key, error)
