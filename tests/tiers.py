@@ -35,6 +35,7 @@ SLOW = (
     # The costly files of the other folders.
     "cli/test_backtest.py",
     "cli/test_check.py",
+    "cli/test_check_schedules.py",
     "cli/test_env_file.py",
     "cli/test_init.py",
     "cli/test_plugins_*",

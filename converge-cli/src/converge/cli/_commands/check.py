@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("program", type=click.Path(), required=False)
-@click.option("--only", multiple=True, metavar="NAME", help="Check only this workflow; may be repeated.")
+@click.option("--only", multiple=True, metavar="NAME", help="Check only this function or agent; may be repeated.")
 @click.option("--processes", type=click.IntRange(1, 256), help="For thousands of tasks.  [default: the CPUs, up to 4]")
 @click.option("--progress/--no-progress", default=None, help="Show a progress bar.  [default: on a terminal]")
 @env_file_option
@@ -38,7 +38,7 @@ def check(
     as_json: bool,
     store: str | None,
 ) -> None:
-    """Name the open workflows that would not fit PROGRAM, and so would wait after its deploy.
+    """Name the open workflows and stored schedules that would not fit PROGRAM after its deploy.
 
     PROGRAM is as for `converge run`. The code of its workflows runs, but no step does, and the store is only read.
 
@@ -69,18 +69,28 @@ def check(
 
 
 async def _misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
-    """Return how many workflows were checked, and those that do not fit."""
+    """Return how many workflows were checked, and the workflows and schedules that do not fit."""
     count = 0
     misfits = []
     async for verdict in verdicts:
-        count += 1
+        if "schedule" not in verdict:
+            count += 1
         if verdict["misfit"] is not None:
             misfits.append(verdict)
     return count, misfits
 
 
 def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
-    for misfit in misfits:
+    workflows = [misfit for misfit in misfits if "schedule" not in misfit]
+    schedules = [misfit for misfit in misfits if "schedule" in misfit]
+    for misfit in workflows:
         click.echo(printable(f"{shorten_ids(misfit['id'])} {misfit['title']}: {misfit['misfit']}"))
-    verb = "does" if len(misfits) == 1 else "do"
-    click.echo(f"{len(misfits):,} of {counted(count, 'open workflow')} {verb} not fit this code")
+    verb = "does" if len(workflows) == 1 else "do"
+    click.echo(f"{len(workflows):,} of {counted(count, 'open workflow')} {verb} not fit this code")
+    if schedules:
+        for misfit in schedules:
+            click.echo(printable(f"{misfit['title']}: {misfit['misfit']}"))
+        click.echo(
+            f"{counted(len(schedules), 'stored schedule')} cannot run with this code; "
+            "let the code take the stored arguments, or set or delete each schedule"
+        )
