@@ -42,6 +42,8 @@ class Limit:
 
     At most `running` tasks run at once, and at most `per_second` start in a second; 0.1 is one in 10 seconds. With
     `per`, the name of a parameter, each of its values has a limit of its own. Raises `ValueError` for an invalid field.
+
+    A task that awaits its own descendants lends them its place among those `running`, one at a time.
     """
 
     running: int | None = None

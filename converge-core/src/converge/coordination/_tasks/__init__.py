@@ -21,7 +21,7 @@ What one process knows:
 
 When a task may start:
 
-- `admission`: gives out slots under the `limits` of a function.
+- `admission`: gives out slots under the `limits` of a function. `loans` lets a task share its place with a subtask.
 - `controls`: applies the pauses, limits and shares that operators have set.
 - `suspects`: keeps apart the tasks that may have killed a process.
 - `turns`: the queue of a session. `if_busy` joins or replaces its tasks, and `joiners` notes who has joined.

@@ -19,7 +19,7 @@ from converge.core._lineage import digest
 from converge.core._store.task_layout import LIMITED, MISSING, field_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from converge.core.plain import Plain
 
@@ -47,6 +47,7 @@ class _Quota(NamedTuple):
     most: int
     used: Counter[str | None]  # by the digest of the value; None without one
     limit: Mapping[str, Any]
+    is_rate: bool
 
 
 def check_limits(limits: object, capabilities: list[str]) -> Limits:
@@ -103,31 +104,42 @@ class Usage:
     """How much of each limit is used by `slots` and by `starts`, which are (Unix time, queue).
 
     A slot counts as a start until its task has started. So tasks that waited for a worker cannot start in a burst.
+    `borrowed` has the `per` and the queue of each slot that shares its place with another; see `loans`.
     """
 
-    def __init__(self, limits: Limits, slots: Iterable[Slot], starts: list[tuple[float, str]], now: float) -> None:
+    def __init__(
+        self,
+        limits: Limits,
+        slots: Iterable[Slot],
+        starts: list[tuple[float, str]],
+        now: float,
+        borrowed: Iterable[tuple[str, str]] = (),
+    ) -> None:
         slots = [*slots]
         self._quotas: list[_Quota] = []
         for limit in limits:
             if "running" in limit:
-                self._count(limit, limit["running"], [slot.queue for slot in slots])
+                self._count(limit, limit["running"], [slot.queue for slot in slots], is_rate=False)
             if "per_second" in limit:
                 most, seconds = _rate(limit["per_second"])
                 recent = [queue for at, queue in starts if at + seconds > now]
-                self._count(limit, most, recent + [slot.queue for slot in slots if not slot.has_started])
+                self._count(limit, most, recent + [slot.queue for slot in slots if not slot.has_started], is_rate=True)
+        for per, queue in borrowed:
+            self.share_place(per, queue)
 
     def overall_room(self) -> float:
         """Return how many more tasks the limits without `per` allow."""
         rooms = [max(0, quota.most - quota.used[None]) for quota in self._quotas if not quota.per]
         return min(rooms, default=math.inf)
 
-    def room(self, queue: str) -> float:
-        """Return how many more tasks of `queue` may get a slot."""
+    def room(self, queue: str, borrowed: Container[str] = ()) -> float:
+        """Return how many more tasks of `queue` may get a slot, if they have `borrowed` a place for each such `per`."""
         room = math.inf
-        for per, most, used, limit in self._quotas:
+        for per, most, used, limit, is_rate in self._quotas:
             value = values_of(queue).get(per)
             is_exempt = value in limit.get("but", ()) or value not in limit.get("only", (value,))
-            if is_exempt:
+            has_place = per in borrowed and not is_rate and most > 0  # a limit of 0 is a pause
+            if is_exempt or has_place:
                 continue
             taken = used[None]  # a slot from before the limit had this parameter counts for all values
             if value:
@@ -141,11 +153,17 @@ class Usage:
             value = values_of(queue).get(quota.per)
             quota.used[value] += 1
 
-    def _count(self, limit: Mapping[str, Any], most: int, queues: list[str]) -> None:
+    def share_place(self, per: str, queue: str) -> None:
+        """Stop counting a slot of `queue` against the limits on running tasks that have this `per`."""
+        for quota in self._quotas:
+            if quota.per == per and not quota.is_rate:
+                quota.used[values_of(queue).get(per)] -= 1
+
+    def _count(self, limit: Mapping[str, Any], most: int, queues: list[str], *, is_rate: bool) -> None:
         """Add a quota of `most`. Each item of `queues` is the queue of one slot or start that uses it."""
         per = limit.get("per", "")
         used = Counter(values_of(queue).get(per) for queue in queues)
-        self._quotas.append(_Quota(per, most, used, limit))
+        self._quotas.append(_Quota(per, most, used, limit, is_rate))
 
 
 def _rate(per_second: float) -> tuple[int, float]:
