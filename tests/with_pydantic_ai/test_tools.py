@@ -189,5 +189,5 @@ def test_parallel_runs_keep_their_own_steps_and_once_keys():
 
 
 async def test_a_durable_run_is_refused_outside_a_durable_task():
-    with pytest.raises(RuntimeError, match=r"durable\(agent\): .* write @app.task\(durable=True\)"):
+    with pytest.raises(RuntimeError, match=r"durable\(agent\): .* write @app.workflow"):
         await durable(Shop().agent).run("Order.")

@@ -512,7 +512,7 @@ async def test_limits_of_the_journal_and_misuse_are_refused(app, pay, monkeypatc
     for case in cases:
         with pytest.raises(TaskFailed, match=case):
             await finish(app, job.submit(case))
-    with pytest.raises(RuntimeError, match="durable=True"):
+    with pytest.raises(RuntimeError, match=r"@app\.workflow"):
         sleep("outside", 1)
     with pytest.raises(TypeError, match="async def"):
         app.task(durable=True)(lambda: None)

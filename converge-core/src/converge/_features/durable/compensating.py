@@ -17,6 +17,7 @@ from converge._features.durable.facts import Facts
 from converge._features.durable.recording import Recording
 from converge._features.durable.run import Run
 from converge._features.durable.running_steps import lease_end
+from converge._features.durable.unbegun import has_never_begun
 from converge.app._endings import Parked, reason_of
 from converge.app._handle import StepFailed
 from converge.core.task import TaskState
@@ -67,6 +68,8 @@ class Compensating(Run):
         reasons = []
         for compensation in reversed(owed(self._writer.log)):
             result = await self._result_of(compensation)
+            if result is None and await self._is_for_unbegun_subtask(compensation):
+                continue
             try:
                 await self._compensate(compensation, result)
             except Exception as error:  # noqa: BLE001  # raised below
@@ -82,6 +85,12 @@ class Compensating(Run):
         if (step := self._attempt.agent._steps.get(compensation.name)) is None:
             raise LookupError(f"no step is named {compensation.name}; give the compensation that name with name=")
         await step._compensate(compensation.key, compensation.arguments | {"result": result})
+
+    async def _is_for_unbegun_subtask(self, compensation: Compensation) -> bool:
+        if compensation.subtask is None:
+            return False
+        with self._replay.working():
+            return await self._writer.on_store(has_never_begun, self._writer.tasks, compensation)
 
     async def _result_of(self, compensation: Compensation) -> Plain:
         """Return the result of the call to compensate. Raises `Parked` while a subtask may still have its effect."""

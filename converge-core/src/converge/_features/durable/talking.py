@@ -7,17 +7,19 @@ otherwise is noticed.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from converge._features.durable.answers import OpenQuestion, is_binding
 from converge._features.durable.identity import Call, Request
 from converge._features.durable.journal import Journal, current_journal
 from converge._features.durable.misfit import Misfit
 from converge._features.streams.handles import _Done, exact_value
 from converge._features.streams.pages import checked_size
 from converge._features.streams.questions import Question, Reply, event_for, store_reply
-from converge.app._endings import Retry, reason_of
+from converge.app._endings import Restart, Retry, reason_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
 from converge.app._typed_function import TypedFunction
@@ -57,7 +59,8 @@ def answer(
     hints check the arguments and the reply. It refuses a question by raising `ValueError`, itself or in a step.
 
     Returns True, or False if the question was refused or had invalid arguments. Raises any other error of the function,
-    and `TimeoutError` if nobody asks within `timeout` (seconds or a timedelta).
+    and `TimeoutError` if nobody asks within `timeout` (seconds or a timedelta). If the workflow cancels the function
+    halfway, its caller gets `AnswerFailed`.
     """
     journal = current_journal()
     typed = TypedFunction(function)
@@ -68,16 +71,27 @@ def answer(
 
 async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction, seconds: float | None) -> bool:
     """Receive one question, call the function, and send its reply. Return whether the question was accepted."""
+    replay = journal._replay
+    await replay.answers.wait_before_question()
     question = cast("Question", await journal._receive(wait, ValueType(Question), seconds))
-    send = partial(_send_reply, journal._replay, wait, name, question["key"])
+    send = partial(_send_reply, replay, wait, name, question["key"])
+    received = OpenQuestion(name, question["key"])
+    replay.answers.unanswered[wait.slot] = received
     try:
         call = _bound_call(typed, question)
     except TypeError as error:
         send(Reply(status="invalid", value=_storable_text(f"invalid arguments for {name!r}: {error}")))
         return False
     try:
-        reply = await _reply_of(typed, call)
+        with replay.answers.running():
+            reply = await _reply_of(typed, call)
     except Retry:  # a later attempt answers
+        raise
+    except (asyncio.CancelledError, Restart) as cut:
+        # If the attempt ends instead, a later one answers, or the caller learns that the task has ended.
+        is_cut_by_body = replay.is_recording and replay.cleanup is None
+        if is_cut_by_body and not is_binding(replay.entries[wait.slot]):
+            send(received.cut_off("has restarted" if isinstance(cut, Restart) else "has cancelled it"))
         raise
     except Exception as error:
         reason = f"the answer to {name!r} failed: {reason_of(error)}. A retry of the workflow may still apply it"
@@ -140,16 +154,15 @@ def _send_reply(replay: Replay, wait: Call, name: str, key: str, reply: Reply) -
     """
     status = reply["status"]
     earlier = replay.entries[wait.slot].get("reply")
-    # The caller relies on the first reply. Only a failure may be made good.
-    is_binding = earlier not in (None, "failed")
     was_accepted = earlier == "answered"
     is_accepted = status == "answered"
-    if is_binding and was_accepted != is_accepted:
+    if is_binding(replay.entries[wait.slot]) and was_accepted != is_accepted:
         change = "does not accept" if was_accepted else "accepts"
         before = "accepted" if was_accepted else "refused"
         replay.fail(Misfit(f"this code {change} a question {name!r} that the task had {before}"))
 
     replay._check_caller()
+    del replay.answers.unanswered[wait.slot]
     writer = replay.writer
     if status != earlier:
         writer.note(wait.slot, {"reply": status})
