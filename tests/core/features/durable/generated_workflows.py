@@ -6,7 +6,7 @@ import zlib
 from collections import defaultdict
 from typing import Any
 
-from converge.app import App, TaskFailed, sleep
+from converge.app import App, GiveUp, TaskFailed, restart, sleep
 from converge.core.tools import current_call
 
 LEAVES = [
@@ -22,6 +22,8 @@ LEAVES = [
     "sleep",
 ]
 BRANCHES = ["sequence", "gather", "group", "as_completed", "semaphore", "recursion"]
+PAYMENTS = ["paid step", "paid subtask", "refused step", "refused subtask"]
+GRANT = {"pay": {"euros": {"max": 50}}, "pay_later": {"euros": {"max": 50}}}
 
 app = App()
 
@@ -33,6 +35,16 @@ def generate(random, depth=3, label="p"):
     return [random.choice(BRANCHES), label, parts]
 
 
+def generate_rounds(random, label):
+    """Return the plans of one task of a session, with a restart between them. Each has allowed and refused payments."""
+    rounds = []
+    for number in range(random.randint(2, 3)):
+        kinds = [*random.sample(PAYMENTS, 3), random.choice(LEAVES)]
+        parts = [[kind, f"{label}{number}{place}", []] for place, kind in enumerate(random.sample(kinds, 4))]
+        rounds.append([random.choice([kind for kind in BRANCHES if kind != "recursion"]), f"{label}{number}", parts])
+    return rounds
+
+
 class Service:
     """The outside world. Like a payment service, it gives a new receipt for each new key."""
 
@@ -41,6 +53,8 @@ class Service:
         self.failed = set()
         self.finished = set()  # results and errors that were stored, or that a workflow has seen
         self.repeated = []
+        self.refunded = set()  # labels
+        self.turns = []  # the task of a session, for each round that begins and each refund
 
     async def call(self, label, value):
         key, keys = current_call().once_key, self.keys[label]
@@ -104,6 +118,33 @@ async def workflow(plan: list[Any], value: str) -> str:
     return await follow(plan, value)
 
 
+@app.step
+async def refund(label: str) -> None:
+    service.refunded.add(label)
+    service.turns.append(label[0])
+
+
+@app.step(compensate=refund)
+async def pay(label: str, value: str, euros: int) -> str:
+    return await service.call(label, value)
+
+
+@app.task(compensate=refund)
+async def pay_later(label: str, value: str, euros: int) -> str:
+    return await service.call(label, value)
+
+
+@app.workflow(retries=3, backoff=0)
+async def subscription(rounds: list[Any], value: str, fails: bool) -> str:
+    service.turns.append(rounds[0][1][0])
+    value = await follow(rounds[0], value)
+    if rounds[1:]:
+        await restart(rounds[1:], value, fails)
+    if fails:
+        raise GiveUp(value)
+    return value
+
+
 async def follow(plan, value):
     kind, label, parts = plan
     if parts:
@@ -128,6 +169,12 @@ async def leaf(kind, label, value):
         case "sleep":
             await sleep(label, 8)
             return await step(label, value)
+        case "paid step" | "paid subtask" | "refused step" | "refused subtask":
+            call = pay if kind.endswith("step") else pay_later.submit
+            try:
+                return await call(label, value, 20 if kind.startswith("paid") else 900)
+            except TaskFailed:
+                return "refused"
         case "handled step" | "handled subtask":
             call = declined_step if kind == "handled step" else declined_subtask.submit
             try:

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from converge._features.durable.identity import Calls
+from converge.app._options import with_options
 from converge.coordination._journal import read_calls
 from converge.core._lineage import journal_id
 from converge.core.task import TaskState
@@ -58,10 +59,59 @@ def stored_outcomes(tasks):
             yield f"{call.get('result')} {call.get('error')}"
 
 
-def run(program, seed, crashes=(), plan=None):
+class OneWorkflow:
+    """A task that follows one plan, and completes."""
+
+    def __init__(self, program, seed, plan=None):
+        self._task = program.workflow._task({"plan": plan or program.generate(Random(seed)), "value": ""})
+
+    def submit(self, tasks):
+        tasks.submit(self._task)
+
+    def has_ended(self, tasks):
+        return tasks.get_task(self._task.id).state.is_final
+
+    def result(self, tasks, where):
+        ended = tasks.get_task(self._task.id)
+        assert ended.state is TaskState.COMPLETED, f"{where}: {ended.error}"
+        return ended.result
+
+
+class Session:
+    """Two tasks of a session that restart, and pay under a grant. The first fails in the end, and is compensated."""
+
+    def __init__(self, program, seed, plan=None):
+        random = Random(seed)
+        self._program = program
+        self._rounds = {name: program.generate_rounds(random, name) for name in "ab"}
+
+    def submit(self, tasks):
+        for name, rounds in self._rounds.items():
+            task = self._program.subscription._task({"rounds": rounds, "value": "", "fails": name == "a"})
+            task.id = name
+            tasks.submit(with_options(task, {"session": "ann", "user": "ann", "may": self._program.GRANT}))
+
+    def has_ended(self, tasks):
+        return tasks.get_task("b").state.is_final
+
+    def result(self, tasks, where):
+        service = self._program.service
+        failed, completed = tasks.get_task("a"), tasks.get_task("b")
+        assert (failed.state, completed.state) == (TaskState.FAILED, TaskState.COMPLETED), f"{where}: {completed.error}"
+        assert service.turns == sorted(service.turns), f"{where}: out of turn"
+
+        kinds = {label: kind for plan in self._rounds["a"] for kind, label, _ in plan[2]}
+        paid = {label for label, kind in kinds.items() if kind.startswith("paid")}
+        # Nobody can tell whether a worker that has crashed had begun its task.
+        in_doubt = {task.inputs.get("label") for task in tasks.list_tasks(limit=1000) if task.attempt > 1}
+        assert paid <= service.refunded <= paid | (in_doubt & kinds.keys()), f"{where}: wrong compensations"
+        assert not any(kinds.get(label, "").startswith("refused") for label in service.keys), f"{where}: not refused"
+        return failed.error, completed.result
+
+
+def run(program, seed, crashes=(), plan=None, kind=OneWorkflow):
     """Run the workflow of `seed`, and crash at these points. Return its result, and how many points it passed."""
     service = program.service = program.Service()
-    plan = plan or program.generate(Random(seed))
     processes, faults = 1 + seed % 2, Faults(store_delay_sec=0.01 if seed % 3 else 0)
     simulation = Simulation(PROGRAM, seed=seed, faults=faults, settings=[f"run.processes={processes}"])
     points, is_working, where = 0, False, f"seed {seed}, crashes at {crashes}"
@@ -79,28 +129,27 @@ def run(program, seed, crashes=(), plan=None):
                 crashes, default=0
             ):  # else the other takes over
                 simulation.restart(process)
-        return simulation.tasks.get_task(task.id).state.is_final
+        return work.has_ended(simulation.tasks)
 
     with patch.object(_simulation, "SimulatedStore", store_that_calls(pass_point)), simulation:
-        task = program.workflow._task({"plan": plan, "value": ""})
-        simulation.tasks.submit(task)
+        work = kind(program, seed, plan)
+        work.submit(simulation.tasks)
         is_working = True
         simulation.run_until(has_ended, timeout_sec=300)
         is_working = False
-        ended = simulation.tasks.get_task(task.id)
-        assert ended.state is TaskState.COMPLETED, f"{where}: {ended.error}"
+        result = work.result(simulation.tasks, where)
         assert not service.repeated, f"{where}: repeated calls"
         assert all(each.state.is_final for each in simulation.tasks.list_tasks(limit=1000)), f"{where}: orphans"
-    return ended.result, points
+    return result, points
 
 
-def check(program, seed, *, samples=None, plan=None):
+def check(program, seed, *, samples=None, plan=None, kind=OneWorkflow):
     """Crash at each point, or at some. Every other run crashes again while it recovers."""
-    expected, points = run(program, seed, plan=plan)
+    expected, points = run(program, seed, plan=plan, kind=kind)
     random = Random(seed)
     for point in random.sample(range(1, points + 1), min(samples or points, points)):
         crashes = (point, point + random.randint(1, 40))[: random.randint(1, 2)]
-        result, passed = run(program, seed, crashes, plan)
+        result, passed = run(program, seed, crashes, plan, kind)
         assert passed >= point, "it did not crash"
         assert result == expected, f"seed {seed}, crashes at {crashes}: wrong result"
 
@@ -108,6 +157,11 @@ def check(program, seed, *, samples=None, plan=None):
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(60)])
 def test_crashes_at_random_writes_change_nothing(program, seed):
     check(program, seed, samples=3)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(30)])
+def test_nor_in_a_session_with_restarts_and_refused_calls(program, seed):
+    check(program, seed, samples=3, kind=Session)
 
 
 @pytest.mark.soak
