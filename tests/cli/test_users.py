@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from converge._features.polls.calls import Call, Calls
-from converge.app import App, tool
+from converge.app import App, remember, tool
 from converge.coordination._grants import Asker
 from converge.coordination._sessions import save_state
 from converge.coordination.retention import Retention, Sweeper
@@ -233,6 +233,21 @@ def test_an_approval_names_its_user_and_is_erased_after_its_turn_has_expired(con
 
 
 # -- erasing
+
+
+def test_forget_names_the_facts_of_a_user_whose_tasks_are_gone(converge, store):
+    app = App(store)
+
+    @app.task
+    async def note() -> None:
+        await remember("diet", "no walnuts")
+
+    app.run(note.options(user=ANN).submit())
+    converge("forget", "--name", "note", "--yes")
+    done = converge("forget", "--user", ANN, "--yes")
+    assert "Erased 1 fact about the user." in done.out
+    assert "no task works" not in done.err
+    assert not holding(store, "walnuts")
 
 
 @pytest.mark.parametrize("have_expired", [False, True])
