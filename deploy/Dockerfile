@@ -8,7 +8,7 @@ RUN useradd --create-home --uid 1000 shop && install -d -o shop /srv/shop /srv/s
 # A number, so that Kubernetes can verify runAsNonRoot.
 USER 1000
 WORKDIR /srv/shop
-# Never the whole folder: .env has your secrets, and .converge the private keys of your agents.
+# Never the whole folder: the .env files have your secrets, and .converge the private keys of your agents.
 COPY --chown=shop converge.toml *.py ./
 HEALTHCHECK CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/health', timeout=10)"]
-CMD ["converge", "run", "--processes", "2", "--http", "127.0.0.1:9464"]
+CMD ["converge", "run", "--http", "127.0.0.1:9464"]

@@ -9,7 +9,7 @@ x-project: &project
 x-store: &store
   # No TLS: the database is on this project's own network, and publishes no port.
   CONVERGE_STORE: postgresql://converge@db/agents?sslmode=disable
-  PGPASSWORD: &password ${PGPASSWORD:?put a random password into .env}
+  PGPASSWORD: &password ${PGPASSWORD:?put a random password into production.env}
 
 services:
   db:
@@ -32,10 +32,10 @@ services:
     <<: *project
     deploy:
       replicas: 2
+    env_file: production.env  # the model, its key, and whatever converge.toml reads, such as the webhook of [alerts]
     environment:
       <<: *store
-      DESK_MODEL: ${DESK_MODEL:-}
-      OPENAI_API_KEY: ${OPENAI_API_KEY:-}
+      CONVERGE_DASHBOARD_KEY: ""  # only the dashboard gets it
       CONVERGE_RUN__GRACE_SEC: "30"
     stop_grace_period: 60s  # at least 20 s more than the tasks get
     depends_on:
@@ -58,7 +58,7 @@ services:
     command: [converge, dashboard, --listen, "0.0.0.0:7400", --allow-host, localhost]
     environment:
       <<: *store
-      CONVERGE_DASHBOARD_KEY: ${CONVERGE_DASHBOARD_KEY:?put a random key into .env}
+      CONVERGE_DASHBOARD_KEY: ${CONVERGE_DASHBOARD_KEY:?put a random key into production.env}
     ports:
       - 127.0.0.1:7400:7400  # it has no TLS, so use an SSH tunnel
     healthcheck:

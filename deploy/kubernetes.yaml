@@ -28,20 +28,12 @@ spec:
       containers:
         - name: worker
           image: registry.example.org/desk:1
-          command: [converge, run, --processes, "2", --http, "0.0.0.0:9464", --set, http.public=true]
+          command: [converge, run, --http, "0.0.0.0:9464", --set, http.public=true]
+          envFrom:  # the store, the model, its key, and whatever converge.toml reads, such as the webhook of [alerts]
+            - secretRef: {name: desk}
           env:
-            - name: CONVERGE_STORE
-              valueFrom:
-                secretKeyRef: {name: desk, key: CONVERGE_STORE}
-            - name: PGPASSWORD
-              valueFrom:
-                secretKeyRef: {name: desk, key: PGPASSWORD}
-            - name: DESK_MODEL
-              valueFrom:
-                secretKeyRef: {name: desk, key: DESK_MODEL, optional: true}
-            - name: OPENAI_API_KEY
-              valueFrom:
-                secretKeyRef: {name: desk, key: OPENAI_API_KEY, optional: true}
+            - name: CONVERGE_DASHBOARD_KEY  # only the dashboard gets it
+              value: ""
             - name: CONVERGE_RUN__GRACE_SEC
               value: "30"
           startupProbe:

@@ -31,6 +31,7 @@ class Container:
     probes: list[list[str]]
     variables: dict[str, str | None]  # None stands for a value from a Secret
     kill_after_sec: int
+    gets_all_secrets: bool
 
 
 def read_compose():
@@ -42,7 +43,7 @@ def read_compose():
         probe = service["healthcheck"]["test"][1:] if "healthcheck" in service else image_probe
         kill_after_sec = int(service.get("stop_grace_period", "10s").removesuffix("s"))
         command = service.get("command", image_command)
-        containers[name] = Container(command, [probe], service["environment"], kill_after_sec)
+        containers[name] = Container(command, [probe], service["environment"], kill_after_sec, "env_file" in service)
     return containers
 
 
@@ -63,7 +64,8 @@ def read_kubernetes():
         probes = [command_of(value) for key, value in container.items() if key.endswith("Probe")]
         variables = {variable["name"]: variable.get("value") for variable in container["env"]}
         kill_after_sec = pod.get("terminationGracePeriodSeconds", 30)
-        containers[container["name"]] = Container(container["command"], probes, variables, kill_after_sec)
+        gets_all = "envFrom" in container
+        containers[container["name"]] = Container(container["command"], probes, variables, kill_after_sec, gets_all)
     return containers
 
 
@@ -85,6 +87,13 @@ def test_a_worker_has_time_to_stop_before_it_is_killed(read):
     assert worker.kill_after_sec >= int(worker.variables["CONVERGE_RUN__GRACE_SEC"]) + 20
 
 
+@pytest.mark.parametrize("read", [read_compose, read_kubernetes])
+def test_only_the_workers_get_a_new_secret_and_they_do_not_get_the_key_of_the_dashboard(read):
+    containers = read()
+    assert [name for name, container in containers.items() if container.gets_all_secrets] == ["worker"]
+    assert containers["worker"].variables["CONVERGE_DASHBOARD_KEY"] == ""
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("read", [read_compose, read_kubernetes])
 def test_the_commands_pass_their_probes_and_serve_a_chat(read, tmp_path):
@@ -92,6 +101,8 @@ def test_the_commands_pass_their_probes_and_serve_a_chat(read, tmp_path):
     subprocess.run(["converge", "init", "--chat", image], env=environment(tmp_path), check=True)
     web = image / "web.py"
     web.write_text(web.read_text().replace('login = customer("ann")', LOGIN))
+    with (image / "converge.toml").open("a") as config:
+        config.write('\n[alerts]\nwebhook = { env = "SLACK_WEBHOOK_URL" }\n')
     ports = {port: free_port() for port in ("7400", "8000", "9464")}
 
     def on_loopback(command):
@@ -108,9 +119,12 @@ def test_the_commands_pass_their_probes_and_serve_a_chat(read, tmp_path):
             "PGPASSWORD": "unused",
             "DESK_MODEL": "",
             "OPENAI_API_KEY": "",
+            "SLACK_WEBHOOK_URL": f"http://127.0.0.1:{ports['7400']}/no-such-hook",
         }
         for name, container in read().items():
-            variables = {key: secrets.get(key, value) for key, value in container.variables.items()}
+            variables = {**secrets} if container.gets_all_secrets else {}
+            for key, value in container.variables.items():
+                variables[key] = "" if value == "" else secrets.get(key, value)
             folder = shutil.copytree(image, tmp_path / name)
             process = subprocess.Popen(on_loopback(container.command), cwd=folder, env=environment(folder) | variables)
             running.callback(process.wait, container.kill_after_sec)
