@@ -73,6 +73,19 @@ async def test_a_vendor_gets_its_key_and_the_whole_name(vendor, kind, monkeypatc
     assert "its-key" in str(seen.headers)
 
 
+async def test_gemini_gets_a_pdf_as_an_image_url(monkeypatch):
+    monkeypatch.setenv("GEMINI_API_KEY", "its-key")
+    with LoopbackVendor("openai") as server:
+        server.will(Answer("42 euros"))
+        app = App("memory")
+        reader = app.add("reader", "llm", model={"use": "gemini:m", "base_url": server.url})
+        async with app:
+            await reader.ask("The total?", invoice=b"%PDF-1.4")
+    (seen,) = server.seen
+    file = seen.body["messages"][-1]["content"][-1]
+    assert file == {"type": "image_url", "image_url": {"url": "data:application/pdf;base64,JVBERi0xLjQ="}}
+
+
 @pytest.mark.parametrize("vendor", ADDRESSES)
 async def test_another_vendor_gets_one_limit_and_nothing_of_the_account_with_openai(vendor, monkeypatch):
     for name in ("API_KEY", "ADMIN_KEY", "ORG_ID", "PROJECT_ID", "BASE_URL"):

@@ -6,7 +6,7 @@ Users reach these classes by name, as in `model="groq:llama-3.3-70b-versatile"`.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, ClassVar, Final, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Unpack
 from urllib.parse import urlsplit
 
 from attrs import field, frozen
@@ -18,6 +18,7 @@ from converge.extensions.llm._providers.vendor_errors import NO_KEY
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
 
+    from converge.extensions.llm._providers.base import Request
     from converge.plugins import Secret
 
 _OLLAMA_PORT: Final = 11434
@@ -76,6 +77,17 @@ class GeminiProvider(_CompatibleProvider):
 
     def _default_key(self) -> str | None:
         return os.environ.get("GOOGLE_API_KEY", "").strip() or None
+
+    def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
+        """Send a PDF as `image_url`: this endpoint reads it there, and refuses a part of the type `file`."""
+        arguments = super()._arguments(request, stream=stream)
+        for message in arguments.get("messages", ()):
+            if isinstance(message.get("content"), list):
+                message["content"] = [
+                    {"type": "image_url", "image_url": {"url": part["file"]["file_data"]}} if "file" in part else part
+                    for part in message["content"]
+                ]
+        return arguments
 
 
 class OpenRouterProvider(_CompatibleProvider):
