@@ -1,5 +1,6 @@
 """`[alerts]` with a real receiver on loopback, and real workers."""
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from converge.app import App
 from tests.dashboard.browser import wait_until
 
 JOBS = """
@@ -37,6 +39,7 @@ class Receiver(ThreadingHTTPServer):
         self.tried = []
         self.taken = []
         self.beats = 0
+        self.retry_after = "never"
         self.on_notice = lambda _notice: None
 
 
@@ -55,7 +58,9 @@ class Handler(BaseHTTPRequestHandler):
     def answer(self, status):
         self.send_response(status)
         self.send_header("Location", "/elsewhere")
+        self.send_header("Retry-After", self.server.retry_after)
         self.end_headers()
+        self.wfile.write(f"no_service\x1b at {self.path}".encode())
 
     def log_message(self, *_):
         pass
@@ -117,7 +122,8 @@ def test_no_need_is_missed_through_an_outage_and_a_kill(converge, receiver, tmp_
 
     export = "1 task of export failed: KeyError."
     mail = "1 task of mail failed: OSError."
-    assert taken() == [export, f"Resolved: {export}", mail, mail, f"Resolved: {mail}"]
+    export_so_far, mail_so_far = (text.replace("failed:", "failed so far:") for text in (export, mail))
+    assert taken() == [export_so_far, f"Resolved: {export}", mail_so_far, mail_so_far, f"Resolved: {mail}"]
     assert receiver.taken[0] == receiver.tried[0]
     assert receiver.taken[2] == receiver.taken[3]
     assert len({notice["id"] for notice in receiver.taken}) == 4
@@ -130,6 +136,7 @@ def test_the_command_tries_the_webhook_and_keeps_its_url_secret(converge, receiv
     result = converge("alerts", "test")
     assert result.code == (status != 200)
     assert ("Reached the webhook." if status == 200 else f"status {status}") in result.out + result.err
+    assert ("no_service at /…" in result.out + result.err) == (status != 200)
     assert "secret-path" not in result.out + result.err
     assert receiver.beats == 1
 
@@ -149,3 +156,23 @@ def test_a_wrong_table_is_refused(converge, receiver, table, problem):
     result = converge("alerts", "test")
     assert result.code
     assert problem in result.err
+
+
+@pytest.mark.parametrize("retry_after", ["600", "Fri, 01 Jan 2100 00:00:00 GMT"])
+async def test_a_webhook_gets_nothing_for_as_long_as_it_has_asked(receiver, retry_after):
+    app = App("memory")
+    hook = {"env": "HOOK"}
+    app._tables["alerts"] = {"webhook": hook, "heartbeat_url": hook, "interval_sec": 0.1}
+    receiver.status = 429
+    receiver.retry_after = retry_after
+
+    @app.task
+    async def export() -> None:
+        raise KeyError
+
+    async with app:
+        export.submit()
+        await asyncio.to_thread(wait_until, lambda: receiver.tried)
+        later = receiver.beats + 5
+        await asyncio.to_thread(wait_until, lambda: receiver.beats >= later)
+    assert len(receiver.tried) == 1

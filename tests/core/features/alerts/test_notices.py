@@ -71,7 +71,7 @@ async def test_a_need_is_told_once_and_resolved_without_a_customers_data():
         shop.order.options(**private).submit(SECRET)
         failed = shop.export.options(**private).submit_many([SECRET] * 3)
         told = ["3 tasks of export failed: KeyError.", "refund needs approval for pay."]
-        assert await shop.told_within(300) == told
+        assert await shop.told_within(300) == ["3 tasks of export failed so far: KeyError.", told[1]]
         assert SECRET not in repr([shop.store.get(key) for key in shop.store.list("alert")])
         assert [*unreadable_records(shop.store)] == []
         approval = shop.notices[1]
@@ -88,10 +88,10 @@ async def test_new_failures_of_a_known_cause_are_told_at_most_once_an_hour():
     shop = Shop(interval_sec=300)
     async with shop.app.workers():
         shop.export.submit("a")
-        assert await shop.told_within(400) == ["1 task of export failed: KeyError."]
+        assert await shop.told_within(400) == ["1 task of export failed so far: KeyError."]
         shop.export.submit("b")
         assert await shop.told_within(3_000) == []
-        assert await shop.told_within(4_500) == ["2 tasks of export failed: KeyError."]
+        assert await shop.told_within(4_500) == ["2 tasks of export failed so far: KeyError."]
 
 
 @virtual
@@ -119,7 +119,7 @@ async def test_a_receiver_that_was_down_misses_nothing_and_one_bad_notice_holds_
         await asyncio.sleep(60)
         shop.refuses = lambda need: need.kind == "approval"
         told = "1 task of export failed: KeyError."
-        assert await shop.told_within(120) == [told, f"Resolved: {told}"]
+        assert await shop.told_within(120) == [told.replace("failed:", "failed so far:"), f"Resolved: {told}"]
         shop.refuses = lambda _need: False
         assert len(await shop.told_within(60)) == len(orders)
         assert "alerts" not in shop.kinds()

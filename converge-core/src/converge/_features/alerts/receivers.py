@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import html
 import json
+import re
+import time
 import urllib.request
+from email.utils import parsedate_to_datetime
 from functools import partial
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -20,12 +23,26 @@ if TYPE_CHECKING:
 
     from converge._features.alerts import Options
     from converge.app._callables import Callee
+    from converge.app._hooks import TaskHooks
     from converge.application.config import Config
     from converge.inspection import Need
     from converge.plugins import Secret
 
 _REQUEST_TIMEOUT_SEC: Final = 10.0
 _SEND_TIMEOUT_SEC: Final = 60.0
+_MAX_WAIT_SEC: Final = 3_600.0
+_READ_BYTES: Final = 4_096
+_MAX_REASON_CHARS: Final = 200
+_MIN_SECRET_CHARS: Final = 6
+
+
+class Refused(ConnectionError):
+    """A server has answered with an error. Its `reason` is a stranger's text, and so is kept out of the log."""
+
+    def __init__(self, status: int, reason: str, wait_sec: float) -> None:
+        super().__init__(f"it has answered with the status {status}")
+        self.reason = reason
+        self.wait_sec = wait_sec
 
 
 class Receiver(NamedTuple):
@@ -48,7 +65,8 @@ def receivers_of(config: Config, options: Options) -> list[Receiver]:
         receivers.append(Receiver("the webhook", digest(options.webhook.reveal()), partial(_post, options.webhook)))
     for program in config.changes_seen if isinstance(config, ProgramConfig) else ():
         for name, function in program._on_need.items():
-            receivers.append(Receiver(f"the function {name}", digest(program._module, name), partial(_call, function)))
+            deliver = partial(_call, function, program._hooks)
+            receivers.append(Receiver(f"the function {name}", digest(program._module, name), deliver))
     return receivers
 
 
@@ -57,7 +75,9 @@ async def request(url: Secret, body: bytes | None = None) -> None:
     await call_in_thread("converge-alerts", _request, url, body)
 
 
-async def _call(function: Callee, notice: Need) -> None:
+async def _call(function: Callee, hooks: TaskHooks, notice: Need) -> None:
+    if hooks.due():
+        await call_in_thread("converge-alerts", hooks.start)
     if function.is_async:
         await call_user_code(function.call, [notice], {})
     else:
@@ -94,9 +114,33 @@ def _request(url: Secret, body: bytes | None) -> None:
     try:
         urllib.request.build_opener(_NoRedirects).open(prepared, timeout=_REQUEST_TIMEOUT_SEC).close()
     except HTTPError as error:
-        error.close()
-        raise ConnectionError(f"it has answered with the status {error.code}") from None
+        with error:
+            raise Refused(error.code, _reason_in(error, url), _seconds_to_wait(error)) from None
     except URLError as error:
         raise ConnectionError(f"it cannot be reached: {error.reason}") from None
     except (OSError, ValueError, HTTPException) as error:
         raise ConnectionError(f"the request has failed: {type(error).__name__}") from None
+
+
+def _reason_in(answer: HTTPError, url: Secret) -> str:
+    """Return the start of a refusal's body as one line, without the parts of the URL that it may repeat."""
+    try:
+        text = answer.read(_READ_BYTES).decode(errors="replace")
+    except (OSError, HTTPException):
+        return ""
+    for part in re.split(r"[/?&=:@]", url.reveal()):
+        if len(part) >= _MIN_SECRET_CHARS:
+            text = text.replace(part, "…")
+    words = "".join(character if character.isprintable() else " " for character in text).split()
+    return " ".join(words)[:_MAX_REASON_CHARS]
+
+
+def _seconds_to_wait(answer: HTTPError) -> float:
+    """Return what `Retry-After` asks for, in seconds or as a date; 0 without a valid one."""
+    text = answer.headers.get("Retry-After", "").strip()
+    try:
+        is_number = re.fullmatch(r"\d+(\.\d+)?", text) is not None
+        seconds = float(text) if is_number else parsedate_to_datetime(text).timestamp() - time.time()
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(seconds, 0.0), _MAX_WAIT_SEC)

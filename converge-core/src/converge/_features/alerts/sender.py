@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from converge._features.alerts.needs import UNSENT
+from converge._features.alerts.receivers import Refused
 from converge._features.alerts.told import Told
 from converge._features.alerts.turn import Turn
 from converge.core._lineage import digest
@@ -48,6 +50,7 @@ class Sender:
         self._turn = Turn(store, receiver.id, options.interval_sec)
         self._view = StoreView(store, history=1, open_limit=_OPEN_LIMIT, snapshot=True)
         self._failures = 0  # in a row
+        self._quiet_until = 0.0  # as the receiver has asked with Retry-After; on the monotonic clock
 
     async def look(self) -> None:
         """Compare the needs with what was told, and send some of the notices that are owed. Store errors propagate."""
@@ -113,7 +116,8 @@ class Sender:
     async def _send_some(self, owed: list[_Stored]) -> None:
         failures = 0
         for stored in owed[:_NOTICES_PER_LOOK]:
-            if failures == _FAILURES_PER_LOOK or not await self._renew_turn():
+            must_pause = failures == _FAILURES_PER_LOOK or time.monotonic() < self._quiet_until
+            if must_pause or not await self._renew_turn():
                 return
             has_arrived = await self._send(stored.told.unsent[0])
             failures += not has_arrived
@@ -121,7 +125,7 @@ class Sender:
 
     async def _send(self, notice: Need) -> bool:
         """Return whether a notice has arrived. A slow receiver must not cost the turn, or it would get it twice."""
-        sending = asyncio.create_task(self._receiver.send(notice))
+        sending = asyncio.create_task(self._receiver.send(_with_so_far(notice)))
         try:
             await asyncio.wait([sending], timeout=self._options.interval_sec)
             while not sending.done():
@@ -131,10 +135,19 @@ class Sender:
             sending.cancel()
         error = sending.exception()
         self._failures = 0 if error is None else self._failures + 1
+        if isinstance(error, Refused):
+            self._quiet_until = time.monotonic() + error.wait_sec
         if error is not None and is_worth_logging(self._failures):
             text = "%s has not taken a notice (%d in a row), and gets it again: %s"
             _log.warning(text, self._receiver.name, self._failures, describe(error))
         return error is None
+
+
+def _with_so_far(notice: Need) -> Need:
+    """Further failures of the same cause are told only after an hour, so the count must not look final."""
+    if notice.kind != "failed" or not notice.is_open:
+        return notice
+    return replace(notice, text=notice.text.replace(" failed: ", " failed so far: ", 1))
 
 
 def _urgency(stored: _Stored) -> tuple[int, bool, float]:

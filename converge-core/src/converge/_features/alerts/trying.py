@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 from uuid import uuid4
 
-from converge._features.alerts.receivers import receivers_of, request
+from converge._features.alerts.receivers import Refused, receivers_of, request
 from converge.application._program import load_target
 from converge.core._user_code import describe
 from converge.inspection import Need
@@ -41,6 +41,8 @@ async def try_alerts(program: str) -> dict[str, str | None]:
     for name, send in tries.items():
         try:
             await send()
+        except Refused as refusal:
+            errors[name] = f"ConnectionError: {refusal}" + (refusal.reason and f": {refusal.reason}")
         except Exception as error:  # noqa: BLE001  # it is the result
             errors[name] = describe(error)
     return errors
