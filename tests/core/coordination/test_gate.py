@@ -106,6 +106,12 @@ def test_a_first_use_neither_waits_for_0_5_nor_shuts_it_out(app, store, feature,
     assert f"{feature} are in use from now on, so Converge 0.4 can no longer use this store" in caplog.messages
 
 
+def test_a_new_store_says_nothing_of_an_older_release(store, caplog):
+    admit_feature(store, "shared notes")
+    assert rollback_ended_by(store) == "shared notes"
+    assert [record for record in caplog.records if record.levelname == "WARNING"] == []
+
+
 def test_work_without_a_gated_feature_leaves_the_format_of_0_4(app, store):
     @app.task
     async def add(a: int, b: int) -> int:
