@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from converge.app import App, Member, NotOpen, TaskFailed, receive, restart, sleep
+from converge.app import App, Member, TaskFailed, receive, restart, sleep
 from converge.coordination.approvals import Approvals
 from converge.core.tools import current_call, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
@@ -163,8 +163,6 @@ def test_what_cannot_work_in_virtual_time_says_why(converge_sandbox):
     with pytest.raises(RuntimeError, match="connections and child processes do not work in virtual time"):
         app.run(asyncio.open_connection(sock=(unused := socket.socket())))
     unused.close()
-    with pytest.raises(NotOpen, match=r"app\.run"):
-        add.submit(1, 2).result()
 
 
 PROJECT = {

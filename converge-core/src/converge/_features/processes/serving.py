@@ -185,6 +185,7 @@ class _Server:
         tool = reference.resolve()
         if isinstance(tool, FunctionTool):
             _ = tool.parameters  # built at first use, which must not count towards the timeout
+            _run_start_hooks(tool.__module__)
         self._tools.append(tool)
         self._keep_imported()
         self._channel.sendall(encode(["loaded"]))
@@ -253,3 +254,13 @@ def _span_of(call: ToolCall) -> AbstractContextManager[None]:
 async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable
     """Wrap any awaitable in a coroutine, which `asyncio.run` requires."""
     return await value
+
+
+def _run_start_hooks(module: str) -> None:
+    """Run `@app.on_process_start` of the apps that the module of a tool defines or imports."""
+    registry = sys.modules.get("converge.application._registry")  # no app exists without it, and it is slow to import
+    if registry is None or module not in sys.modules:
+        return
+    for value in [*vars(sys.modules[module]).values()]:
+        if issubclass(type(value), registry.Program) and value._hooks is not None:
+            value._hooks.start()

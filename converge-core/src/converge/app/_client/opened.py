@@ -55,6 +55,8 @@ class AppStore:
         self._open_store = open_store
         self._runs = runs
         self._store: Store | None = None
+        self.run_until_ended: Callable[[Task, float | None], None] | None = None
+        """Set by the sandbox, which stands in for the workers of other processes. The number is a timeout."""
         self.forget()
 
     def forget(self) -> None:
@@ -98,7 +100,7 @@ class AppStore:
         with self._opening:
             if self.tasks_if_open is None:
                 tasks = TaskManager(store)
-                if isinstance(store, MemoryStore) and not store.shared:
+                if isinstance(store, MemoryStore) and not store.shared and self.run_until_ended is None:
                     self.stranded = StrandedTasks(tasks, has_workers=lambda: bool(self._runs.with_workers))
                 self.tasks_if_open = tasks
             return self.tasks_if_open
@@ -108,13 +110,20 @@ class AppStore:
         """Whether other processes can use the store."""
         return bool(getattr(self.store, "shared", False))
 
+    @property
+    def has_workers_elsewhere(self) -> bool:
+        """Whether a task that is stored here can run although this process has no workers."""
+        return self.is_shared or self.run_until_ended is not None
+
     async def open(self) -> None:
         """Open the store in a thread, if it is not open yet."""
         if self.tasks_if_open is None:
             await call_in_thread("converge-open", lambda: self.tasks)
 
-    def require_ended(self, task: Task) -> Task:
+    def require_ended(self, task: Task, timeout: float | None = None) -> Task:
         """Read a task from a memory store that has no workers. Raises `NotOpen` unless it has ended."""
+        if self.run_until_ended is not None:
+            self.run_until_ended(task, timeout)
         found = self.tasks.get_task(task.id)
         if found is None or not found.state.is_final:
             raise NotOpen(f"nobody works on this task: {NO_WORKERS}")
