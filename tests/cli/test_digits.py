@@ -1,7 +1,9 @@
 """A number of JSON reaches a `Decimal` with all its digits and a float as the nearest one, or is refused by name."""
 
+import asyncio
 import collections
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
@@ -12,7 +14,7 @@ import pytest
 
 from converge._features.http.server import Address, HttpServer
 from converge._features.http.task_api import TaskApi
-from converge.app import App, receive
+from converge.app import App, answer, receive
 from converge.core.plain import parse_json
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
@@ -152,6 +154,28 @@ async def test_digits_come_through_arguments_files_http_and_events(converge, app
         assert converge("event", asked[0], "line", line).code == 0
         assert await call(server.url, f"POST /tasks/{asked[1]}/events/line", line) == (202, {})
         assert [await result(app, each) for each in asked] == [repr(Line(Decimal(LONG), 1.1))] * 2
+
+
+async def test_ask_reads_the_numbers_and_dates_of_a_file_as_submit_does(converge, app, tmp_path):
+    def book(nights: int, price: Decimal, day: date) -> str:
+        return f"{nights!r} {price} {day}"
+
+    @app.workflow
+    async def trip() -> None:
+        while True:
+            await answer("book", book)
+
+    async def ask(task_id, day):
+        (tmp_path / "a.json").write_text(f'{{"Nights": "3", "price": {LONG}, "day": "{day}"}}')
+        return await asyncio.to_thread(converge, "ask", task_id, "book", "@a.json")
+
+    async with app.workers():
+        handle = await trip.submit().stored()
+        await handle.ask("book", 1, Decimal(1), date(2026, 1, 1))
+        assert (await ask(handle.id, "24.03.2026")).out == f'"3 {LONG} 2026-03-24"\n'
+        ambiguous = await ask(handle.id, "01/02/2026")
+    assert ambiguous.code == 1
+    assert "dates as 2026-03-24" in ambiguous.err
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ from converge.cli._options import audit, chosen_store, complete_id, full_id, jso
 from converge.cli._output import EXIT_TIMED_OUT, fail
 from converge.coordination.task_io import ask_task, workflow_state
 from converge.coordination.task_manager import TaskManager
-from converge.core.plain import to_json
+from converge.core.plain import Plain, to_json
+from converge.inspection import TaskSubmitter
 
 _task_id = click.argument("task_id", metavar="ID", shell_complete=complete_id)
 
@@ -45,6 +46,9 @@ def ask(task_id: str, name: str, arguments: str, key: str | None, wait: float, s
     given = json_value(arguments, "arguments", """write '["Rome"]' or '{"city": "Rome"}'.""", exact=True)
     with open_store(chosen_store(store)) as opened, closing(TaskManager(opened)) as manager:
         task_id = full_id(manager, task_id)
+        is_file = arguments == "-" or arguments.startswith("@")
+        if is_file and isinstance(given, dict):
+            given = _read_as_submit_does(given, manager, task_id, name)
         audit(opened, "ask", f"{task_id} {name}")  # first, as a question can take effect after this command has ended
         try:
             reply = asyncio.run(ask_task(manager, task_id, name, given, key=key, timeout=wait))
@@ -55,3 +59,15 @@ def ask(task_id: str, name: str, arguments: str, key: str | None, wait: float, s
     if reply["status"] != "answered":
         fail(reply["value"])
     click.echo(json.dumps(to_json(reply["value"])))
+
+
+def _read_as_submit_does(given: dict[str, Plain], manager: TaskManager, task_id: str, name: str) -> dict[str, Plain]:
+    """Return the arguments from a file, with numbers and dates in the form that their parameters take."""
+    from converge.cli._cleaning import ReadOptions, RowCleaner  # the other commands do not need it
+
+    parameters, choices = TaskSubmitter(manager)._types_of_question(task_id, name)
+    no_options = ReadOptions({}, {}, None, None, (), (), None)
+    try:
+        return RowCleaner(None if "**" in parameters else parameters, choices, no_options).json(given)
+    except (TypeError, ValueError) as error:
+        fail(f"{error}. `ask` has no options for that, so write numbers as 1234.5, and dates as 2026-03-24")

@@ -66,6 +66,7 @@ def answer(
     typed = TypedFunction(function)
     seconds = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}")
     wait = journal._replay.identify(Request("event", event_for(name)))
+    journal._replay.describe_if_new(wait, lambda: {"parameters": typed.describe()})  # for `converge ask`
     return _answer(journal, wait, name, typed, seconds)
 
 

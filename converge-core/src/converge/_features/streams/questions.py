@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
 from uuid import uuid4
 
 from converge._features.streams.events import MAX_NAME_LENGTH, check_event, store_event
+from converge.coordination._journal import read_calls
 from converge.coordination.errors import InvalidTransition
 from converge.core._digits import split_digits
 from converge.core._exact_form import plain_part, refuse_exact
@@ -120,6 +121,16 @@ async def ask(tasks: TaskManager, task_id: str, name: str, question: Question, s
                 f"reply, ask again with the key {key!r}; `converge why {task_id}` says what the task waits for"
             )
         pause = min(1.5 * pause, _MAX_POLL_SEC)
+
+
+def parameters_of_question(tasks: TaskManager, task_id: str, name: str) -> dict[str, Plain] | None:
+    """Return the shapes of the parameters that the latest wait for a question has recorded, if any. Blocks."""
+    task, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))
+    calls = read_calls(tasks.store, journal_id(task.id, task.constraints))
+    for entry in reversed(calls.values()):
+        if entry.get("name") == event_for(name):
+            return cast("dict[str, Plain] | None", entry.get("parameters"))
+    return None
 
 
 def store_reply(store: VersionedStore, journal: str, name: str, key: str, reply: Reply) -> None:

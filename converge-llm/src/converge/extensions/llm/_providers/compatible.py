@@ -83,11 +83,14 @@ class GeminiProvider(_CompatibleProvider):
         arguments = super()._arguments(request, stream=stream)
         for message in arguments.get("messages", ()):
             if isinstance(message.get("content"), list):
-                message["content"] = [
-                    {"type": "image_url", "image_url": {"url": part["file"]["file_data"]}} if "file" in part else part
-                    for part in message["content"]
-                ]
+                message["content"] = [*map(_file_as_image, message["content"])]
         return arguments
+
+
+def _file_as_image(part: dict[str, Any]) -> dict[str, Any]:
+    if "file" not in part:
+        return part
+    return {"type": "image_url", "image_url": {"url": part["file"]["file_data"]}}
 
 
 class OpenRouterProvider(_CompatibleProvider):
