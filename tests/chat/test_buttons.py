@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from converge._features.durable.writer import JournalWriter
+from converge._features.durable.journal_writer import JournalWriter
 from converge.app import GiveUp, Worker
 from converge.chat import _thread_list, chat_api
-from converge.coordination._tasks.sealing import JournalSeals
+from converge.coordination._tasks.journal_seals import JournalSeals
 from converge.coordination.task_io import SessionNotes
 from converge.core.errors import StoreUnavailable
 from converge.extensions.llm._agent.memory import Talk

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from converge.cli._copying import Copied, copy
 from converge.cli._errors import DestinationNotEmpty, SourceTooBusy
+from converge.cli._store_copy import Copied, copy
 from converge.core.errors import StoreCorruption, StoreError
 from converge.core.plain import Plain, pack
 from converge.core.store import Change, versioned

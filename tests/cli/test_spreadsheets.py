@@ -15,7 +15,7 @@ from uuid import UUID
 import pytest
 
 from converge.app import App, GiveUp
-from converge.cli._cleaning import ReadOptions, RowCleaner
+from converge.cli._row_cleaner import ReadOptions, RowCleaner
 from converge.cli._rows import RowReader
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from converge.app import App, GiveUp, emit
-from converge.guests import _connection, _gateway, _records, _requests, _serving, _stand_in, _watch
+from converge.guests import _connection, _gateway, _gateway_process, _records, _requests, _stand_in, _watch
 from converge.guests._records import GUEST, Guest, Records
 from converge.inspection import StoreView
 
@@ -20,7 +20,7 @@ on_both_stores = pytest.mark.parametrize(
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
     monkeypatch.setattr(_watch, "_QUIET_SEC", 0.02)
-    monkeypatch.setattr(_serving, "_LOOK_SEC", 0.02)
+    monkeypatch.setattr(_gateway_process, "_LOOK_SEC", 0.02)
     monkeypatch.setattr(_stand_in, "_LOOK_SEC", 0.1)
     monkeypatch.setattr(_stand_in, "_STICKY_SEC", 0.3)
     monkeypatch.setattr(_records, "_OUTAGE_SEC", 0.05)

@@ -10,7 +10,7 @@ import httpx2
 
 from converge.application.config import Config
 from converge.core.identity import Identity
-from converge.guests import _invitations, _serving
+from converge.guests import _gateway_process, _invitations
 from converge.guests._connection import Connection, Invitation
 from converge.guests._jobs import Jobs
 from converge.guests._messages import Answer, Ask, Join, Poll
@@ -54,7 +54,7 @@ class Host:
         is_new = number == len(self.urls)
         address = Address.parse("0" if is_new else self.urls[number].rpartition(":")[2])
         store = stack.enter_context(self.open_store())
-        serving = _serving.serve(self.config, store, address, url=None, key_file=self.key_file)
+        serving = _gateway_process.serve(self.config, store, address, url=None, key_file=self.key_file)
         url, self.id = await stack.enter_async_context(serving)
         self.urls += [url] if is_new else []
 

@@ -174,7 +174,7 @@ async def test_claims_and_results_wait_for_their_approvals(open_store, tmp_path)
 
 
 async def test_a_function_of_the_invitation_keeps_its_pauses_and_limits(host, monkeypatch):
-    monkeypatch.setattr("converge.guests._serving._DEPLOY_SEC", 0.05)
+    monkeypatch.setattr("converge.guests._gateway_process._DEPLOY_SEC", 0.05)
     app, lab, invitation = App(host.store), Lab(), host.invite("lab", does=["slow"])
 
     @app.task(limits=[Limit(running=3)], concurrency=1)

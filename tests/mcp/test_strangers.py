@@ -28,7 +28,7 @@ from converge.extensions.mcp import MCPServerUnavailable, MCPToolError, MCPTools
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import _client_tasks
-from converge.mcp_server import TaskTools, _http, _serving, _task_tools, server_of
+from converge.mcp_server import TaskTools, _http, _registry_server, _task_tools, server_of
 from converge.observability.http import read_tokens
 from tests.mcp.conftest import Fake, eventually
 from tests.websocket.test_hub import write_certificate
@@ -146,7 +146,7 @@ async def test_a_client_uses_up_only_its_own_share(
 
 
 async def test_running_calls_are_limited_for_each_client(monkeypatch):
-    monkeypatch.setattr(_serving, "MAX_CALLS", 1)
+    monkeypatch.setattr(_registry_server, "MAX_CALLS", 1)
     began, end = asyncio.Event(), asyncio.Event()
 
     @as_tool(isolation="inline")
@@ -164,7 +164,7 @@ async def test_running_calls_are_limited_for_each_client(monkeypatch):
 
 
 async def test_without_tokens_waits_keep_nobody_out(monkeypatch):
-    monkeypatch.setattr(_serving, "MAX_CALLS", 2)
+    monkeypatch.setattr(_registry_server, "MAX_CALLS", 2)
     monkeypatch.setattr(_task_tools, "_MAX_WAITS", 3)
     async with serving(tokens=None) as served:
         task_id = (await served.call("any", "submit_task", objective="x"))["task_id"]

@@ -12,7 +12,7 @@ import pytest
 
 from converge.core.errors import StoreError
 from converge.extensions.storage.sqlite import SQLiteOptions, SQLiteStore, StoreFileError, StoreFormatError
-from converge.extensions.storage.sqlite._opening import require_sound_wal
+from converge.extensions.storage.sqlite._database_files import require_sound_wal
 
 
 def test_opening_makes_the_folders_and_files_that_only_the_owner_may_read(tmp_path: Path) -> None:

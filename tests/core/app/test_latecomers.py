@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from converge.app import App, Member, Worker, current_call
-from converge.application import _updating
+from converge.application import _updater
 from converge.coordination.pool_manager import PoolManager
 from converge.core.decisions import Vote
 from converge.extensions.storage.sqlite import SQLiteStore
@@ -192,7 +192,7 @@ async def test_one_that_cannot_start_is_named_and_the_others_go_on(app, caplog):
 
 
 async def test_a_start_that_waits_for_a_vote_does_not_hold_it_up(monkeypatch):
-    monkeypatch.setattr(_updating, "_TURN_SEC", 0.05)
+    monkeypatch.setattr(_updater, "_TURN_SEC", 0.05)
     app, seen = App(), asyncio.Queue()
     board = app.pool("board", governance="democratic")
     board.add(app.add("ann", Customer))
@@ -240,7 +240,7 @@ async def test_a_latecomer_finishes_its_task_and_stops_with_the_run(tmp_path, sh
 
 
 async def test_a_second_copy_of_a_late_member_stands_by(tmp_path, shared, monkeypatch):
-    monkeypatch.setattr(_updating, "_STANDBY_SEC", 0.01)
+    monkeypatch.setattr(_updater, "_STANDBY_SEC", 0.01)
     old, new = app_in(tmp_path, shared), app_in(tmp_path, shared)
     async with new.workers(), AsyncExitStack() as first:
         await first.enter_async_context(old.workers())

@@ -7,7 +7,7 @@ import pytest
 
 from converge.app import App, TaskFailed, Worker, current_journal, receive, sleep
 from converge.coordination._tasks.if_busy import IfBusy
-from converge.coordination._tasks.turns import places_around
+from converge.coordination._tasks.session_queue import places_around
 from converge.core._store.task_layout import TURN
 from converge.core.task import TaskState
 from converge.inspection import TaskSubmitter

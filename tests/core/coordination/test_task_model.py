@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from converge.coordination._tasks.claims import ClaimBook
-from converge.coordination._tasks.heads import LaneHeads
+from converge.coordination._tasks.lane_heads import LaneHeads
 from converge.coordination._tasks.mirror import TaskMirror
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.store import TaskStore

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 from converge.coordination._tasks.ready import HOLD_SEC
 from converge.core.task import Task, TaskState
-from converge.runtime._work.lending import Lending
 from converge.runtime._work.offered import Supply
 from converge.runtime._work.process_share import ProcessShare, Sharer
+from converge.runtime._work.slot_loans import Lending
 
 
 def offer(deaths=0):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from converge.extensions.llm import ChatMessage, Reply, ScriptedProvider
-from converge.extensions.llm._providers.blocking import blocking_loop, iterate, wait_for
+from converge.extensions.llm._providers.blocking_chat import blocking_loop, iterate, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence

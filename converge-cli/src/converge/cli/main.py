@@ -55,7 +55,7 @@ _MODULES = {
     **dict.fromkeys(("cancel", "event", "forget", "release", "retry", "submit"), "tasks"),
     **dict.fromkeys(("agents", "task", "tasks", "top", "why"), "status"),
     **dict.fromkeys(("limit", "pause", "resume"), "controls"),
-    **dict.fromkeys(("ask", "state"), "talking"),
+    **dict.fromkeys(("ask", "state"), "queries"),
 }
 """The module of each command that has no module of its own."""
 _ADDED_LATER = (

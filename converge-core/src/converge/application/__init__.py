@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from converge._features.supervisor.launch import RunCallbacks, run
     from converge.application._builder import RuntimeBuilder
     from converge.application._import_app import import_app
-    from converge.application._importing import import_object
     from converge.application._keys import reserve_identity
     from converge.application._project import find_config
     from converge.application._services import RunContext
     from converge.application._store_names import NamedStore, named_store
+    from converge.application._user_imports import import_object
 
 __all__ = [
     "NamedStore",
@@ -39,7 +39,7 @@ if not TYPE_CHECKING:  # a program that only submits tasks does not load the run
             "RuntimeBuilder": "converge.application._builder",
             "find_config": "converge.application._project",
             "import_app": "converge.application._import_app",
-            "import_object": "converge.application._importing",
+            "import_object": "converge.application._user_imports",
             "named_store": "converge.application._store_names",
             "reserve_identity": "converge.application._keys",
             "run": "converge._features.supervisor.launch",

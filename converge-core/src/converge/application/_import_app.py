@@ -1,13 +1,13 @@
 """`import_app`, for the authors of commands.
 
-It is not in `_importing.py`: the layers above import that file, so naming `App` there would close an import cycle.
+It is not in `_user_imports.py`: the layers above import that file, so naming `App` there would close an import cycle.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from converge.application._importing import import_programs
+from converge.application._user_imports import import_programs
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -123,9 +123,9 @@ def calls_of_task(store: VersionedStore, task: TaskRecord) -> dict[str, Any]:
 def marked_calls(store: VersionedStore, marks: dict[str, Entry]) -> dict[str, Any]:
     """Return each `MarkedCall` by its id, in order. Those of specialists count, whose handoff has not lasted."""
     calls = {}
-    for slot, mark in marks.items():
-        if slot.startswith(CALL_MARK):
-            calls[slot.removeprefix(CALL_MARK)] = mark["call"]
-        elif slot.startswith(HANDOFF_MARK):
-            calls |= marked_calls(store, read_marks(store, slot.removeprefix(HANDOFF_MARK)))
+    for entry_key, mark in marks.items():
+        if entry_key.startswith(CALL_MARK):
+            calls[entry_key.removeprefix(CALL_MARK)] = mark["call"]
+        elif entry_key.startswith(HANDOFF_MARK):
+            calls |= marked_calls(store, read_marks(store, entry_key.removeprefix(HANDOFF_MARK)))
     return calls

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from converge.core._reading import decode_argument, parse_toml, read_lines, read_text
+from converge.core._text_input import decode_argument, parse_toml, read_lines, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

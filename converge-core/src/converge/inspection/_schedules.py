@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
-from converge._features.schedules.listing import stored_pages
+from converge._features.schedules.reader import stored_pages
 from converge._features.schedules.record import GRANT_ENDS_FIRST, Found, ScheduleRecord, schedule_key
 from converge._features.schedules.runs import BATCH_SIZE, as_pause_reason, submit_runs
 from converge.coordination._grants import ending_of, endings_of
@@ -25,7 +25,7 @@ from converge.core.store import Write
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from converge._features.schedules.listing import Listed
+    from converge._features.schedules.reader import Listed
     from converge.coordination.task_manager import TaskManager
 
 __all__ = ["FEATURE", "ScheduleRecord", "ScheduleSummary", "StoredSchedules"]

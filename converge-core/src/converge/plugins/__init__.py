@@ -21,8 +21,8 @@ from converge.plugins._manager import PluginManager, default_manager
 from converge.plugins._options import Secret, plugin_field
 
 if TYPE_CHECKING:
-    from converge.plugins._checking import CheckResult
     from converge.plugins._hooks import hookimpl, hookspec
+    from converge.plugins._import_check import CheckResult
 
 __all__ = [
     "KINDS",
@@ -54,7 +54,7 @@ def __getattr__(name: str) -> object:
 
         return getattr(_hooks, name)
     if name == "CheckResult":
-        from converge.plugins._checking import CheckResult
+        from converge.plugins._import_check import CheckResult
 
         return CheckResult
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

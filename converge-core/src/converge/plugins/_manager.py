@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Self
 
 import attrs
 
-from converge.plugins._building import check_options, options_of, prepare, read_table
+from converge.plugins._builder import check_options, options_of, prepare, read_table
 from converge.plugins._errors import PluginAmbiguous, PluginError, PluginOptionsError, PluginUnknown, join_place
 from converge.plugins._installed import (
     KINDS,
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Mapping
     from types import TracebackType
 
-    from converge.plugins._checking import CheckResult
     from converge.plugins._hooks import Hooks
+    from converge.plugins._import_check import CheckResult
 
 
 class Override:
@@ -212,7 +212,7 @@ class PluginManager:
         `timeout` is in seconds; a process that takes longer is killed with its children, and so are those that run
         when the generator is closed. Nothing is imported into this process.
         """
-        from converge.plugins._checking import check_plugins
+        from converge.plugins._import_check import check_plugins
 
         return check_plugins(self.list(kind), timeout)
 

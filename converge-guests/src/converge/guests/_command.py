@@ -134,7 +134,7 @@ def guests() -> None:
 def serve(address: Address, behind_proxy: bool, url: str | None, key_file: Path | None, store: str | None) -> None:
     """Run a gateway, with /health and /ready. Any number may run on one store."""
     from converge.application.config import Config, load_config
-    from converge.guests import _serving
+    from converge.guests import _gateway_process
     from converge.guests._connection import check_url
 
     if not address.is_local and not behind_proxy:
@@ -150,7 +150,10 @@ def serve(address: Address, behind_proxy: bool, url: str | None, key_file: Path 
     configure_logging(config.log.level, json=config.log.format == "json", file=log_file)
 
     async def main(opened: Store) -> None:
-        async with _serving.serve(config, opened, address, url=url, key_file=_host_key(named, key_file)) as (at, host):
+        async with _gateway_process.serve(config, opened, address, url=url, key_file=_host_key(named, key_file)) as (
+            at,
+            host,
+        ):
             click.echo(f"Serving guests on {at}. The host's id is {host}")
             await asyncio.Future()
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import converge.core as _old_modules  # noqa: F401  # makes old module paths importable
 
 if TYPE_CHECKING:
-    from converge.mcp_server._serving import server_of
+    from converge.mcp_server._registry_server import server_of
     from converge.mcp_server._task_tools import TaskTools
 
 __all__ = ["TaskTools", "server_of"]

@@ -13,8 +13,8 @@ from pydantic import ValidationError
 from converge.core.errors import ToolParameterError
 from converge.core.tools import current_call
 from converge.extensions.llm import result_validator
+from converge.openai_agents._agent_parts import inner_agent, target_of
 from converge.openai_agents._model import parse_arguments
-from converge.openai_agents._reading import inner_agent, target_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

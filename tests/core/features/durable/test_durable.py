@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 
-from converge._features.durable import identity
+from converge._features.durable import call_identity
 from converge.app import App, GiveUp, Member, NotStored, TaskFailed, Worker, current_journal, receive, sleep
 from converge.coordination._journal import JournalLog, read_calls
 from converge.coordination.approvals import Approvals
@@ -493,7 +493,7 @@ async def test_equal_tool_calls_of_a_worker_run_once_each_under_keys_of_their_ow
 
 @virtual
 async def test_limits_of_the_journal_and_misuse_are_refused(app, pay, monkeypatch):
-    monkeypatch.setattr(identity, "MAX_CALLS", 3)
+    monkeypatch.setattr(call_identity, "MAX_CALLS", 3)
 
     @app.step
     async def huge() -> bytes:

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from converge._features.durable.identity import Calls
+from converge._features.durable.call_identity import Calls
 from converge.app._options import with_options
 from converge.coordination._journal import read_calls
 from converge.core._lineage import journal_id

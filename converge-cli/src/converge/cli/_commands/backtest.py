@@ -18,7 +18,7 @@ from converge.cli._backtest_report import Report
 from converge.cli._env_file import env_file_option
 from converge.cli._options import json_option, store_option
 from converge.cli._output import EXIT_INTERRUPTED, console, fail
-from converge.cli._selecting import parsed_by, selector_options
+from converge.cli._selector import parsed_by, selector_options
 
 if TYPE_CHECKING:
     from converge.inspection import Selector

@@ -1,9 +1,9 @@
 """`[alerts]`: telling people of each need, and of its end.
 
 - `receivers` are the webhook of the table and the functions of `App.on_need`.
-- `service` runs in each worker process, and `turn` chooses the one that acts.
-- `told` decides which notices a receiver is owed, and `sender` stores and sends them.
-- `needs` has the needs that follow from the table, and `trying` is `converge alerts test`.
+- `service` runs in each worker process, and `lease` chooses the one that acts.
+- `state` decides which notices a receiver is owed, and `sender` stores and sends them.
+- `needs` has the needs that follow from the table, and `trial_notice` is `converge alerts test`.
 
 A notice is no task: it has to arrive when the queue is paused or stuck. Hooks: records, a service, needs.
 """
@@ -76,8 +76,8 @@ def _needs(view: StoreView) -> Iterable[Need]:
 
 feature = Feature(
     records=[
-        RecordKind("alert:", "converge._features.alerts.told:Told"),
-        RecordKind("alert-turn:", "converge._features.alerts.turn:TurnRecord"),
+        RecordKind("alert:", "converge._features.alerts.delivery_state:DeliveryState"),
+        RecordKind("alert-turn:", "converge._features.alerts.leader_lease:LeaseRecord"),
     ],
     service=_serve,
     options=Options,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from converge._features.alerts.turn import TURN, TurnRecord
+from converge._features.alerts.leader_lease import TURN, LeaseRecord
 from converge.core._store.updates import scan
 from converge.inspection._costs import costliest_open_task
 from converge.inspection._need import Need, page, safe_name
@@ -23,13 +23,13 @@ _OUTLASTS_TURN_SEC: Final = 600.0  # so that a restart resolves nothing, and a s
 def own_needs(view: StoreView) -> Iterator[Need]:
     """Yield the agents that spend too much, and the receivers that fail."""
     for key, stored in scan(view.store, TURN):
-        turn = TurnRecord.of(stored)
-        if view.now > turn.until + _OUTLASTS_TURN_SEC:
+        lease = LeaseRecord.of(stored)
+        if view.now > lease.until + _OUTLASTS_TURN_SEC:
             continue
-        if turn.money_per_hour is not None:
-            yield from _spending(view, turn.money_per_hour)
-        if turn.failing is not None:
-            text = f"Notices do not reach {turn.failing}; `converge alerts test` says why."
+        if lease.money_per_hour is not None:
+            yield from _spending(view, lease.money_per_hour)
+        if lease.failing is not None:
+            text = f"Notices do not reach {lease.failing}; `converge alerts test` says why."
             yield Need(kind=UNSENT, id=key.removeprefix(TURN), text=text)
 
 

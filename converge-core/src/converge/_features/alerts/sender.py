@@ -8,10 +8,10 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from converge._features.alerts.delivery_state import DeliveryState
+from converge._features.alerts.leader_lease import LeaderLease
 from converge._features.alerts.needs import UNSENT
 from converge._features.alerts.receivers import Refused
-from converge._features.alerts.told import Told
-from converge._features.alerts.turn import Turn
 from converge.core._lineage import digest
 from converge.core._store.updates import read_some
 from converge.core._user_code import call_in_thread, describe, is_worth_logging
@@ -35,7 +35,7 @@ _log = logging.getLogger("converge.alerts")
 
 class _Stored(NamedTuple):
     key: str
-    told: Told
+    state: DeliveryState
     version: int
 
 
@@ -47,7 +47,7 @@ class Sender:
         self._receiver = receiver
         self._options = options
         self._prefix = f"alert:{receiver.id}:"
-        self._turn = Turn(store, receiver.id, options.interval_sec)
+        self._lease = LeaderLease(store, receiver.id, options.interval_sec)
         self._view = StoreView(store, history=1, open_limit=_OPEN_LIMIT, snapshot=True)
         self._failures = 0  # in a row
         self._quiet_until = 0.0  # as the receiver has asked with Retry-After; on the monotonic clock
@@ -66,7 +66,7 @@ class Sender:
 
     async def _renew_turn(self) -> bool:
         failing = self._receiver.name if self._failures else None
-        return await call_in_thread(_THREAD, lambda: self._turn.take(failing=failing))
+        return await call_in_thread(_THREAD, lambda: self._lease.take(failing=failing))
 
     # -- deciding
 
@@ -79,14 +79,16 @@ class Sender:
         needs = {key: need for key, need in needs.items() if need.kind != UNSENT}
         owed = []
         for key in dict.fromkeys([*needs, *records]):
-            stored = records.get(key) or _Stored(key, Told(), 0)
-            told = stored.told.after_look(needs.get(key), now, self._options.settle_sec)
-            is_stale = told.seen_at is None and now > told.decided_at + _GIVE_UP_SEC
-            if is_stale and told.unsent:
-                _log.error("%s was never told of this need, now resolved: %s", self._receiver.name, told.unsent[0].text)
-                told = replace(told, unsent=())
-            stored = self._save(stored, told)
-            if told.unsent:
+            stored = records.get(key) or _Stored(key, DeliveryState(), 0)
+            state = stored.state.after_look(needs.get(key), now, self._options.settle_sec)
+            is_stale = state.seen_at is None and now > state.decided_at + _GIVE_UP_SEC
+            if is_stale and state.unsent:
+                _log.error(
+                    "%s was never told of this need, now resolved: %s", self._receiver.name, state.unsent[0].text
+                )
+                state = replace(state, unsent=())
+            stored = self._save(stored, state)
+            if state.unsent:
                 owed.append(stored)
         return sorted(owed, key=_urgency)
 
@@ -97,19 +99,19 @@ class Sender:
         records = {}
         for key, value, version in read_some(self._store, self._store.list(self._prefix)):
             try:
-                records[key] = _Stored(key, Told.of(value), version)
+                records[key] = _Stored(key, DeliveryState.of(value), version)
             except ValueError as error:
                 _log.warning("deleting the damaged record %s, so its notice may repeat: %s", key, error)
                 self._store.delete(key)
         return records
 
-    def _save(self, stored: _Stored, told: Told) -> _Stored:
+    def _save(self, stored: _Stored, state: DeliveryState) -> _Stored:
         version = stored.version
-        if told.is_over:
+        if state.is_over:
             self._store.delete_unchanged({stored.key: version})
-        elif told != stored.told:
-            version = self._store.compare_and_set(stored.key, told.to_plain(), version)
-        return _Stored(stored.key, told, version)
+        elif state != stored.state:
+            version = self._store.compare_and_set(stored.key, state.to_plain(), version)
+        return _Stored(stored.key, state, version)
 
     # -- sending
 
@@ -119,9 +121,9 @@ class Sender:
             must_pause = failures == _FAILURES_PER_LOOK or time.monotonic() < self._quiet_until
             if must_pause or not await self._renew_turn():
                 return
-            has_arrived = await self._send(stored.told.unsent[0])
+            has_arrived = await self._send(stored.state.unsent[0])
             failures += not has_arrived
-            await call_in_thread(_THREAD, self._save, stored, stored.told.after_sending(has_arrived=has_arrived))
+            await call_in_thread(_THREAD, self._save, stored, stored.state.after_sending(has_arrived=has_arrived))
 
     async def _send(self, notice: Need) -> bool:
         """Return whether a notice has arrived. A slow receiver must not cost the turn, or it would get it twice."""
@@ -152,5 +154,5 @@ def _with_so_far(notice: Need) -> Need:
 
 def _urgency(stored: _Stored) -> tuple[int, bool, float]:
     """Neither a notice that always fails nor a flood of approvals holds up the others."""
-    told = stored.told
-    return told.failures, told.unsent[0].kind == "approval", told.decided_at
+    state = stored.state
+    return state.failures, state.unsent[0].kind == "approval", state.decided_at

@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+from converge._features.alerts.leader_lease import LeaderLease
 from converge._features.alerts.receivers import receivers_of, request
 from converge._features.alerts.sender import Sender
-from converge._features.alerts.turn import Turn
 from converge.core._lineage import digest
 from converge.core._user_code import call_in_thread
 from converge.core.store import versioned
@@ -31,10 +31,10 @@ async def serve(run: RunContext, options: Options) -> AsyncIterator[None]:
     interval = options.interval_sec
     receivers = receivers_of(run._config, options)
     if options.money_per_hour is not None:
-        run.every(interval, partial(Turn(store, "limit", interval).take, money_per_hour=options.money_per_hour))
+        run.every(interval, partial(LeaderLease(store, "limit", interval).take, money_per_hour=options.money_per_hour))
     if options.heartbeat_url is not None:
-        turn = Turn(store, digest("heartbeat", options.heartbeat_url.reveal()), interval)
-        run.every(interval, partial(_beat, turn, options.heartbeat_url))
+        lease = LeaderLease(store, digest("heartbeat", options.heartbeat_url.reveal()), interval)
+        run.every(interval, partial(_beat, lease, options.heartbeat_url))
     elif not receivers and options.money_per_hour is None:
         _log.warning("[alerts] sends nothing from this run; give it a webhook, or write a function with @app.on_need")
     for receiver in receivers:
@@ -42,9 +42,9 @@ async def serve(run: RunContext, options: Options) -> AsyncIterator[None]:
     yield
 
 
-async def _beat(turn: Turn, url: Secret) -> None:
+async def _beat(lease: LeaderLease, url: Secret) -> None:
     """Taking the turn is a write, so the heartbeat also stops when the store is down."""
-    if not await call_in_thread("converge-alerts", turn.take):
+    if not await call_in_thread("converge-alerts", lease.take):
         return
     try:
         await request(url)

@@ -8,7 +8,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.app._client import _clients
-from converge.app._replaying import current_replay
+from converge.app._current_replay import current_replay
 from converge.application._registry import RUN_VARIABLE
 
 if TYPE_CHECKING:

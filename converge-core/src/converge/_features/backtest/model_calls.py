@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from converge._features.backtest.past import PastRequest
     from converge._features.backtest.trial import Totals, Trial
-    from converge._features.durable.identity import Call
+    from converge._features.durable.call_identity import Call
     from converge.coordination._journal import Entry
 
 
@@ -34,7 +34,7 @@ class ModelCalls:
     ) -> None:
         self.has_sent = False
         self._left = [*past]
-        self._by_slot = {request.slot: request.outcome for request in past}
+        self._by_entry_key = {request.entry_key: request.outcome for request in past}
         self._trial = trial
         self._totals = totals
         self._limit = limit
@@ -43,7 +43,7 @@ class ModelCalls:
     async def answer(self, call: Call, perform: Callable[[], Awaitable[Entry]]) -> Entry | None:
         """Return the outcome of a model step. None if the same request had got no reply, which has ended the task."""
         if self._trial.mode is Mode.REBUILD:
-            return self._by_slot.get(call.slot)
+            return self._by_entry_key.get(call.entry_key)
         try:
             async with self._limit:
                 outcome = await perform()
@@ -63,7 +63,7 @@ class ModelCalls:
     def reuse_reply(self, call: Call, request_digest: str) -> None:
         """Within `perform`, leave the step if its request is not to be sent."""
         if self._trial.mode is Mode.LIST_NAMES:
-            raise _NotSent(self._by_slot.get(call.slot))
+            raise _NotSent(self._by_entry_key.get(call.entry_key))
         unchanged = next((request for request in self._left if request.digest == request_digest), None)
         if unchanged is not None and not self._resends:
             self._left.remove(unchanged)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from attrs import Factory, define
 
 from converge._features.backtest.call_texts import describe_call, describe_subtask
-from converge._features.durable.identity import Request, digest_in, identity_of
+from converge._features.durable.call_identity import Request, digest_in, identity_of
 from converge.coordination._journal import MARK, Entry, JournalLog
 from converge.coordination._unfinished_turns import TURN_MARK
 from converge.core._hidden import HiddenValues
@@ -70,7 +70,7 @@ class PastCall:
 class PastRequest(NamedTuple):
     """One model call. `outcome` is None if the task ended because no reply came."""
 
-    slot: str
+    entry_key: str
     digest: str | None
     outcome: Entry | None
 
@@ -79,7 +79,7 @@ class PastTimer(NamedTuple):
     """A timeout or an `asyncio.sleep` of the body that has fired."""
 
     seen: list[float]
-    slot: str
+    entry_key: str
     is_sleep: bool
 
 
@@ -99,7 +99,7 @@ class PastTask:
     calls: list[PastCall] = Factory(list)
     requests: list[PastRequest] = Factory(list)
     bookkeeping: dict[str, Entry] = Factory(dict)
-    """The outcomes by slot. That of the journal's last call is left out: it may say that this try has given up."""
+    """The outcomes by entry key. That of the journal's last call is left out: it may say that this try has given up."""
 
     def family(self) -> Iterator[PastTask]:
         """Yield this task, and the subtasks at any depth that can be rerun."""
@@ -151,8 +151,8 @@ class PastReader:
         past.is_workflow = MARK + "workflow" in log.marks
         hidden = self.hidden_in([task])
         asked: list[dict[str, Any]] = []  # the calls in the replies of its models
-        last_slot = next(reversed(log.calls), None)
-        for slot, entry in log.calls.items():
+        last_entry_key = next(reversed(log.calls), None)
+        for entry_key, entry in log.calls.items():
             outcome = _outcome_in(entry)
             purpose = entry.get("purpose")
             was_never_approved = entry.get("asks") and outcome is None and not entry.get("cancelled")
@@ -160,20 +160,20 @@ class PastReader:
             if entry.get("undone") or was_never_approved:
                 continue
             if purpose == "model":
-                past.requests.append(PastRequest(slot, entry.get("request"), outcome))
+                past.requests.append(PastRequest(entry_key, entry.get("request"), outcome))
                 asked += _calls_in_reply(entry.get("result"))
             elif purpose != "bookkeeping":
-                past.calls.append(self._call_of(slot, entry, asked, hidden))
-            elif outcome is not None and slot != last_slot:
-                past.bookkeeping[slot] = outcome
+                past.calls.append(self._call_of(entry_key, entry, asked, hidden))
+            elif outcome is not None and entry_key != last_entry_key:
+                past.bookkeeping[entry_key] = outcome
         return past
 
-    def _call_of(self, slot: str, entry: Entry, asked: list[dict[str, Any]], hidden: HiddenValues) -> PastCall:
+    def _call_of(self, entry_key: str, entry: Entry, asked: list[dict[str, Any]], hidden: HiddenValues) -> PastCall:
         kind = entry["kind"]
         may_lack_key = entry.get("guarded") or entry.get("loose") or entry.get("after_failure")
         if "identity" not in entry and kind not in ("sleep", "event") and not may_lack_key:
             raise Skipped(FROM_0_5)
-        identity = entry.get("identity") or digest_in(slot)
+        identity = entry.get("identity") or digest_in(entry_key)
         call = PastCall(
             identity=identity,
             kind=kind,
@@ -233,7 +233,7 @@ def outcome_of(ended: Task) -> Entry:
 
 def uses_other_tasks(log: JournalLog) -> bool:
     """Return whether a body has used a handle for more than awaiting its own subtask."""
-    marks = sum(slot.startswith(MARK + "other:") for slot in log.marks)
+    marks = sum(entry_key.startswith(MARK + "other:") for entry_key in log.marks)
     replies = sum("reply" in entry for entry in log.calls.values())  # each leaves such a mark too
     return marks > replies
 
@@ -307,9 +307,9 @@ def _outcome_in(entry: Entry) -> Entry | None:
 
 def _timers_in(log: JournalLog) -> list[PastTimer]:
     timers = []
-    for slot, mark in log.marks.items():
-        if slot.startswith(MARK + "timer:") and mark.get("seen"):
-            timers.append(PastTimer(mark["seen"], slot, is_sleep=mark["kind"] == "pause"))
+    for entry_key, mark in log.marks.items():
+        if entry_key.startswith(MARK + "timer:") and mark.get("seen"):
+            timers.append(PastTimer(mark["seen"], entry_key, is_sleep=mark["kind"] == "pause"))
     return sorted(timers)
 
 

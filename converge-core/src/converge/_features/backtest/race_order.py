@@ -117,11 +117,11 @@ class RaceOrder:
         while self._past_timers and self._past_timers[0].seen < before:
             past = self._past_timers[0]
             alike = [timer for timer, timeout in pending.items() if timeout.is_sleep == past.is_sleep]
-            same = [timer for timer in alike if pending[timer].slot == past.slot]
+            same = [timer for timer in alike if pending[timer].entry_key == past.entry_key]
             if not alike and before == [math.inf]:  # the body may not have come to that timer yet
                 return False
             del self._past_timers[0]
-            if alike:  # an edit of its statement gives a timer another slot
+            if alike:  # an edit of its statement gives a timer another entry key
                 self._fire(min(same or alike, key=lambda timer: timer.when()))
                 return True
         return False

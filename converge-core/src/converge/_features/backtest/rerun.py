@@ -15,12 +15,12 @@ from attrs import evolve
 
 from converge._features.backtest.call_texts import VERBS, describe_call, describe_subtask
 from converge._features.backtest.histories import PastSession
-from converge._features.backtest.matching import Matcher
+from converge._features.backtest.matcher import Matcher
 from converge._features.backtest.model_calls import ModelCalls
 from converge._features.backtest.past import FROM_0_5, RECALL, PastCall, outcome_of, uses_other_tasks
 from converge._features.backtest.race_order import RaceOrder
 from converge._features.backtest.trial import Mode
-from converge._features.durable.identity import identity_of, slot_digest
+from converge._features.durable.call_identity import entry_key_digest, identity_of
 from converge.app._endings import GiveUp
 from converge.coordination._grants import ending_of
 from converge.coordination._unfinished_turns import TURN_MARK
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from converge._features.backtest.past import PastTask
     from converge._features.backtest.scratch import Scratch
     from converge._features.backtest.trial import Totals, Trial
-    from converge._features.durable.identity import Call, Request
+    from converge._features.durable.call_identity import Call, Request
     from converge._features.durable.interceptor import OfferedTools
     from converge._features.durable.replay import Replay
     from converge.coordination._journal import Entry
@@ -90,7 +90,7 @@ class Rerun:
         self._models = ModelCalls(requests, trial, shared.totals, shared.request_limit, resends="model" in self._live)
         self._key_salt = os.urandom(8).hex()
         self._race: RaceOrder | None = None
-        self._made: dict[str, _Made] = {}  # by slot, as are the next two
+        self._made: dict[str, _Made] = {}  # by entry key, as are the next two
         self._matches: dict[str, PastCall] = {}
         self._subtasks: dict[str, asyncio.Task[Task]] = {}
         self._compensations: Counter[str] = Counter()  # those that a failure would run
@@ -155,22 +155,22 @@ class Rerun:
 
     def once_key(self, key: str, call: Call) -> str:
         """No service may take a live call for one of the past."""
-        is_bookkeeping = self._made[call.slot].request.purpose == "bookkeeping"
+        is_bookkeeping = self._made[call.entry_key].request.purpose == "bookkeeping"
         return key if is_bookkeeping else digest(key, self._key_salt)
 
     def note_call(self, call: Call, request: Request) -> None:
-        self._made.setdefault(call.slot, _Made(request, len(self._made)))
+        self._made.setdefault(call.entry_key, _Made(request, len(self._made)))
         if call.kind == "step" and request.purpose not in ("model", "bookkeeping"):
             self._shared.totals.seen_names.add(call.name)
         has_key = request.key is not None or call.kind == "approval"
         if call.kind == "restart":
             self.trial.skip("it would restart, which drops its journal")
-        elif has_key and self._matcher.earlier(slot_digest(request)) is not None:
+        elif has_key and self._matcher.earlier(entry_key_digest(request)) is not None:
             self.trial.skip(FROM_0_5)
 
     def take_subtask(self, call: Call, task: Task) -> Entry:
         own_fields: Entry = {"task": task.id}
-        if self.trial.is_stopped or call.slot in self._subtasks:
+        if self.trial.is_stopped or call.entry_key in self._subtasks:
             return own_fields
         is_rerun = call.name in self._shared.rerun_names
         if self._is_live(call):
@@ -182,7 +182,7 @@ class Rerun:
 
         match = self._match(call)
         if match is None and is_rerun:
-            match = self._matcher.take_reworded(task, self._made[call.slot].number)
+            match = self._matcher.take_reworded(task, self._made[call.entry_key].number)
         if match is None:
             self._stop_at_new(call, describe_subtask(task, self.trial.hidden))
             return own_fields
@@ -195,13 +195,13 @@ class Rerun:
 
     async def answer(self, call: Call, perform: _Perform) -> Entry:
         self._leave_if_stopped()
-        purpose = self._made[call.slot].request.purpose
+        purpose = self._made[call.entry_key].request.purpose
         if purpose == "model":
             return await self._answer_model(call, perform)
         if purpose == "bookkeeping":
             # As long as the conversation is the old one, so is its bookkeeping, such as a try that has given up.
             recorded = {} if self._past is None or self._models.has_sent else self._past.bookkeeping
-            return {**recorded[call.slot]} if call.slot in recorded else await perform()
+            return {**recorded[call.entry_key]} if call.entry_key in recorded else await perform()
         if call.kind == "task":
             return await self._answer_subtask(call)
         if purpose == "permit" and not self._is_live(call):
@@ -236,8 +236,8 @@ class Rerun:
         return {**outcome}
 
     async def _answer_subtask(self, call: Call) -> Entry:
-        match = self._matches.get(call.slot)
-        subtask: Any = self._subtasks.get(call.slot)
+        match = self._matches.get(call.entry_key)
+        subtask: Any = self._subtasks.get(call.entry_key)
         if subtask is None:
             assert match is not None  # or `take_subtask` has stopped the trial
             return await self._recorded_outcome(call, match)
@@ -260,7 +260,7 @@ class Rerun:
 
     async def _answer_new(self, call: Call, perform: _Perform) -> Entry:
         """Return the outcome of a call that the past lacks, or stop."""
-        request = self._made[call.slot].request
+        request = self._made[call.entry_key].request
         mode = self.trial.mode
         if call.kind == "sleep":
             if self._race is not None:
@@ -304,12 +304,12 @@ class Rerun:
         self._start(call, scratch.run(copy, Rerun(self._shared, self.trial, None)))
 
     def _start(self, call: Call, subtask: Any) -> None:  # noqa: ANN401  # a coroutine that returns the ended task
-        self._subtasks[call.slot] = asyncio.create_task(subtask, context=Context())
+        self._subtasks[call.entry_key] = asyncio.create_task(subtask, context=Context())
 
     def _skip_unless_allowed(self, call: Call) -> None:
         """Skip the trial if a call that would really run is known to have an effect, or its grant has ended."""
-        has_asked = self._replay.entries.get(call.slot, {}).get("asks")
-        is_hook = self._made[call.slot].request.purpose == "hook"  # no grant limits those
+        has_asked = self._replay.entries.get(call.entry_key, {}).get("asks")
+        is_hook = self._made[call.entry_key].request.purpose == "hook"  # no grant limits those
         if has_asked or call.compensation or call.undos or call.undoes:
             self.trial.skip(f"{call.name} is not run, as it needs approval or can be taken back")
         elif self._grant_ending is not None and not is_hook:
@@ -318,7 +318,7 @@ class Rerun:
     # -- matching
 
     def _is_live(self, call: Call) -> bool:
-        may_run = self.trial.mode is Mode.COMPARE or self._made[call.slot].request.purpose in ("hook", "permit")
+        may_run = self.trial.mode is Mode.COMPARE or self._made[call.entry_key].request.purpose in ("hook", "permit")
         return may_run and call.kind in ("step", "task") and call.name != "model" and call.name in self._live
 
     def _is_lookup(self, call: Call | PastCall) -> bool:
@@ -333,14 +333,14 @@ class Rerun:
 
     def _match(self, call: Call) -> PastCall | None:
         """Return the recorded call that `call` repeats. A later try of an agent may make a call once more."""
-        request, number = self._made[call.slot]
-        known = self._matches.get(call.slot)
+        request, number = self._made[call.entry_key]
+        known = self._matches.get(call.entry_key)
         return known or self._matcher.take(self._identities_of(request), call.branch.name, number)
 
     def _accept(self, call: Call, match: PastCall) -> None:
-        if call.slot in self._matches:
+        if call.entry_key in self._matches:
             return
-        self._matches[call.slot] = match
+        self._matches[call.entry_key] = match
         if self._is_lookup(call) or match.was_refused:
             self._matcher.ignore_order_of(match)
         if call.compensation is not None:
@@ -376,7 +376,7 @@ class Rerun:
         alike = [past for past in self._matcher.left_out() if (past.kind, past.name) == (call.kind, call.name)]
         if alike:
             replaced = alike[0]
-            self._matcher.take([replaced.identity], replaced.branch, self._made[call.slot].number)
+            self._matcher.take([replaced.identity], replaced.branch, self._made[call.entry_key].number)
             is_telling = replaced.text not in (text, call.name)
             text += f" in place of {replaced.text}" if is_telling else ", which had other arguments"
             text += ", which was refused" if is_telling and replaced.was_refused else ""

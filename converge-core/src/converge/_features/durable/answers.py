@@ -1,6 +1,6 @@
 """The questions that one attempt has received and not replied to, and the restarts that wait for them. No I/O.
 
-An *answer function* is the function that the body has given to `answer` (`talking`). It may await steps, so it can
+An *answer function* is the function that the body has given to `answer` (`queries`). It may await steps, so it can
 still run when another branch calls `restart`. A restart drops the journal, and no later attempt could finish it.
 """
 
@@ -10,13 +10,13 @@ import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge._features.durable.body import Wait
+from converge._features.durable.branch_states import Wait
 from converge._features.streams.questions import Reply
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from converge._features.durable.body import Body
+    from converge._features.durable.branch_states import Body
     from converge._features.durable.branches import Branch
     from converge.coordination._journal import Entry
 
@@ -59,7 +59,7 @@ class Answers:
     def __init__(self, body: Body) -> None:
         self._body = body
         self.unanswered: dict[str, OpenQuestion] = {}
-        """By the slot of the wait that has received the question."""
+        """By the entry key of the wait that has received the question."""
         self._running: list[_Function] = []
         self._restarts: dict[Branch, asyncio.Event] = {}  # those that wait; each event ends one wait
         self._has_no_restart = asyncio.Event()
@@ -83,7 +83,7 @@ class Answers:
         may_go_on = self._restarts[own] = asyncio.Event()
         self._has_no_restart.clear()
         self._release_finished()
-        self._body.changed.set()  # so that `Run` looks whether the functions are stuck
+        self._body.changed.set()  # so that `BodyRun` looks whether the functions are stuck
         try:
             await self._body.suspend(may_go_on.wait())
         finally:

@@ -15,7 +15,7 @@ import gc
 import inspect
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.app._replaying import current_replay
+from converge.app._current_replay import current_replay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
 
-    from converge._features.durable.identity import Call, Request
+    from converge._features.durable.call_identity import Call, Request
     from converge._features.durable.session_access import SessionAccess
     from converge.coordination._journal import Entry
     from converge.core.task import Task

@@ -9,7 +9,7 @@ from converge.coordination._sessions import load_session, load_state, notes_of, 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge._features.durable.writer import JournalWriter
+    from converge._features.durable.journal_writer import JournalWriter
     from converge.coordination._sessions import Session
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from converge.app._endings import is_refusal_to_begin
 from converge.coordination._tasks.runs import Runs, copy_ids
-from converge.coordination._tasks.turns import attempts_begun
+from converge.coordination._tasks.session_queue import attempts_begun
 
 if TYPE_CHECKING:
     from converge._features.durable.compensations import Compensation

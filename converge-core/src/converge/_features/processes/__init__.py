@@ -2,7 +2,7 @@
 
 - In the runtime: `functions` sends the calls of task functions, and `executor` is the plugin that isolates all tools.
   The `pool` has a `worker` for each process, which one of the `backends` starts, on Linux through the `guard`.
-- In such a process: `serving` runs the calls, `remote` reaches the runtime, and `leftovers` cleans up between calls.
+- In such a process: `call_server` runs the calls, `remote` reaches the runtime, and `leftovers` cleans up between calls.
 - Between the two: `frames` and `logs`.
 - `reaper` ends a process with all that it has started. `children` offers that to plugins which start programs.
 

@@ -33,7 +33,7 @@ class Backend(Protocol):
     """Starts workers."""
 
     def start(self, options: str, lifeline: int, descriptors: Sequence[int]) -> None:
-        """Have a new process run `serving.main(options, *descriptors)`. Raises `OSError`; may also fail later."""
+        """Have a new process run `call_server.main(options, *descriptors)`. Raises `OSError`; may also fail later."""
 
     async def close(self) -> None:
         """Wait for the supervisors to exit, after all lifelines were closed."""
@@ -88,7 +88,7 @@ class SpawnBackend:
         grace_sec = "0"
         # `-I -S`: Python ignores the environment and site-packages.
         reaper_command = [sys.executable, "-I", "-S", _reaper.__file__, portable, str(lifeline), grace_sec]
-        worker_command = _python("serving", options, *descriptors)
+        worker_command = _python("call_server", options, *descriptors)
         self._reapers.append(_launch(reaper_command + worker_command, [lifeline, *descriptors]))
 
     async def close(self) -> None:

@@ -19,14 +19,14 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from converge._features.processes import serving
+from converge._features.processes import call_server
 from converge._features.processes.reaper import adopt_orphans, die_with_parent, end_orphans, report
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _MAX_MESSAGE = 65_536
-_DESCRIPTORS = 5  # the lifeline, and then the four that `serving.main` takes
+_DESCRIPTORS = 5  # the lifeline, and then the four that `call_server.main` takes
 
 
 def main(control: int) -> None:
@@ -114,7 +114,7 @@ class _Guard:
             adopt_orphans()  # so that it sees what a tool leaves behind; when it is killed, the guard inherits that
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
                 signal.signal(number, signal.SIG_DFL)
-            serving.main(options, *descriptors)
+            call_server.main(options, *descriptors)
         except BaseException:  # noqa: BLE001  # no code of the guard may run in this process
             sys.excepthook(*sys.exc_info())
         finally:

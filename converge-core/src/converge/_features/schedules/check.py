@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from converge._features.schedules.listing import stored_pages
+from converge._features.schedules.reader import stored_pages
 from converge._features.schedules.record import ScheduleRecord
 from converge.app._endings import GiveUp
 from converge.app._functions import TaskFunction

@@ -10,9 +10,9 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from converge._features.schedules.listing import read_stored, schedules_in_code, stored_pages
+from converge._features.schedules.overlap import holds_up
+from converge._features.schedules.reader import read_stored, schedules_in_code, stored_pages
 from converge._features.schedules.record import ScheduleRecord, schedule_key_of
-from converge._features.schedules.skipping import holds_up
 from converge._features.schedules.times import Schedule
 from converge.coordination._tasks.rules import IF_BUSY
 from converge.core._store.schedule_layout import NEXT_RUNS
@@ -23,7 +23,7 @@ from converge.inspection._need import Need, page, safe_name
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from converge._features.schedules.listing import CodeSchedule
+    from converge._features.schedules.reader import CodeSchedule
     from converge.coordination._tasks.record import TaskRecord
     from converge.inspection import StoreView, TaskSummary
 

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from attrs import evolve
 
+from converge._features.schedules.overlap import SkipLog, holds_up
 from converge._features.schedules.record import Found
-from converge._features.schedules.skipping import SkipLog, holds_up
 from converge.coordination._grants import endings_of
 from converge.coordination.errors import TaskConflict
 from converge.coordination.task_manager import SubmitMove
 from converge.core._batcher import commit_ranges
-from converge.core._store.packing import task_sizes
+from converge.core._store.checked_writes import task_sizes
 from converge.core._store.schedule_layout import NEXT_RUNS
 from converge.core._store.task_layout import TASK, milliseconds
 from converge.core._store.updates import read_some

@@ -3,7 +3,7 @@
 - `handles` has `emit`, and what `Handle.stream`, `send` and `ask` do.
 - `writer` collects emitted items in batches, `pages` stores them, and `reader` follows them.
 - `poll` reads for all readers of an event loop, and `listener` tells it of the store's notices.
-- `merging` gives a reader the items of specialists too, and on request the extras of a page.
+- `merger` gives a reader the items of specialists too, and on request the extras of a page.
 - `events` stores events, and `notes` what a server remembers beside them.
 - `questions` are events with a reply, and `state` is what a workflow shows beside them.
 - `checks` reads these records for `store check`.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import uuid4
 
 from converge.app._background import has_green_threads, running_loop
-from converge.app._replaying import is_dry_run, recording_replay, replay_id
+from converge.app._current_replay import is_dry_run, recording_replay, replay_id
 from converge.app._writes import outlast_outage
 from converge.coordination.errors import UnknownTask
 from converge.core._exact_form import plain_part

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from converge._features.durable.steps import Step
 from converge._features.user_facts.stored import ACCESSES
+from converge.app._current_replay import current_replay
 from converge.app._handle import StepFailed
-from converge.app._replaying import current_replay
 from converge.app._spending import attempt_state
 from converge.app._writes import outlast_outage
 from converge.core.tools import current_call, tool

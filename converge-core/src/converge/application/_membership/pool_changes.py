@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve
 
 from converge.application._builder import spec_of
-from converge.application._membership.naming import name_of
+from converge.application._membership.agent_names import name_of
 from converge.coordination._membership.names import BID, OWN, SILENT_SEC, UNABLE, VOTE
 from converge.coordination._membership.seats import Seats, named_in
 from converge.core._names import Key, is_fingerprint, read_keys
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from converge.application._keys import Member
-    from converge.application._membership.naming import Naming
+    from converge.application._membership.agent_names import Naming
     from converge.application.config import Config
     from converge.coordination._membership.pools import PoolRecord
     from converge.coordination.pool_manager import PoolManager

@@ -14,26 +14,26 @@ Writing:
 What one process knows:
 
 - `cache`: follows the change feed, for the claims made here (`claims`) and the submitted objects (`mirror`).
-- `heads`: the first entries of the lanes. `ready` finds among them what an agent could claim.
-- `timers`: when leases, pauses and deadlines are over. `sightings` dates the writes of other hosts.
+- `lane_heads`: the first entries of the lanes. `ready` finds among them what an agent could claim.
+- `timers`: when leases, pauses and deadlines are over. `write_times` dates the writes of other hosts.
 - `terms`: the functions of the agents here. `hidden` has the inputs that their logs must not show.
-- `waiting`: lets coroutines wait for results.
+- `result_waiters`: lets coroutines wait for results.
 
 When a task may start:
 
 - `admission`: gives out slots under the `limits` of a function. `loans` lets a task share its place with a subtask.
 - `controls`: applies the pauses, limits and shares that operators have set.
-- `suspects`: keeps apart the tasks that may have killed a process.
-- `turns`: the queue of a session. `if_busy` joins or replaces its tasks, and `joiners` notes who has joined.
+- `poison_tasks`: keeps apart the tasks that may have killed a process.
+- `session_queue`: the queue of a session. `if_busy` joins or replaces its tasks, and `joiners` notes who has joined.
 - `maintenance`: ends pauses, leases and deadlines. `wakeups` makes parked tasks ready.
 
 After a task has ended:
 
-- `dependents`: releases, fails or cancels the tasks that are tied to it. `family` finds subtasks and parents.
-- `sealing`: keeps its worker from beginning further calls.
+- `dependents`: releases, fails or cancels the tasks that are tied to it. `task_tree` finds subtasks and parents.
+- `journal_seals`: keeps its worker from beginning further calls.
 - `failures`: reports a final failure once.
 - `retries`: submits it again. `runs` finds the tasks that do the same work.
 - `chat_turns`: keeps a retry or a deletion from hiding a call from the thread of a chat.
-- `forgetting`: deletes it. `user_erasure` deletes all that belongs to one user.
-- `progress`, `kinds`, `figures`: count tasks, for `TaskManager.progress`, a process's metrics, and the whole store.
+- `deletion`: deletes it. `user_erasure` deletes all that belongs to one user.
+- `progress`, `metric_labels`, `function_stats`: count tasks, for `TaskManager.progress`, a process's metrics, and the whole store.
 """

@@ -5,7 +5,7 @@ NAMES = {
     "cli.commands.plugins": {"cli._commands.plugins": "plugins"},
     "cli.commands.run": {"cli._commands.run": "run"},
     "cli.commands.store": {"cli._commands.store": "store"},
-    "cli.copying": {"cli._copying": "Copied OnProgress copy"},
+    "cli.copying": {"cli._store_copy": "Copied OnProgress copy"},
     "cli.errors": {"cli._errors": "DestinationNotEmpty SourceTooBusy"},
     "cli.output": {"cli._output": "print_json printable readable_json"},
     "cli.store_names": {"application._store_names": "NamedStore named_store same_data"},
@@ -106,7 +106,7 @@ NAMES = {
     "extensions.llm.arguments": {
         "extensions.llm._providers.completions": "json_text=arguments_json portable_id tool_call"
     },
-    "extensions.llm.blocking": {"extensions.llm._providers.blocking": "blocking_loop iterate wait_for"},
+    "extensions.llm.blocking": {"extensions.llm._providers.blocking_chat": "blocking_loop iterate wait_for"},
     "extensions.llm.blocking_chat": {"extensions.llm": "BlockingChat"},
     "extensions.llm.budget": {"extensions.llm": "Budget", "extensions.llm._agent.budget": "Exhausted"},
     "extensions.llm.chat": {"extensions.llm": "as_chat_provider", "extensions.llm._providers.base": "check_ready"},
@@ -204,13 +204,13 @@ NAMES = {
     "extensions.storage.file.records": {"extensions.storage.file._records": "Records"},
     "extensions.storage.file.store": {"extensions.storage.file": "FileOptions FileStore"},
     "extensions.storage.file.upkeep": {"extensions.storage.file._maintenance": "Upkeep=Maintenance"},
-    "extensions.storage.sqlite.checking": {"extensions.storage.sqlite._checking": "back_up problems"},
+    "extensions.storage.sqlite.checking": {"extensions.storage.sqlite._integrity": "back_up problems"},
     "extensions.storage.sqlite.errors": {
         "extensions.storage.sqlite": "StoreFileError StoreFormatError",
         "extensions.storage.sqlite._errors": "FAILURES again_if_corrupt raise_if_unreadable translated translation",
     },
     "extensions.storage.sqlite.opening": {
-        "extensions.storage.sqlite._opening": (
+        "extensions.storage.sqlite._database_files": (
             "connect make_folder open_lock_file prepare require_sound_wal sync_folder"
         ),
         "extensions.storage.sqlite._rows": "TOUCH",
@@ -220,7 +220,7 @@ NAMES = {
     "extensions.storage.sqlite.store": {"extensions.storage.sqlite": "SQLiteOptions SQLiteStore"},
     "extensions.storage.sqlite.writer": {"extensions.storage.sqlite._rows": "floor_of newest_of"},
     "mcp_server.command": {"mcp_server._command": "mcp serve"},
-    "mcp_server.serving": {"mcp_server": "server_of", "mcp_server._serving": "MAX_CALLS"},
+    "mcp_server.serving": {"mcp_server": "server_of", "mcp_server._registry_server": "MAX_CALLS"},
     "mcp_server.stdio": {"mcp_server._stdio": "MAX_MESSAGE_BYTES serve_stdio"},
     "mcp_server.task_tools": {
         "mcp_server": "TaskTools",
@@ -281,8 +281,8 @@ NAMES = {
     "observability.atomic_file": {"observability.replay": "replace_file=_replace_file"},
     "observability.http": {"_features.http.server": "MAX_CONNECTIONS MAX_REQUEST_BYTES REQUEST_TIMEOUT_SEC"},
     "observability.trace_context": {"observability.tracing": "SpanContext parse_traceparent"},
-    "plugins.building": {"plugins._building": "Call check_options options_of prepare read_table takes"},
-    "plugins.checking": {"plugins": "CheckResult", "plugins._checking": "Status check_plugins"},
+    "plugins.building": {"plugins._builder": "Call check_options options_of prepare read_table takes"},
+    "plugins.checking": {"plugins": "CheckResult", "plugins._import_check": "Status check_plugins"},
     "plugins.errors": {
         "plugins": "PluginAmbiguous PluginBroken PluginError PluginIncompatible PluginOptionsError PluginUnknown",
         "plugins._errors": "join_path join_place",

@@ -20,7 +20,7 @@ from converge.extensions.llm._guard.guard import Guard
 from converge.extensions.llm._guard.http import guarded
 from converge.extensions.llm._providers.anthropic import AnthropicProvider
 from converge.extensions.llm._providers.base import as_chat_provider
-from converge.extensions.llm._providers.blocking import BlockingChat
+from converge.extensions.llm._providers.blocking_chat import BlockingChat
 from converge.extensions.llm._providers.mistral import MistralProvider
 from converge.extensions.llm._providers.openai import OpenAIProvider
 from converge.extensions.llm._providers.recording import RecordingProvider

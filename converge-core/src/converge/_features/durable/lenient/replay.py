@@ -6,39 +6,39 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
-from converge._features.durable.body import Wait
+from converge._features.durable.branch_states import Wait
+from converge._features.durable.client_calls import ClientCalls
 from converge._features.durable.lenient.calls import LenientCalls
 from converge._features.durable.lenient.detours import Detours
 from converge._features.durable.lenient.order import LenientOrder
 from converge._features.durable.lenient.sites import Sites
-from converge._features.durable.recording import Recording
 
 if TYPE_CHECKING:
-    from converge._features.durable.held import Held
-    from converge._features.durable.identity import Call, Request
-    from converge._features.durable.source import Stack
+    from converge._features.durable.call_identity import Call, Request
+    from converge._features.durable.call_sites import Stack
+    from converge._features.durable.wait_queues import WaitQueues
     from converge.coordination._journal import Entry
 
 
-class LenientReplay(Recording):
+class LenientReplay(ClientCalls):
     """Records where each call stands in the source, and lets in the calls that a deploy seems to have added."""
 
     is_strict = False
     _calls: LenientCalls
 
-    def _calls_and_order(self, held: Held) -> tuple[LenientCalls, LenientOrder]:
+    def _calls_and_order(self, queues: WaitQueues) -> tuple[LenientCalls, LenientOrder]:
         self.sites = Sites(self.marks)
         calls = LenientCalls(self.entries, self.sites, self.facts)
-        self._detours = Detours(self.entries, self.facts, calls, self.sites, self.body, held)
+        self._detours = Detours(self.entries, self.facts, calls, self.sites, self.body, queues)
         self._detours.only_new = calls.is_cleanup = self.cleanup is not None
-        order = LenientOrder(self.facts, self.body, held, self.loop_events.fire, self.fail, self.misfit)
+        order = LenientOrder(self.facts, self.body, queues, self.loop_events.fire, self.fail, self.mismatch)
         order.detours, order.has_made = self._detours, partial(self.sites.is_of, self.project.version)
         return calls, order
 
     def identify(self, request: Request) -> Call:
         call = super().identify(request)
         if self.cleanup is not None and self.cleanup.allows(call) and self._handles_added_failure():
-            self._detours.owed.add(call.slot)
+            self._detours.owed.add(call.entry_key)
         return call
 
     def is_new_code(self, stack: Stack) -> bool:
@@ -46,19 +46,19 @@ class LenientReplay(Recording):
 
     def give_up_added_waits(self, until: float) -> bool:
         """In a cleanup, stop waiting for what a deploy has added and may outlast `until`. Return whether any did."""
-        slots = {
-            call.slot
+        entry_keys = {
+            call.entry_key
             for task, call in self.body.awaiting.items()
             if self.cleanup is not None and self.is_in_way_of_cleanup(call) and not self.cleanup.allows(call)
             if not call.has_effect and isinstance(wait := self.body.suspended.get(task), Wait) and wait.until >= until
         }
-        if slots:
-            self._detours.added -= slots
+        if entry_keys:
+            self._detours.added -= entry_keys
             self.order.wake()
-        return bool(slots)
+        return bool(entry_keys)
 
     def _is_added(self, call: Call) -> bool:
-        return call.slot in self._detours.added
+        return call.entry_key in self._detours.added
 
     async def _admit_new(self, call: Call) -> None:
         while self._calls.is_barred(call):
@@ -70,12 +70,12 @@ class LenientReplay(Recording):
         """Return whether the caller handles the error of a call that a deploy has added."""
         error = sys.exception()
         causes = () if error is None else self.failures.escaped(error)
-        return any(self.entries[slot].get("added") and self.has_failed(slot) for slot in causes)
+        return any(self.entries[entry_key].get("added") and self.has_failed(entry_key) for entry_key in causes)
 
     def _site_fields(self, call: Call) -> Entry:
         """Note where `call` stands in the code, and return the fields by which its entry refers to that."""
         if call.site is None:
             return {}
-        for slot, mark in self.sites.describe(call.site):
-            self.writer.note(slot, mark)
+        for entry_key, mark in self.sites.describe(call.site):
+            self.writer.note(entry_key, mark)
         return {"site": call.site.id}

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from converge.app import GiveUp, current_journal
 from converge.extensions.llm._budgets.reservation import RELAY_PATH
 from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
-from converge.extensions.llm._providers.blocking import blocking_loop
+from converge.extensions.llm._providers.blocking_chat import blocking_loop
 from converge.extensions.llm._relay.tools import called_tools
 
 if TYPE_CHECKING:

@@ -1,0 +1,172 @@
+"""One attempt at a durable task: open its journal, see that the code fits, run the body, and compensate.
+
+The *body* is the user's function, and the *journal* has the calls that it has made. Code *fits* a journal if it makes
+the recorded calls again. After a deploy, a dry run (`dry_run`) checks that first. A workflow that does not fit is *parked*:
+it gives up its worker, and waits for other code.
+
+A *cleanup* is a second task with the same journal, whose constraint `cleans_up` names the task that has ended. It runs
+the `finally` blocks of that task, and its *compensations*: the steps that take back what it has done.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from converge._features.durable.body_run import BodyRun
+from converge._features.durable.call_sites import project_of
+from converge._features.durable.compensation_run import CompensationRun
+from converge._features.durable.compensations import changes_for_retry, owed
+from converge._features.durable.dry_run import try_code
+from converge._features.durable.journal_writer import JournalWriter, needs_replay
+from converge._features.durable.mismatch import JournalMismatch
+from converge._features.durable.step_leases import open_for_cleanup
+from converge.app._endings import GiveUp, Parked, Retry
+from converge.coordination._journal import MARK, undos_not_run
+from converge.coordination.errors import ClaimLost
+from converge.core._grants.chain import GRANTS
+from converge.core._lineage import workflow_kind
+from converge.core._user_code import call_user_code
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+    _Work = Callable[[Task], object]
+    _Check = Callable[[Attempt], Awaitable[object]]
+
+_FITS = MARK + "workflow"  # `code` is the version of the project that has last fitted the journal
+_log = logging.getLogger("converge.app._durable.running")
+
+
+class Runner:
+    """Runs the attempts of one durable worker. It reads the project of `code` now: a deploy may replace the files."""
+
+    def __init__(self, code: Callable[..., object], *, is_workflow: bool) -> None:
+        self.project = project_of(code, with_imports=is_workflow)
+        self._is_workflow = is_workflow
+        self._run_class = BodyRun
+        if not is_workflow:
+            from converge._features.durable.lenient.run import LenientRun  # a workflow never enters that folder
+
+            self._run_class = LenientRun
+
+    def start(self, attempt: Attempt, work: _Work, kind: str | None, require_grant: _Check) -> Awaitable[object]:
+        """Return the result of `work` in `attempt`. Before a call is recorded, the task is kept for `kind`.
+
+        Raises `Parked` if the task has to wait, also for other code, and `GiveUp` if it cannot be replayed.
+        `require_grant` raises `GiveUp` if the grants of the task do not let it begin. `kind` names the workers
+        that can replay the journal.
+        """
+        writer = JournalWriter(attempt, workflow_kind(kind) if self._is_workflow else kind)
+        if "cleans_up" in attempt.task.constraints:
+            return call_user_code(self._clean_up, writer, work)
+        return call_user_code(self._work, writer, work, require_grant)
+
+    async def _work(self, writer: JournalWriter, work: _Work, require_grant: _Check) -> object:
+        """Run an ordinary attempt, which is no cleanup, and return the result of the body."""
+        await writer.open()
+        # Work that has begun is refused call by call once its grant has ended, so that it can still clean up.
+        if GRANTS in writer.attempt.task.constraints and not writer.log.calls:
+            await require_grant(writer.attempt)
+        is_same_code = await self._require_fit(writer, work)
+
+        is_retry = writer.id != writer.attempt.task.id  # a retry has a new id, and the journal of the first task
+        if is_retry:
+            for entry_key, fields in list(changes_for_retry(writer.log)):  # a list, because each note changes the log
+                writer.note(entry_key, fields)
+
+        try:
+            return await self._run_body(writer, work, is_same_code=is_same_code)
+        except Exception as error:
+            if _is_last_failure(writer, error):
+                _warn_of_undos(writer)
+            raise
+
+    async def _clean_up(self, writer: JournalWriter, work: _Work) -> object:
+        """Run the `finally` blocks of a task that was interrupted, and then its compensations.
+
+        Returns the cleanup's gap: a text that says why it may have left work for a person, or None.
+        """
+        attempt = writer.attempt
+        ended_id = str(attempt.task.constraints["cleans_up"])
+        found = await writer.on_store(writer.tasks._tasks.read, ended_id)
+        ended = None if found is None else found[0]
+        await open_for_cleanup(writer, ended)
+        is_replayed = needs_replay(writer.log, ended_id, ended)
+        is_same_code = await self._require_fit(writer, work if is_replayed else None)
+
+        gap = None
+        failure = None
+        if is_replayed:
+            try:
+                gap = await self._run_body(writer, work, is_same_code=is_same_code)
+            except Exception as error:
+                if not _is_last_failure(writer, error):
+                    raise
+                failure = error  # raised later, so that it does not hold up the compensations
+
+        if owed(writer.log):
+            run = CompensationRun(attempt, writer.reopened(), self.project)
+            attempt.slot.only_waits = run.only_waits
+            await run.compensate()
+        if failure is not None:
+            raise failure
+        _warn_of_undos(writer)
+        return gap
+
+    async def _require_fit(self, writer: JournalWriter, work: _Work | None) -> bool:
+        """Raise `Parked` unless this code fits the journal. Return whether the same code has run the task last.
+
+        Without `work`, the body will not be replayed, and only its compensations have to exist. Code that fits is
+        noted in the journal. A task with `durable=True` is not checked, and counts as having the same code.
+        """
+        if not self._is_workflow:
+            return True
+        is_same_code = writer.log.marks.get(_FITS, {}).get("code") == self.project.version
+        if not is_same_code and writer.log.pages:
+            mismatch, answers = await try_code(writer.attempt, writer.log, self.project, work)
+            if mismatch is not None:
+                raise self._wait_for_other_code(writer, mismatch)
+            for entry_key, answer in answers.items():  # the answers of `changed` under which the code fits
+                writer.note(entry_key, answer)
+        if not is_same_code and work is not None:
+            writer.note(_FITS, {"code": self.project.version})
+        if writer.log.calls:
+            await writer.keep_for_kind()  # code that did not fit may fit after this attempt
+        return is_same_code
+
+    async def _run_body(self, writer: JournalWriter, work: _Work, *, is_same_code: bool) -> object:
+        """Return the result of the body. A mismatch fails the task if the code is unchanged, and else parks it."""
+        run = self._run_class(writer.attempt, writer, self.project)
+        writer.attempt.slot.only_waits = run.only_waits
+        try:
+            return await run.run(work)
+        except JournalMismatch as mismatch:
+            if is_same_code:
+                raise mismatch.in_same_code() from None
+            raise self._wait_for_other_code(writer, mismatch) from None
+
+    def _wait_for_other_code(self, writer: JournalWriter, mismatch: JournalMismatch) -> Parked:
+        """Log the mismatch, and return the error that keeps the task away from this version of the code."""
+        task_id = writer.attempt.task.id
+        _log.warning("task %s waits for code that fits it: %s. See `converge why %s`", task_id, mismatch, task_id)
+        return Parked(0.0, str(mismatch), unfit_code=self.project.version)
+
+
+def _is_last_failure(writer: JournalWriter, error: Exception) -> bool:
+    """Return whether `error` ends the task for good, so that no further attempt follows."""
+    if isinstance(error, ClaimLost):  # another attempt goes on
+        return False
+    known = writer.tasks._tasks.last_known(writer.attempt.task.id)
+    has_retries = known is not None and known[0].failures < known[0].rules.max_retries
+    return isinstance(error, GiveUp) or not (isinstance(error, Retry) or has_retries)
+
+
+def _warn_of_undos(writer: JournalWriter) -> None:
+    """Log the steps that are declared to undo calls of the ended task, and that the body has not run."""
+    task = writer.attempt.task
+    if (text := undos_not_run(writer.log.calls)) is not None:
+        _log.warning("task %s has ended, and %s", task.constraints.get("cleans_up", task.id), text)

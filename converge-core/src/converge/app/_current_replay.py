@@ -1,0 +1,129 @@
+"""The replay of a durable task that the calling code belongs to.
+
+A durable task resumes by running its function, the *body*, again from the start. In such a *replay*, each call that
+the task's *journal* has recorded returns its old outcome in place of running. So `submit`, `ask` and the like look here
+whether a body calls them. The protocols keep `converge.app` from importing the feature that does the recording.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import suppress
+from contextvars import Context, ContextVar, copy_context
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from converge.app._client import Client
+    from converge.app._handle import Handle
+    from converge.app._typed_function import TypedFunction
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+_T = TypeVar("_T")
+
+
+class OtherTasks(Protocol):
+    """What a handle asks of the durable body that uses it. `converge._features.durable.handle_calls` implements it."""
+
+    def read(self, kind: str, task_id: str, read: Callable[[], Plain], is_final: Callable[[Plain], bool]) -> Plain: ...
+    def start_once(self, kind: str, about: Plain, effect: Callable[[], Awaitable[object]]) -> None: ...
+    async def tell(self, effect_id: str, effect: Callable[[], Awaitable[object]]) -> None: ...
+    async def ask(
+        self, effect_id: str, ask: Callable[[], Awaitable[Plain]], is_final: Callable[[Plain], bool]
+    ) -> Plain: ...
+    async def wait(self, client: Client, task: Task, summarize: Callable[[Task], Plain]) -> Plain: ...
+
+
+class Replay(Protocol):
+    """What an app asks of the durable body that calls it. `converge._features.durable.client_calls` implements it."""
+
+    @property
+    def others(self) -> OtherTasks:
+        """Records what the body does with a handle, other than awaiting its own subtask."""
+
+    @property
+    def is_recording(self) -> bool:
+        """See `recording_replay`."""
+
+    @property
+    def is_dry(self) -> bool:
+        """See `is_dry_run`."""
+
+    def start_subtask(
+        self, client: Client, task: Task, convert: Callable[[Plain], _T], typed: TypedFunction | None
+    ) -> Handle[_T]:
+        """Submit `task`, or attach to the one that an earlier attempt has submitted for this call."""
+
+    def record_effect(
+        self, name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object
+    ) -> Awaitable[Plain]:
+        """See `recorded`."""
+
+    def identify_question(
+        self, name: str, typed: TypedFunction, inputs: dict[str, Plain], key: str | None
+    ) -> Callable[[Callable[[], Awaitable[Plain]], Callable[[dict[str, Any]], Exception]], Awaitable[Plain]]:
+        """Make a question to an agent a step. The result takes a function that asks, and one that rebuilds an error."""
+
+    def effect_id(self, kind: str, value: Plain) -> str:
+        """See `replay_id`."""
+
+
+current_replay: ContextVar[Replay | None] = ContextVar("converge_current_replay", default=None)
+"""Set in the body of a durable task, and not in its steps."""
+called_directly: ContextVar[str | None] = ContextVar("converge_called_directly", default=None)
+"""The name of the durable function that runs here without a task of its own, and so without a journal."""
+lasting_subtasks: ContextVar[str | None] = ContextVar("converge_lasting_subtasks", default=None)
+"""Set in a step whose subtasks outlive the attempt, to the salt of their ids. Run again, the step finds them."""
+
+
+def call_unrecorded(name: str, body: Coroutine[Any, Any, _T]) -> Coroutine[Any, Any, _T]:
+    """Return a coroutine that awaits the `body` of the durable function `name`, with `called_directly` set."""
+
+    async def call() -> _T:
+        token = called_directly.set(name)
+        try:
+            return await body
+        finally:
+            with suppress(ValueError):  # the garbage collector has closed it, in another context
+                called_directly.reset(token)
+
+    coroutine: Any = call()
+    coroutine.__name__ = coroutine.__qualname__ = name
+    weakref.finalize(coroutine, body.close).atexit = False  # if it never starts, `body` must not warn of that
+    return cast("Coroutine[Any, Any, _T]", coroutine)
+
+
+def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object = None) -> Awaitable[Plain]:
+    """Make `effect` a step in the body of a durable task, whose replay must not repeat it. Elsewhere just call it.
+
+    If `about` is the plain form of `value`, a deploy may add fields with defaults to its class.
+    """
+    replay = current_replay.get()
+    return effect() if replay is None else replay.record_effect(name, about, effect, value)
+
+
+def replay_id(kind: str, value: Plain) -> str | None:
+    """In the body of a durable task, return an id for this effect that is the same in each replay."""
+    replay = current_replay.get()
+    return None if replay is None else replay.effect_id(kind, value)
+
+
+def recording_replay() -> Replay | None:
+    """Return the replay of the calling body, unless the caller is a thread, or runs because the attempt ends."""
+    replay = current_replay.get()
+    return replay if replay is not None and replay.is_recording else None
+
+
+def is_dry_run() -> bool:
+    """Return whether the calling workflow runs only to find out if it fits its journal, and must have no effect."""
+    replay = current_replay.get()
+    return replay is not None and replay.is_dry
+
+
+def outside_replay() -> Context:
+    """Return the present context for an asyncio task that is no branch of the durable body."""
+    context = copy_context()
+    context.run(current_replay.set, None)
+    return context

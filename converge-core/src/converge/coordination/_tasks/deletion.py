@@ -1,0 +1,515 @@
+"""Deleting tasks that have ended: single ones, old ones, and whole pieces of work.
+
+A task, its *copies* (retries, `<id>~2`) and its cleanups share a *first id*, and are its *members*. A *piece of work*
+is those, with all subtasks below them. The *runs* of a task also include the subtasks that repeat its call (`runs`).
+*Retention* deletes by age, and *spares* the subtasks that a parent may still need. Before a task goes, it is *settled*:
+all that follows from its end is carried out (`dependents`).
+
+A *session* is a conversation, and its tasks are its *turns*. Each agent stores its *history* of the session as a state,
+and may *hand off* to another agent, which then has a session of its own.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from bisect import bisect_left
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from converge.coordination._note_layout import history_of
+from converge.coordination._replacements import note_if_replacing
+from converge.coordination._tasks.chat_turns import is_in_thread, is_unread, note_unread
+from converge.coordination._tasks.runs import copy_ids, is_copy, is_keyed, is_repeated
+from converge.coordination._tasks.store import PAGE, id_of
+from converge.coordination._unfinished_turns import calls_of_task, note_if_unfinished
+from converge.coordination._user_sessions import USER_SESSION, user_session_key, users_lane
+from converge.coordination.errors import InvalidTransition
+from converge.core._budgets import budgets_of
+from converge.core._lineage import digest, first_id, journal_id
+from converge.core._store import task_layout as layout
+from converge.core._store.updates import UNREADABLE, batches_by_size, read_some
+from converge.core.task import TaskState
+from converge.plugins import default_manager
+from converge.plugins._features import record_kinds
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+
+    from converge.coordination._tasks.dependents import Dependents
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.runs import Runs
+    from converge.coordination._tasks.store import TaskStore
+    from converge.coordination._tasks.task_tree import Family
+    from converge.core.clock import AwakeClock
+    from converge.plugins import PluginManager, RecordKind
+
+_AT_ONCE = 100
+_MAX_LISTED = 2**31 - 1
+_SPARED_SEC = 3_600.0  # how long retention skips the tasks that it had to spare
+_LATE_SEC = 3_600.0  # how long the worker of a cancelled task may go on writing for it
+_SESSION_STAYS = (
+    "this key has the history of the session {!r}, which other tasks may share; it expires by [retention] "
+    "sessions_sec, and `converge forget --session NAME` erases a whole conversation with its handoffs"
+)
+_TURN_IS_OPEN = "this turn is open, so nothing was erased; wait for its end or cancel it, and repeat"
+_TURN_IS_NEW = "this turn began meanwhile, and may keep the conversation; repeat this when it has ended"
+_BUDGET = "budget:"
+_LATE = "forgotten:"  # lists the ids for `delete_late_writes`
+_log = logging.getLogger("converge.coordination._tasks.forgetting")
+
+
+class _Plan(NamedTuple):
+    """What `forget_work` deletes, and what it leaves."""
+
+    going: list[tuple[TaskRecord, int]]  # with their versions, parents first
+    left: dict[str, str]  # why each of the others stays, by id or key
+    kept_budgets: set[str]  # the budgets that those spend from
+
+
+class Forgetting:
+    """Decides which tasks are deleted together; `TaskStore.forget` deletes each with its records. Thread-safe."""
+
+    def __init__(self, tasks: TaskStore, family: Family, runs: Runs, dependents: Dependents, clock: AwakeClock) -> None:
+        self._tasks = tasks
+        self._family = family
+        self._runs = runs
+        self._dependents = dependents
+        self._clock = clock
+        self.plugins: PluginManager | None = None
+        """Finds the features in place of the manager of the process, since a configuration may disable some."""
+        self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where retention goes on, and until when
+
+    def record_kinds(self) -> list[RecordKind]:
+        """Return the kinds of records that features store. Raises a `PluginError` if one of them is broken."""
+        return record_kinds(self.plugins or default_manager())
+
+    def forget(self, task_id: str) -> bool:
+        """Delete an ended task, and return whether it existed. Raises `InvalidTransition` if it is open."""
+        self._tasks.format.migrate()
+        while (found := self._tasks.read(task_id)) is not None:
+            record, _version = found
+            if record.is_open:
+                text = f"task {task_id} is {record.state}; only one that has ended can be forgotten"
+                raise InvalidTransition(text, task_id)
+            self._dependents.settle([task_id])
+            self._note_turns_of_threads([record])
+            if self._delete([found]):  # else it has changed meanwhile
+                return True
+        return False
+
+    # -- by age
+
+    def forget_ended(
+        self,
+        older_than_sec: float,
+        state: TaskState | None,
+        limit: int | None,
+        after: float = -math.inf,
+        kept_sec: Mapping[str, float] | None = None,
+    ) -> int:
+        """Like `TaskManager.forget_ended`, for the tasks that ended after the Unix time `after`.
+
+        With `kept_sec`, the retention times by state, a task and its retries go together, when the last has expired.
+        """
+        self._tasks.format.migrate()
+        now = self._clock.time()
+        forgotten = 0
+        has_spared = False
+        before = layout.milliseconds(now - older_than_sec)
+
+        # The records of plugins go with their task, unless retention asks: they have their own times. Approvals stay.
+        by_hand = [] if kept_sec is not None else [kind for kind in self.record_kinds() if not kind._is_built_in]
+        records_of = self._keys_by_task(by_hand)
+
+        def has_expired(record: TaskRecord) -> bool:
+            retention_sec = (kept_sec or {}).get(record.state, math.inf)
+            return after < record.ended_at <= now - retention_sec
+
+        states = [ending.value for ending in TaskState if ending.is_final and state in (None, ending)]
+        lanes = [lane for name in states for lane in self._tasks.lanes_of(name)]
+        for lane in lanes:
+            # A call with a limit is one step of many, and goes on behind the tasks that earlier steps have spared.
+            start, until = self._spared.get(lane, ((0, 0), -math.inf))
+            if limit is None or self._clock.monotonic() >= until:
+                start = (layout.milliseconds(after) + 1, 0)
+                until = self._clock.monotonic() + _SPARED_SEC
+            old = takewhile(lambda entry: entry.rank <= before, self._tasks.entries(lane, start, _AT_ONCE))
+
+            while limit is None or forgotten < limit:
+                page = list(islice(old, _AT_ONCE))
+                if not page:
+                    break
+                versions = {id_of(entry): entry.version for entry in page}
+                self._dependents.settle(versions)
+                found = [record for record, _ in self.read([*versions])]
+                needed = self._family.still_needed(found)
+                going = {record.id: (record, versions[record.id]) for record in found if record.id not in needed}
+                if kept_sec is not None:
+                    self._add_runs(going, has_expired)
+                    self._note_unfinished_turns(record for record, _ in going.values())
+                else:
+                    self._note_turns_of_threads(record for record, _ in going.values())
+
+                if keys := [key for task_id in going for key in records_of.get(task_id, ())]:
+                    self._tasks.store.delete_many(keys)  # first, so that a repeat after a crash finds their tasks
+                forgotten += self._delete([*going.values()])
+                has_spared |= bool(needed)
+                if len(found) == _AT_ONCE and not going:  # a large tree is not read again at each step
+                    self._spared[lane] = (page[-1].rank, page[-1].version), until
+
+        if limit is None and forgotten and has_spared:  # their parents may be gone by now
+            forgotten += self.forget_ended(older_than_sec, state, limit, after, kept_sec)
+        return forgotten
+
+    def _note_unfinished_turns(self, expired: Iterable[TaskRecord]) -> None:
+        """Store with each session what its unfinished turns have done, since the session outlives those tasks."""
+        for record in expired:
+            note_if_unfinished(self._tasks.store, record)
+            note_if_replacing(self._tasks, record)
+            if is_unread(self._tasks, record):
+                self._note_unread(record)
+
+    def _note_unread(self, record: TaskRecord) -> None:
+        try:
+            note_unread(self._tasks, record, calls_of_task(self._tasks.store, record))
+        except UNREADABLE as error:  # a damaged journal must not stop retention
+            _log.warning("the thread of task %s loses its calls; run `converge store check`: %s", record.id, error)
+
+    def _note_turns_of_threads(self, going: Iterable[TaskRecord]) -> None:
+        """Note the unfinished turns of a chat that stays, or its model would forget a refund and pay it again."""
+        turns = [record for record in going if is_in_thread(self._tasks, record)]
+        self._note_unfinished_turns(sorted(turns, key=lambda turn: turn.submitted_at))
+
+    def _add_runs(self, going: dict[str, tuple[TaskRecord, int]], has_expired: Callable[[TaskRecord], bool]) -> None:
+        """Make the runs of a task go together: add them all to `going`, or take them all out if one must stay."""
+        records = [record for record, _ in going.values()]
+        copied = self._tasks.next_copies(run.id for run in records if run.has_failed)
+        seen: set[str] = set()
+        for record in records:
+            may_have_later_run = record.id in copied or record.retried or (record.has_failed and is_repeated(record))
+            may_have_runs = may_have_later_run or record.rerun or is_copy(record.id)
+            if record.id in seen or not may_have_runs:
+                continue
+            runs = self._runs.of(record)
+            # Without a failed run there is nothing to retry, so each can go by itself.
+            if not any(run.has_failed for run in runs):
+                continue
+
+            ids = [run.id for run in runs]
+            seen.update(ids)
+            self._dependents.settle(ids)
+            if all(map(has_expired, runs)) and not self._family.still_needed(runs):
+                going |= {run.id: (run, version) for run, version in self.read(ids) if has_expired(run)}
+            else:
+                for task_id in ids:
+                    going.pop(task_id, None)
+
+    def _delete(self, ended: Sequence[tuple[TaskRecord, int]]) -> int:
+        """Delete these tasks and return how many. An original that stays gets a note of what its retry has done."""
+        self._runs.note_deletion([record for record, _ in ended])
+        return self._tasks.forget(ended)
+
+    # -- whole pieces of work
+
+    def forget_work(self, task_ids: Iterable[str]) -> tuple[int, dict[str, str]]:
+        """Delete these pieces of work. Return how many tasks were deleted, and by id or key why others stay."""
+        self._tasks.format.migrate()
+        named = [*dict.fromkeys(task_ids)]
+        count = 0
+        while True:
+            going, left, budgets = self._plan(named)
+            self._note_turns_of_threads(record for record, _ in going)
+            self._delete_traces([record for record, _ in going], budgets)
+            going.reverse()  # subtasks first, so that a repeat after a crash finds the rest
+            deleted = 0
+            for start in range(0, len(going), PAGE):
+                deleted += self._tasks.forget(going[start : start + PAGE])
+            count += deleted
+            if deleted >= len(going):  # else one has changed meanwhile
+                return count, left
+
+    def _plan(self, named: Sequence[str]) -> _Plan:
+        """Decide what goes with the `named` tasks, by walking down their trees one level at a time.
+
+        It deletes no task, but settles those that it visits, which may submit a cleanup.
+        """
+        found = [record for record, _ in self.read(named)]
+        wanted = self._roots(named, found)
+        going: list[tuple[TaskRecord, int]] = []
+        left = {record.id: _why_open(record) for record in found if first_id(record.id) not in wanted}
+        budgets: set[str] = set()
+
+        level: dict[str, str | None] = dict.fromkeys(sorted(wanted))  # by first id: why its parent keeps it, if it does
+        seen = {*level}
+        while level:
+            below: dict[str, str | None] = {}  # the same, by the id of the parent
+            for first, members in self.members(level).items():
+                why_kept = None
+                if first not in wanted:
+                    why_kept = level[first] or _why_apart(members)
+                staying = []
+                for record, version in members:
+                    if record.is_open or why_kept:
+                        staying.append(record.id)
+                        left[record.id] = _why_open(record) if record.is_open else str(why_kept)
+                        budgets.update(budgets_of(record.id, record.constraints))
+                    else:
+                        going.append((record, version))
+                why_subtasks_stay = f"it is a subtask of {staying[0]}, which stays" if staying else None
+                copies = [task_id for record, _ in members for task_id in copy_ids(record.id)]
+                below |= dict.fromkeys({first, *copies}, why_subtasks_stay)
+            level = {first: below[parent] for parent, first in self._subtasks(below) if first not in seen}
+            seen.update(level)
+
+        left |= self._staying_histories(record for record, _ in going)
+        return _Plan(going, left, budgets)
+
+    def _roots(self, named: Sequence[str], found: Sequence[TaskRecord]) -> set[str]:
+        """Return the first ids of the named tasks that are not open, and of their other runs."""
+        still_open = {record.id for record in found if record.is_open}
+        roots = {first_id(task_id) for task_id in named if task_id not in still_open}
+        for record in found:
+            may_have_runs = is_repeated(record) and (record.rerun or record.has_failed)
+            if may_have_runs and not record.is_open:
+                roots.update(first_id(run.id) for run in self._runs.of(record))
+        return roots
+
+    def _staying_histories(self, going: Iterable[TaskRecord]) -> dict[str, str]:
+        """Return the keys of the stored histories of these tasks' sessions, each with a text on why it stays."""
+        sessions = {}
+        for record in going:
+            if "session" in record.constraints:
+                session = record.constraints["session"]
+                sessions[layout.session_name(record.required_capabilities, session)] = session
+        stored = self._tasks.store.versions_of(sessions) if sessions else {}
+        return {key: _SESSION_STAYS.format(sessions[key]) for key in stored}
+
+    def members(self, first_ids: Collection[str]) -> dict[str, list[tuple[TaskRecord, int]]]:
+        """Return each task with its copies and cleanups, after all that follows from their ends has happened."""
+        self._dependents.settle(first_ids)
+        members: dict[str, list[tuple[TaskRecord, int]]] = {first: [] for first in first_ids}
+        for record, version in self.read([*first_ids]):
+            members[record.id].append((record, version))
+
+        # Only a task that has failed, or is gone, can have copies or cleanups.
+        prefixes = []
+        for first, own in members.items():
+            if all(record.has_failed for record, _ in own):
+                prefixes.append(f"{layout.TASK}{first}~")
+        related: set[str] = set()
+        while new := {key.removeprefix(layout.TASK) for key in self._keys(layout.TASK, prefixes)} - related:
+            self._dependents.settle(new)  # it may submit a cleanup
+            related |= new
+            prefixes = [f"{layout.TASK}{task_id}~" for task_id in new]
+
+        member_ids = sorted(task_id for task_id in related if first_id(task_id) in members)
+        for record, version in self.read(member_ids):
+            members[first_id(record.id)].append((record, version))
+        return members
+
+    def _subtasks(self, parent_ids: Collection[str]) -> Iterator[tuple[str, str]]:
+        """Yield the id of the parent and the first id of each subtask."""
+        parents = {layout.owned(layout.CHILDREN, parent_id): parent_id for parent_id in parent_ids}
+        for key, link in self.values(self._keys(layout.CHILDREN, [*parents])):
+            # The key of a link begins with `child:<digest of the parent>:`.
+            prefix_length = key.index(":", len(layout.CHILDREN)) + 1
+            yield parents[key[:prefix_length]], first_id(link["task"])
+
+    def _delete_traces(self, going: Sequence[TaskRecord], kept_budgets: Collection[str]) -> None:
+        """Delete what `TaskStore.forget` leaves of these tasks: records of features, wake-ups, budgets and edges.
+
+        A *wake-up* asks to end a task's wait, and an *edge* ties it to a parent or a dependency. The budgets of the ids
+        in `kept_budgets` stay. It also stores a record for `delete_late_writes`.
+        """
+        if not going:
+            return
+        store = self._tasks.store
+        ids = {record.id for record in going}
+        now = self._clock.time()
+        keys = self._feature_records_of(ids)
+        self._expect_late_writes(going, now)
+        wake_ups = [entry.key for entry in self._tasks.entries(layout.WAKE_UPS)]
+        keys += [key for key, wake_up in self.values(wake_ups) if wake_up.get("task") in ids]
+
+        # These keys may not exist, so they are looked up before they are deleted.
+        possible = [_BUDGET + record.id for record in going if record.id not in kept_budgets and record.attempt]
+        for record in going:
+            if record.token:
+                possible += layout.edge_keys(record.token, record.depends_on).values()
+                if record.rules.parent:
+                    possible.append(layout.parent_edge_key(record.token))
+
+        lanes = [layout.NEEDS + task_id for task_id in ids]
+        for start in range(0, len(lanes), PAGE):
+            keys += [entry.key for entry in self._tasks.lanes.read(lanes[start : start + PAGE], PAGE)]
+        for start in range(0, len(possible), PAGE):
+            keys += store.versions_of(possible[start : start + PAGE])
+        for start in range(0, len(keys), PAGE):
+            store.delete_many(keys[start : start + PAGE])
+
+    def _expect_late_writes(self, going: Sequence[TaskRecord], now: float) -> None:
+        """Store for `delete_late_writes` the ids of the tasks whose workers may not have noticed their end yet."""
+        ids: set[str] = set()
+        for record in going:
+            may_still_run = record.was_interrupted and record.assigned_to and record.ended_at > now - _LATE_SEC
+            if may_still_run:
+                ids |= {record.id, journal_id(record.id, record.constraints)}
+        if late := sorted(ids):
+            self._tasks.store.put(_LATE + digest([*late]), {"at": now, "tasks": [*late]})
+
+    def delete_late_writes(self) -> None:
+        """Delete what workers stored for tasks that were cancelled and forgotten before they had noticed."""
+        store = self._tasks.store
+        for key, late in self.values(store.list(_LATE)):
+            if late["at"] > self._clock.time() - _LATE_SEC:
+                continue
+            members = self.members({*map(first_id, late["tasks"])})
+            gone = {task_id for task_id in late["tasks"] if not members[first_id(task_id)]}  # an id can be used again
+            keys = self._feature_records_of(gone)
+            for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM, layout.MEMO):
+                keys += self._keys(family, [layout.owned(family, task_id) for task_id in gone])
+            store.delete_many([*keys, key])
+
+    # -- sessions
+
+    def forget_session(self, session: str, agents: Iterable[str]) -> tuple[int, int, dict[str, str]]:
+        """Erase a session. Return how many tasks and histories were deleted, and by id or key why others stay.
+
+        `agents` names the agents whose histories an earlier release may have saved without listing them.
+        """
+        self._tasks.format.migrate()
+        turns = self.turns(session)
+        if still_open := [turn.id for turn in turns if turn.is_open]:  # its agent would save the history again
+            return 0, 0, dict.fromkeys(still_open, _TURN_IS_OPEN)
+        turn_ids = [turn.id for turn in turns]
+        going = self._plan(turn_ids).going
+        histories = self._histories(session, agents, [record for record, _ in going])
+        # A history also names turns that retention has deleted. Their subtasks and records may be left.
+        expired = {task_id for ids in histories.values() for task_id in ids}
+        expired -= self._tasks.versions(expired).keys()
+
+        # Each step deletes what the next one leads to, so that a repeat after a crash finds the rest.
+        self._tasks.store.delete_many(self._feature_records_of(expired))
+        orphans, left = self.forget_work(expired)
+        self._delete_histories(session, histories)
+        count, others = self.forget_work(turn_ids)
+        left = {key: why for key, why in (left | others).items() if key not in histories}
+        left |= {turn.id: _TURN_IS_NEW for turn in self.turns(session)}
+        return orphans + count, _count_histories(histories), left
+
+    def forget_histories(self, user: str, session: str, turn_ids: Collection[str]) -> int:
+        """Erase the states of a user's session and its handoffs, and return their number. No task is deleted.
+
+        The approvals and like records of those of `turn_ids` that have expired go too.
+        """
+        expired = {*turn_ids} - self._tasks.versions(turn_ids).keys()
+        if expired:
+            self._tasks.store.delete_many(self._feature_records_of(expired))
+        # Another agent may serve another user in a session of the same name.
+        states = self.values([*self._histories(session, (), ())])
+        histories = [key for key, state in states if state.get("user") in (None, digest(user))]
+        self._tasks.store.delete_many(histories)
+        self._tasks.store.delete_many([user_session_key(user, session)])  # last, because it leads to the histories
+        return _count_histories(histories)
+
+    def _delete_histories(self, session: str, keys: Collection[str]) -> None:
+        """Delete these states of a session, and the records that list the session under its users."""
+        self._tasks.store.delete_many(keys)
+        if of_users := self.listed(USER_SESSION, users_lane(session)):  # last, because they lead to the histories
+            self._tasks.store.delete_many(of_users)
+
+    def turns(self, session: str) -> list[TaskRecord]:
+        """Return the stored tasks of a session, without its handoffs."""
+        links = self.values(self.listed(layout.FIND, layout.session_lane(session)))
+        found = self.read([*dict.fromkeys(link["task"] for _, link in links)])
+        return [record for record, _ in found if record.constraints.get("session") == session]
+
+    def _histories(self, session: str, agents: Iterable[str], going: Iterable[TaskRecord]) -> dict[str, list[str]]:
+        """Return the keys of the states of a session and its handoffs, each with the ids of the tasks that saved it."""
+        keys = self.listed(layout.SESSION, layout.history_lane(session))
+        # A state from before records format 3 is in no lane. An agent's name, a task or another state leads to it.
+        keys += [layout.session_name([agent], session) for agent in agents]
+        for record in going:
+            name = str(record.constraints.get("session", ""))
+            if name == session or name.startswith(layout.HANDOFF):
+                keys.append(layout.session_name(record.required_capabilities, name))
+
+        found: dict[str, list[str]] = {}
+        while unread := sorted({*keys} - found.keys()):
+            keys = []
+            for key, stored in self.values(unread):
+                found[key] = stored.get("turns", [])
+                match stored.get("state"):
+                    case {"handed": {"to": str(tool), "session": str(handed)} as link}:
+                        agent = link.get("agent", tool.removeprefix("transfer_to_"))
+                        keys.append(layout.session_name([agent], handed))
+        return found
+
+    # -- reading
+
+    def listed(self, prefix: str, lane: str) -> list[str]:
+        """Return the keys in a lane."""
+        return [entry.key for entry in self._tasks.store.lanes(prefix).read([lane], _MAX_LISTED)]
+
+    def _feature_records_of(self, task_ids: Collection[str]) -> list[str]:
+        """Return the keys of the records that features have stored for these tasks, such as approvals."""
+        keys_by_task = self._keys_by_task(self.record_kinds())
+        return [key for task_id in task_ids for key in keys_by_task.get(task_id, ())]
+
+    def _keys_by_task(self, kinds: Iterable[RecordKind]) -> dict[str, list[str]]:
+        """Read all records of these kinds, and return their keys by task. `kind.task_id` is the name of a field."""
+        keys: dict[str, list[str]] = {}
+        for kind in kinds:
+            if kind.task_id is not None:
+                for key, record in self.values(self._tasks.store.list(kind.prefix)):
+                    if isinstance(task_id := record.get(kind.task_id), str):
+                        keys.setdefault(task_id, []).append(key)
+        return keys
+
+    def read(self, task_ids: Sequence[str]) -> list[tuple[TaskRecord, int]]:
+        """Return the tasks that exist, without their results and errors, and their versions."""
+        return self._tasks.read_without_outcomes(task_ids)
+
+    def _keys(self, family: str, prefixes: Sequence[str]) -> list[str]:
+        """Return the keys that begin with one of `prefixes`, all of which begin with `family`."""
+        store = self._tasks.store
+        if store.blocking or len(prefixes) <= 1:
+            return [key for prefix in prefixes for key in store.list(prefix)]
+        keys = store.list(family)  # a store in memory goes through all its keys for each listing
+        found = []
+        for prefix in prefixes:
+            next_character = chr(ord(prefix[-1]) + 1)
+            start = bisect_left(keys, prefix)
+            end = bisect_left(keys, prefix[:-1] + next_character)
+            found += keys[start:end]
+        return found
+
+    def values(self, keys: Sequence[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield each of these records that exists and is a dict, with its key."""
+        for batch in batches_by_size(self._tasks.store, keys):
+            for key, value, _ in read_some(self._tasks.store, batch):
+                if isinstance(value, dict):
+                    yield key, value
+
+
+def _count_histories(keys: Iterable[str]) -> int:
+    """Return how many histories these keys of histories and their notes belong to."""
+    return len({*map(history_of, keys)})
+
+
+def _why_open(record: TaskRecord) -> str:
+    """Return the text that tells a user why an open task was not deleted, and what to do."""
+    if "cleans_up" in record.constraints:
+        return f"it is the cleanup of {record.constraints['cleans_up']!s} and has not ended; forget it when it has"
+    return f"it is {record.state}; cancel it first"
+
+
+def _why_apart(members: Sequence[tuple[TaskRecord, int]]) -> str | None:
+    """Return why a subtask is not deleted with its parent. Copies and cleanups are detached whatever it was."""
+    for record, _ in members:
+        if is_keyed(record):
+            return "it has a key, so other tasks may share it; forget it by its own id"
+        if record.constraints.get("detached") and first_id(record.id) == record.id:
+            return "it is detached; forget it by its own id"
+    return None
