@@ -30,6 +30,11 @@ async def slow(days: int) -> str:
     return "late"
 
 
+@app.task
+def announce(number: int | str) -> None:
+    asyncio.run(orders.publish(number))
+
+
 @orders.subscribe(each="deployment")
 async def invoice(number: int) -> None:
     invoices.append(number)
@@ -103,6 +108,18 @@ def test_a_view_publishes(converge_sandbox):
     assert site.test_client().post("/orders").text == "placed"
     app.run(asyncio.sleep(5))
     assert invoices == [7]
+
+
+def test_a_plain_task_publishes(converge_sandbox):
+    async def order(number):
+        await announce.submit(number)
+        await asyncio.sleep(5)
+
+    invoices.clear()
+    app.run(order(8))
+    assert invoices == [8]
+    with pytest.raises(TypeError, match="cannot carry this event"):
+        app.run(order("eight"))
 
 
 def test_an_app_that_a_lifespan_opens_does_not_get_its_real_transport(converge_sandbox):
