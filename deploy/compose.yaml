@@ -1,5 +1,5 @@
 # PostgreSQL, two workers, the chat and the dashboard, for a project of `converge init --chat`.
-# The guide is docs/deploy-chat.md. No container engine has run this file.
+# The guide is docs/containers.md. No container engine has run this file.
 
 x-project: &project
   build: .

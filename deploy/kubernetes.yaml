@@ -1,5 +1,5 @@
 # Two workers, two chat servers and the dashboard, for a project of `converge init --chat`.
-# They need your PostgreSQL server and the Secret `desk`. The guide is docs/deploy-chat.md. No cluster has run this file.
+# They need your PostgreSQL server and the Secret `desk`. The guide is docs/containers.md. No cluster has run this file.
 
 # The workers have no volume: each container makes its own keys.
 apiVersion: apps/v1

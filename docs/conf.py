@@ -20,6 +20,7 @@ extensions = [
     "sphinxcontrib.mermaid",
     "generate",
     "llms",
+    "rule_pages",
 ]
 html_theme = "furo"
 html_title = "Converge"

@@ -51,6 +51,7 @@ def test_every_page_is_listed_in_the_index() -> None:
     listed = {DOCS / "index.md"}
     for index in (DOCS / "index.md", DOCS / "reference/index.md"):
         listed |= {index.parent / f"{word}.md" for word in index.read_text().split()}
+    listed |= {DOCS / "reference" / target for target, _ in LINK.findall((DOCS / "reference/index.md").read_text())}
     assert {*GUIDES, *DOCS.glob("reference/*.md")} - listed == set()
 
 

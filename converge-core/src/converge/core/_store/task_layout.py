@@ -71,7 +71,7 @@ EVENTS = "event:"
 STREAM = "stream:"
 MEMO = "memo:"
 LIMITED = WAITING + "limit/"
-SLOTS = "task-slots:"
+PERMITS = "task-slots:"
 WANTED: Final = "task-wanted:"
 TURN = "task-turn:"
 SESSION = "agent-session:"
@@ -86,6 +86,8 @@ INDEX: Final = "index"
 """The constraint that lists the fields of its inputs by which a task can be looked up."""
 MISSING: Final = object()
 MAX_INLINE_BYTES: Final = 2048
+"""A larger request is written once, to a record of its own. For a smaller one, that costs a quarter more processor
+time than writing it with each change of its task, and saves little of the database's log (benchmarks/growth.py)."""
 SUBMITTING_SEC: Final = 3_600.0
 """How long a side record may wait for its task, which a store without commits writes separately."""
 
@@ -132,7 +134,7 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
     """Return the side records of a new task by key, and change `task` to refer to them."""
     sides: dict[str, Any] = {}
     if INDEX in (rules := task.get("constraints", {})) or "limits" in rules:
-        sides |= _index(task, rules, token)
+        sides |= _search_side_records(task, rules, token)
     if len(_repack(task)) > MAX_INLINE_BYTES:
         sizes = {name: len(repack(task[name])) for name in _REQUEST if name in task}
         if large := {name: task.pop(name) for name, size in sizes.items() if size > MAX_INLINE_BYTES}:
@@ -291,7 +293,7 @@ def milliseconds(seconds: float) -> int:
     return int(max(-MAX_INT, min(seconds * 1000, MAX_INT)))
 
 
-def _index(task: dict[str, Any], rules: Mapping[str, Any], token: str) -> dict[str, Any]:
+def _search_side_records(task: dict[str, Any], rules: Mapping[str, Any], token: str) -> dict[str, Any]:
     """Return the side records by which a search finds a task, and note their fields in it."""
     declared = rules.get(INDEX) if isinstance(rules.get(INDEX), list) else []
     fields = {*(declared or ()), *(each.get("per") for each in _limits_in(rules))}
