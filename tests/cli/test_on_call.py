@@ -438,7 +438,7 @@ def test_the_subtasks_of_an_interrupted_cancel_do_not_run(store, monkeypatch, fi
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(TaskManager, "_finish", interrupt)
+        patch.setattr(TaskManager, "_settle_and_notify", interrupt)
         with pytest.raises(KeyboardInterrupt):
             Operator(store).cancel(Selector(name="order"))
     assert counts(store, name="ship") == {"waiting": 450}

@@ -454,7 +454,7 @@ class TestEndings:
 class TestRecords:
     def sweep(self, app):
         sweeper = Sweeper(app.tasks.store)
-        sweeper._has_turn = lambda: True
+        sweeper._take_lease = lambda: True
         while sweeper.step():
             pass
         return sorted(key.partition(":")[0] for key in app.tasks.store.list("grant-"))

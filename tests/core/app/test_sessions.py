@@ -167,7 +167,7 @@ async def test_a_submitter_that_dies_after_its_first_commit_leaves_one_run(jobs,
         if if_busy == "replace":
             jobs.wait.options(delay=5).submit("a")
         with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
-            patch.setattr(IfBusy, "_change" if if_busy == "join" else "_replace_before", die)
+            patch.setattr(IfBusy, "_apply_transition" if if_busy == "join" else "_replace_before", die)
             jobs.wait.options(if_busy=if_busy).submit("b")
         await asyncio.sleep(60)
     assert jobs.log == ["b"]

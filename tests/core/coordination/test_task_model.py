@@ -15,7 +15,7 @@ from converge.coordination._tasks.lane_heads import LaneHeads
 from converge.coordination._tasks.mirror import TaskMirror
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.store import TaskStore
-from converge.coordination._tasks.timers import Timers
+from converge.coordination._tasks.timers import TaskTimers
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
@@ -353,7 +353,7 @@ def without_the_last(tasks, entries, read=TaskStore.records):
 
 MUTANTS = {
     "the attempt is not compared": (TaskRecord, "_check_claimant", agent_alone),
-    "a live lease counts as expired": (Timers, "is_due", lambda timers, record: True),
+    "a live lease counts as expired": (TaskTimers, "is_due", lambda timers, record: True),
     "attempts are not bounded": (TaskRecord, "max_attempts", 1_000),
     "an end is not final": (TaskRecord, "is_open", True),
     "an entry is lost": (TaskStore, "records", without_the_last),

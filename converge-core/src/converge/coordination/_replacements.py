@@ -102,10 +102,10 @@ def _note_replacement(tasks: TaskStore, ended: TaskRecord) -> None:
     given = tasks.one_whole(ended).inputs.get(HISTORY_INPUT)
     new = NotedReplacement(after=saved_by, tasks=[replacing], given=given)
     notes = Notes(store, key, session, ended.user, ended.ended_at)
-    notes.update(REPLACEMENT, lambda noted: _merged(noted, new))
+    notes.update(REPLACEMENT, lambda noted: _merge_replacement(noted, new))
 
 
-def _merged(noted: Any, new: NotedReplacement) -> Any:  # noqa: ANN401  # as stored
+def _merge_replacement(noted: Any, new: NotedReplacement) -> Any:  # noqa: ANN401  # as stored
     """Return the note with one more task, and with the input of whichever task is the latest."""
     if noted is None or noted["after"] != new["after"]:
         return new

@@ -1,7 +1,7 @@
 """The options of a task function. Each is declared once, as a field of `TaskOptions`.
 
 Only the function's worker reads an option such as `concurrency`. An option that is marked `Stored` travels with each
-task instead, as *constraints*, so that any process can apply the option. The mark serves every way to submit:
+task instead, as constraints, so that any process can apply the option. The mark serves every way to submit:
 
 - A call from Python copies the constraints of its function.
 - The command and HTTP cannot import the function, so they copy the constraints that its workers publish.
@@ -67,24 +67,24 @@ def retry_constraints(retries: int) -> dict[str, Plain]:
     return {"max_retries": retries, "max_attempts": attempts}
 
 
-def _retries(owner: Owner, retries: int) -> dict[str, Plain]:
+def _retries_to_constraints(owner: Owner, retries: int) -> dict[str, Plain]:
     check_number(owner.name, "retries", retries, least=0, is_count=True)
     return retry_constraints(retries) | {"retry_backoff_sec": _DEFAULT_BACKOFF_SEC}
 
 
-def _backoff(owner: Owner, seconds: float) -> dict[str, Plain]:
+def _backoff_to_constraints(owner: Owner, seconds: float) -> dict[str, Plain]:
     check_number(owner.name, "backoff", seconds, least=0)
     return {"retry_backoff_sec": seconds}
 
 
-def _timeout(owner: Owner, timeout: float | timedelta | None) -> dict[str, Plain]:
+def _timeout_to_constraints(owner: Owner, timeout: float | timedelta | None) -> dict[str, Plain]:
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     if seconds is not None:
         check_number(owner.name, "timeout", seconds, least=0.1)
     return {"timeout_sec": seconds}
 
 
-def _budget(_owner: Owner, budget: Plain) -> dict[str, Plain]:
+def _budget_to_constraints(_owner: Owner, budget: Plain) -> dict[str, Plain]:
     if budget is not None:
         check_budget(budget)
     return {"budget": copy(budget)}
@@ -95,11 +95,13 @@ class TaskOptions(TypedDict, total=False):
 
     name: str
     isolation: Literal["process", "thread"]
-    retries: Annotated[int, Default(0), Stored(_retries, ("max_retries", "max_attempts", "retry_backoff_sec"))]
-    backoff: Annotated[float, Default(_DEFAULT_BACKOFF_SEC), Stored(_backoff, ("retry_backoff_sec",))]
-    timeout: Annotated[float | timedelta | None, Stored(_timeout, ("timeout_sec",))]
+    retries: Annotated[
+        int, Default(0), Stored(_retries_to_constraints, ("max_retries", "max_attempts", "retry_backoff_sec"))
+    ]
+    backoff: Annotated[float, Default(_DEFAULT_BACKOFF_SEC), Stored(_backoff_to_constraints, ("retry_backoff_sec",))]
+    timeout: Annotated[float | timedelta | None, Stored(_timeout_to_constraints, ("timeout_sec",))]
     concurrency: int | None
-    budget: Annotated[dict[str, float] | None, Stored(_budget, ("budget",))]
+    budget: Annotated[dict[str, float] | None, Stored(_budget_to_constraints, ("budget",))]
     durable: Annotated[bool | Literal["strict"], Default(False)]
     compensate: object
     limits: Annotated[Sequence[Limit], Default(()), Stored(limit_constraints, ("limits",))]
@@ -107,7 +109,7 @@ class TaskOptions(TypedDict, total=False):
     by: Literal["guests"] | None
 
 
-def _marked(kind: type[_Mark]) -> dict[str, _Mark]:
+def _marks_by_option(kind: type[_Mark]) -> dict[str, _Mark]:
     """Return the marks of this kind, by option, in the order of the fields."""
     marks = {}
     for option, hint in TaskOptions.__annotations__.items():
@@ -117,8 +119,8 @@ def _marked(kind: type[_Mark]) -> dict[str, _Mark]:
     return marks
 
 
-DEFAULTS: Final = {option: default.value for option, default in _marked(Default).items()}
-STORED_OPTIONS: Final = _marked(Stored)
+DEFAULTS: Final = {option: default.value for option, default in _marks_by_option(Default).items()}
+STORED_OPTIONS: Final = _marks_by_option(Stored)
 OPTION_CONSTRAINTS: Final = tuple(name for stored in STORED_OPTIONS.values() for name in stored.constraints)
 """The constraints that the options of a function may give to its tasks."""
 

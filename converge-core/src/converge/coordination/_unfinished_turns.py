@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 from converge.coordination._journal import MARK, read_marks
 from converge.coordination._session_notes import Notes
-from converge.coordination._tasks.chat_turns import run_of_turn
+from converge.coordination._tasks.chat_turns import turn_identity
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import session_name
@@ -53,7 +53,7 @@ class UnfinishedTurn(TypedDict):
     """What its agent has marked, such as the request."""
     calls: list[MarkedCall]
     run: NotRequired[str]
-    """What `run_of_turn` gives, unless that is the first id of its task."""
+    """What `turn_identity` gives, unless that is the first id of its task."""
     replacement: NotRequired[str]
     """The task whose replacement of the history this turn has started from."""
 
@@ -63,8 +63,8 @@ def saver_of(history: Plain) -> str | None:
     return str(history["by"]) if isinstance(history, dict) else None
 
 
-def run_of(turn: UnfinishedTurn) -> str:
-    """Return the `run_of_turn` of a noted turn."""
+def identity_of(turn: UnfinishedTurn) -> str:
+    """Return the `turn_identity` of a noted turn."""
     return turn.get("run") or first_id(turn["task"])
 
 
@@ -73,12 +73,12 @@ def note_if_unfinished(store: VersionedStore, ended: TaskRecord) -> None:
     if not ended.has_failed or "session" not in ended.constraints:
         return
     try:
-        _note(store, ended)
+        _note_unfinished_turn(store, ended)
     except UNREADABLE as error:  # damage must stop neither the session nor retention
         _log.warning("the session of task %s forgets that turn; run `converge store check`: %s", ended.id, error)
 
 
-def _note(store: VersionedStore, ended: TaskRecord) -> None:
+def _note_unfinished_turn(store: VersionedStore, ended: TaskRecord) -> None:
     marks = read_marks(store, journal_id(ended.id, ended.constraints))
     history = session_name(ended.required_capabilities, ended.constraints["session"])
     mark = marks.get(TURN_MARK)
@@ -101,14 +101,14 @@ def as_unfinished_turn(store: VersionedStore, ended: TaskRecord, marks: dict[str
     )
     if "replacement" in mark:
         turn["replacement"] = mark["replacement"]
-    if (run := run_of_turn(ended.id, ended.constraints)) != first_id(ended.id):
+    if (run := turn_identity(ended.id, ended.constraints)) != first_id(ended.id):
         turn["run"] = run
     return turn
 
 
 def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as stored
     """Return the noted turns that the history still lacks, and `new`, which replaces the turn that it has retried."""
-    by_id = {run_of(turn): turn for turn in (*noted, new) if turn["after"] == new["after"]}
+    by_id = {identity_of(turn): turn for turn in (*noted, new) if turn["after"] == new["after"]}
     turns: list[Any] = [*by_id.values()]
     while len(turns) > 1 and len(repack(turns)) > _MAX_NOTE_BYTES:
         del turns[0]

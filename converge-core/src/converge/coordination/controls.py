@@ -28,7 +28,7 @@ _KEPT_SEC: Final = 86_400.0  # after its end, so that the age of a backlog count
 _log = logging.getLogger(__name__)
 
 
-def _pair(value: Sequence[str] | None) -> tuple[str, str] | None:
+def _to_field_and_value(value: Sequence[str] | None) -> tuple[str, str] | None:
     match value:
         case None:
             return None
@@ -49,7 +49,7 @@ class Control:
     """
 
     name: str | None = None
-    where: tuple[str, str] | None = field(default=None, converter=_pair)
+    where: tuple[str, str] | None = field(default=None, converter=_to_field_and_value)
     host: str | None = None
     build: str | None = None
     running: int | None = None
@@ -73,10 +73,10 @@ class Control:
             raise ValueError(f"a share must be above 0% and at most 100%, not {self.share:.0%}")
         if not {type(self.at), type(self.until or 0)} <= {int, float}:
             raise ValueError("at and until must be Unix times")
-        if (problem := self._mismatch()) is not None:
+        if (problem := self._why_invalid()) is not None:
             raise ValueError(problem)
 
-    def _mismatch(self) -> str | None:
+    def _why_invalid(self) -> str | None:
         has_place = self.host is not None or self.build is not None
         if self.kind == "share":
             is_alone = (self.where, self.host, self.running, self.per_second, self.per) == (None,) * 5
@@ -112,7 +112,7 @@ class Control:
         records.put(key, asdict(self) | {"kind": self.kind, LANE: [CONTROLS, 0]})
         ended = {
             key: version
-            for key, (control, version) in _stored(store).items()
+            for key, (control, version) in _read_with_versions(store).items()
             if not control.is_active(self.at - _KEPT_SEC)
         }
         if ended:
@@ -121,21 +121,21 @@ class Control:
 
 def read_controls(store: Store) -> list[Control]:
     """Return the controls of `store`, oldest first, with those that have ended within about a day."""
-    return [control for control, _ in sorted(_stored(store).values(), key=lambda each: each[1])]
+    return [control for control, _ in sorted(_read_with_versions(store).values(), key=lambda each: each[1])]
 
 
-def _stored(store: Store) -> dict[str, tuple[Control, int]]:
+def _read_with_versions(store: Store) -> dict[str, tuple[Control, int]]:
     found = {}
     changes: list[Any] = versioned(store).changes(0, CONTROL)[1]
     for key, value, version in changes:
         try:
-            found[key] = _parsed(value), version
+            found[key] = _parse_control(value), version
         except UNREADABLE as error:
             _log.warning("ignoring the record %r, which is not a control: %s", key, error)
     return found
 
 
-def _parsed(stored: dict[str, Any]) -> Control:
+def _parse_control(stored: dict[str, Any]) -> Control:
     """Return a stored control. Raises one of `UNREADABLE`, also for a kind that a later release has added.
 
     Such a kind sets none of our limits, so it would pass for a pause. A control of 0.4 does not name its kind.
@@ -152,7 +152,7 @@ def _parsed(stored: dict[str, Any]) -> Control:
     return control
 
 
-def _readings(text: str) -> list[Plain]:
+def _possible_values(text: str) -> list[Plain]:
     """Return the values that a person may mean by `text`: 42 is a number or a text."""
     values: list[Plain] = [text]
     with suppress(ValueError, OverflowError):

@@ -66,7 +66,7 @@ def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
     for event in record.history:
         if _is_event(event, "expired") and record.lease_sec < _FAIR_LEASE_SEC:
             continue
-        outcome = _outcome(record.id, event)
+        outcome = _outcome_of_event(record.id, event)
         if outcome is not None:
             found.append(outcome)
             if _is_event(event, "failed"):
@@ -90,7 +90,7 @@ def _is_event(event: Plain, name: str) -> bool:
     return isinstance(event, list) and len(event) == 5 and event[1] == name
 
 
-def _outcome(task_id: str, event: Plain) -> TaskOutcome | None:
+def _outcome_of_event(task_id: str, event: Plain) -> TaskOutcome | None:
     if not isinstance(event, list) or len(event) != 5:
         return None
     at, name, agent_id, attempt, reason = event
@@ -145,8 +145,8 @@ class TaskTrust:
                 self._cursor = self._stored_cursor()
             if self._cursor and not self._store.may_have_changed(self._cursor):
                 return 0
-            cursor, keys = self._changed(self._cursor)
-            counted = sum(self._count(record) for record in _records(self._store, keys))
+            cursor, keys = self._changed_task_keys(self._cursor)
+            counted = sum(self._count_outcomes(record) for record in _read_records(self._store, keys))
             self._cursor = cursor
             self._since += counted
             if self._since >= _REMEMBER_EVERY:
@@ -162,7 +162,7 @@ class TaskTrust:
         with self._lock:
             self._store_cursor()
 
-    def _changed(self, cursor: int) -> tuple[int, list[str]]:
+    def _changed_task_keys(self, cursor: int) -> tuple[int, list[str]]:
         """Return the new cursor, and the keys of the tasks that have changed since. Values may be large."""
         try:
             if cursor:
@@ -176,16 +176,16 @@ class TaskTrust:
         pages = (self._store.versions_of(keys[start : start + PAGE]) for start in range(0, len(keys), PAGE))
         return newer, [key for page in pages for key, version in page.items() if version > cursor]
 
-    def _count(self, record: TaskRecord) -> int:
+    def _count_outcomes(self, record: TaskRecord) -> int:
         outcomes = outcomes_of(record)
-        models = self._models(record) if outcomes else []
+        models = self._models_for(record) if outcomes else []
         counted = 0
         for outcome in outcomes:
-            new = [self._record(model, outcome) for model in models]
+            new = [self._record_outcome(model, outcome) for model in models]
             counted += any(new)
         return counted
 
-    def _models(self, record: TaskRecord) -> list[TrustModel]:
+    def _models_for(self, record: TaskRecord) -> list[TrustModel]:
         models = [] if self._model is None else [self._model]
         pool = None if self._pools is None or record.pool_id is None else self._pool_model(record.pool_id)
         return models if pool is None or pool is self._model else [*models, pool]
@@ -199,7 +199,7 @@ class TaskTrust:
             return None
         return None if pool is None else pool.trust_model
 
-    def _record(self, model: TrustModel, outcome: TaskOutcome) -> bool:
+    def _record_outcome(self, model: TrustModel, outcome: TaskOutcome) -> bool:
         try:
             return model.record_outcome(outcome.agent_id, outcome.success, at=outcome.at, key=outcome.key)
         except ValueError as error:
@@ -226,7 +226,7 @@ class TaskTrust:
         self._since = 0
 
 
-def _records(store: VersionedStore, keys: list[str]) -> Iterator[TaskRecord]:
+def _read_records(store: VersionedStore, keys: list[str]) -> Iterator[TaskRecord]:
     for start in range(0, len(keys), _READ_AT_ONCE):
         for key, (value, _) in store.get_many(keys[start : start + _READ_AT_ONCE]).items():
             try:

@@ -158,9 +158,9 @@ class Names:
                     seats[each.name] = known.seat
 
         def enrol(name: str, record: NameRecord | None) -> NameRecord:
-            return _with(record or NameRecord(id=name, seat=seats[name], shown=name), by_name[name], now)
+            return _with_enrolment(record or NameRecord(id=name, seat=seats[name], shown=name), by_name[name], now)
 
-        records = self._change(by_name, enrol)
+        records = self._update_records(by_name, enrol)
         links: dict[str, Plain] = {
             KEY + each.key: {"name": each.name, "seat": records[each.name].seat}
             for each in enrolments
@@ -172,9 +172,9 @@ class Names:
 
     def change(self, names: Iterable[str], move: Callable[[NameRecord], NameRecord]) -> dict[str, NameRecord]:
         """Store `move(record)` for those of `names` that exist, and return the records."""
-        return self._change(names, lambda _, record: None if record is None else move(record))
+        return self._update_records(names, lambda _, record: None if record is None else move(record))
 
-    def _change(
+    def _update_records(
         self, names: Iterable[str], move: Callable[[str, NameRecord | None], NameRecord | None]
     ) -> dict[str, NameRecord]:
         concerned: set[str | None] = set()
@@ -182,7 +182,7 @@ class Names:
         def move_and_note(name: str, before: NameRecord | None) -> NameRecord | None:
             after = move(name, before)
             if before is not None and after is not None:
-                concerned.update(each.node for each in _concerned(before, after) if each.stopped_at is None)
+                concerned.update(each.node for each in _affected_replicas(before, after) if each.stopped_at is None)
             return after
 
         records = self._records.change_many(names, move_and_note)
@@ -227,7 +227,7 @@ class Names:
         self.store.put(ENDED + key, {"state": state, "at": self._clock.time(), "by": by})
 
 
-def _concerned(before: NameRecord, after: NameRecord) -> Iterator[Replica]:
+def _affected_replicas(before: NameRecord, after: NameRecord) -> Iterator[Replica]:
     """Yield the replicas that have to act on a change. The start of a new one concerns no other."""
     for key, old in before.replicas.items():
         new = after.replicas.get(key)
@@ -237,7 +237,7 @@ def _concerned(before: NameRecord, after: NameRecord) -> Iterator[Replica]:
             yield from (each for each in after.replicas.values() if each.may_replace(new, new.stopped_at))
 
 
-def _with(record: NameRecord, enrolment: Enrolment, now: float) -> NameRecord:
+def _with_enrolment(record: NameRecord, enrolment: Enrolment, now: float) -> NameRecord:
     replicas = {
         key: each
         for key, each in record.replicas.items()

@@ -1,7 +1,7 @@
 """The parts of `TaskManager`: tasks as the store keeps them, their cache and their state transitions.
 
-To follow a write, read `moves`, `planner`, `record`, `writer` and `store`, in this order. The keys and *lanes* (sorted
-indexes of keys) in the store are described in `converge.core._store.task_layout`.
+To follow a write, read `moves`, `planner`, `record`, `writer` and `store`, in this order. The keys and lanes in the
+store are described in `converge.core._store.task_layout`. The terms of this folder are at the end.
 
 Writing:
 
@@ -21,7 +21,7 @@ What one process knows:
 
 When a task may start:
 
-- `admission`: gives out slots under the `limits` of a function. `loans` lets a task share its place with a subtask.
+- `admission`: gives out permits under the `limits` of a function. `loans` lets a task share its place with a subtask.
 - `controls`: applies the pauses, limits and shares that operators have set.
 - `poison_tasks`: keeps apart the tasks that may have killed a process.
 - `session_queue`: the queue of a session. `if_busy` joins or replaces its tasks, and `joiners` notes who has joined.
@@ -32,8 +32,50 @@ After a task has ended:
 - `dependents`: releases, fails or cancels the tasks that are tied to it. `task_tree` finds subtasks and parents.
 - `journal_seals`: keeps its worker from beginning further calls.
 - `failures`: reports a final failure once.
-- `retries`: submits it again. `runs` finds the tasks that do the same work.
+- `retries`: submits it again. `runs` finds its executions.
 - `chat_turns`: keeps a retry or a deletion from hiding a call from the thread of a chat.
 - `deletion`: deletes it. `user_erasure` deletes all that belongs to one user.
-- `progress`, `metric_labels`, `function_stats`: count tasks, for `TaskManager.progress`, a process's metrics, and the whole store.
+- `progress`, `metric_labels`, `function_stats`: count tasks, for `TaskManager.progress`, a process's metrics, and the
+  whole store.
+
+The glossary has the public terms, such as attempt, claim, grant, journal, lease, parked and session. These are ours.
+
+The store:
+
+- The *record* of a task is the source of truth. A write succeeds only if it names the record's present *version*.
+- A *lane* is a sorted index of keys, by which workers find tasks, and an entry is one key in it. The lane of a task
+  follows from its record. The *head* of a lane is its first entries, which this process caches.
+- A *side record* belongs to a task but has a key of its own, mostly made from the task's random `token`. Large inputs
+  are in a side record. A record to which they have been added is *whole*.
+- A *sync* reads the new entries of the change feed into the cache. The feed's *cursor* is the latest version read. The
+  cache's *generation* grows with each sync that has found a change.
+- A *sighting* is the span of our own monotonic time in which a write happened. The *stamp* in a record dates the write
+  exactly, but only for processes on the same host.
+
+Writes:
+
+- A *move* is what a caller asks for, such as a submission, a claim or a report. An *exchange* has all reports and
+  claims of one worker.
+- A move becomes a *change*: the id of a task, and a *transition*. That is a function from the stored record to the next
+  record, or to the same record if nothing is to be stored.
+- A task is *open* while it is PENDING or ASSIGNED. To *settle* an ended task is to carry out all that follows from its
+  end: to release, fail, cancel or wake the tasks that are tied to it.
+
+Starting:
+
+- A *permit* lets one attempt start under the limits of its function. Stored keys and fields call it a "slot".
+- A *control* is a pause, a limit or a share that an operator has set.
+- A *suspect* is a task that may have killed its process. Its attempt is *unbegun* while it waits to run alone.
+- A *turn* is a task of a session.
+
+The same work, done again:
+
+- An ended task never runs again. Its *retry* is a new task, with the id `<id>~2`, then `~3`. A retry resumes the
+  journal of a *durable* task (one that keeps a journal), unless the retry is *fresh*.
+- A *cleanup* is a task that replays the journal of an ended task to clean up. A task shares its *first id* with its
+  retries and cleanups.
+- A parent that is not durable *repeats* its subtasks under new ids whenever it starts again. Their `once_key` names the
+  call in the parent's code, and stays the same. A stored *link* lists each subtask under its parent and that call.
+- The *executions* of a piece of work are a task, its retries, and the subtasks that repeat its call. A subtask that
+  *stands for* an earlier execution takes the outcome of that execution instead of running.
 """

@@ -61,7 +61,7 @@ def is_in_thread(tasks: TaskStore, record: TaskRecord) -> bool:
     return history is not None and bool(tasks.store.versions_of([note_key(history, turn.user, _TRANSCRIPT)]))
 
 
-def run_of_turn(task_id: str, constraints: Mapping[str, Plain]) -> str:
+def turn_identity(task_id: str, constraints: Mapping[str, Plain]) -> str:
     """Return the id that a task shares with those of its retries that take its place in the session's history.
 
     In a thread, a retry that starts over does not: its model has to know of the calls that were made before.
@@ -71,7 +71,7 @@ def run_of_turn(task_id: str, constraints: Mapping[str, Plain]) -> str:
 
 
 def is_unread(tasks: TaskStore, ended: TaskRecord) -> bool:
-    """Return whether a task is the last run of a turn in a thread that may lack its answer."""
+    """Return whether a task is the last execution of a turn in a thread that may lack its answer."""
     history = _history_of_thread(ended)
     if history is None or "cleans_up" in ended.constraints:
         return False

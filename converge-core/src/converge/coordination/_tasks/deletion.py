@@ -1,12 +1,11 @@
 """Deleting tasks that have ended: single ones, old ones, and whole pieces of work.
 
-A task, its *copies* (retries, `<id>~2`) and its cleanups share a *first id*, and are its *members*. A *piece of work*
-is those, with all subtasks below them. The *runs* of a task also include the subtasks that repeat its call (`runs`).
-*Retention* deletes by age, and *spares* the subtasks that a parent may still need. Before a task goes, it is *settled*:
-all that follows from its end is carried out (`dependents`).
+A task, its retries and its cleanups are the *members* of their first id. A *piece of work* is those members, with all
+subtasks below them. Retention deletes by age, and spares the subtasks that a parent may still need. A task is settled
+before it is deleted (`dependents`).
 
-A *session* is a conversation, and its tasks are its *turns*. Each agent stores its *history* of the session as a state,
-and may *hand off* to another agent, which then has a session of its own.
+Each agent stores its history of a session as a state. An agent may hand off to another agent, which then has a session
+of its own.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from converge.coordination._note_layout import history_of
 from converge.coordination._replacements import note_if_replacing
 from converge.coordination._tasks.chat_turns import is_in_thread, is_unread, note_unread
-from converge.coordination._tasks.runs import copy_ids, is_copy, is_keyed, is_repeated
+from converge.coordination._tasks.runs import copy_ids, is_keyed, is_repeated, is_retry
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination._unfinished_turns import calls_of_task, note_if_unfinished
 from converge.coordination._user_sessions import USER_SESSION, user_session_key, users_lane
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.runs import Runs
     from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.task_tree import Family
+    from converge.coordination._tasks.task_tree import TaskTree
     from converge.core.clock import AwakeClock
     from converge.plugins import PluginManager, RecordKind
 
@@ -70,10 +69,12 @@ class _Plan(NamedTuple):
 class Forgetting:
     """Decides which tasks are deleted together; `TaskStore.forget` deletes each with its records. Thread-safe."""
 
-    def __init__(self, tasks: TaskStore, family: Family, runs: Runs, dependents: Dependents, clock: AwakeClock) -> None:
+    def __init__(
+        self, tasks: TaskStore, task_tree: TaskTree, executions: Runs, dependents: Dependents, clock: AwakeClock
+    ) -> None:
         self._tasks = tasks
-        self._family = family
-        self._runs = runs
+        self._task_tree = task_tree
+        self._executions = executions
         self._dependents = dependents
         self._clock = clock
         self.plugins: PluginManager | None = None
@@ -143,10 +144,10 @@ class Forgetting:
                 versions = {id_of(entry): entry.version for entry in page}
                 self._dependents.settle(versions)
                 found = [record for record, _ in self.read([*versions])]
-                needed = self._family.still_needed(found)
+                needed = self._task_tree.still_needed(found)
                 going = {record.id: (record, versions[record.id]) for record in found if record.id not in needed}
                 if kept_sec is not None:
-                    self._add_runs(going, has_expired)
+                    self._group_executions(going, has_expired)
                     self._note_unfinished_turns(record for record, _ in going.values())
                 else:
                     self._note_turns_of_threads(record for record, _ in going.values())
@@ -181,33 +182,41 @@ class Forgetting:
         turns = [record for record in going if is_in_thread(self._tasks, record)]
         self._note_unfinished_turns(sorted(turns, key=lambda turn: turn.submitted_at))
 
-    def _add_runs(self, going: dict[str, tuple[TaskRecord, int]], has_expired: Callable[[TaskRecord], bool]) -> None:
-        """Make the runs of a task go together: add them all to `going`, or take them all out if one must stay."""
+    def _group_executions(
+        self, going: dict[str, tuple[TaskRecord, int]], has_expired: Callable[[TaskRecord], bool]
+    ) -> None:
+        """Make the executions of a task go together: add them all to `going`, or take them all out if one must stay."""
         records = [record for record, _ in going.values()]
-        copied = self._tasks.next_copies(run.id for run in records if run.has_failed)
+        with_retry = self._tasks.next_copies(execution.id for execution in records if execution.has_failed)
         seen: set[str] = set()
         for record in records:
-            may_have_later_run = record.id in copied or record.retried or (record.has_failed and is_repeated(record))
-            may_have_runs = may_have_later_run or record.rerun or is_copy(record.id)
-            if record.id in seen or not may_have_runs:
+            may_have_later_execution = (
+                record.id in with_retry or record.retried or (record.has_failed and is_repeated(record))
+            )
+            may_have_executions = may_have_later_execution or record.rerun or is_retry(record.id)
+            if record.id in seen or not may_have_executions:
                 continue
-            runs = self._runs.of(record)
-            # Without a failed run there is nothing to retry, so each can go by itself.
-            if not any(run.has_failed for run in runs):
+            executions = self._executions.of(record)
+            # Without a failed execution there is nothing to retry, so each can go by itself.
+            if not any(execution.has_failed for execution in executions):
                 continue
 
-            ids = [run.id for run in runs]
+            ids = [execution.id for execution in executions]
             seen.update(ids)
             self._dependents.settle(ids)
-            if all(map(has_expired, runs)) and not self._family.still_needed(runs):
-                going |= {run.id: (run, version) for run, version in self.read(ids) if has_expired(run)}
+            if all(map(has_expired, executions)) and not self._task_tree.still_needed(executions):
+                going |= {
+                    execution.id: (execution, version)
+                    for execution, version in self.read(ids)
+                    if has_expired(execution)
+                }
             else:
                 for task_id in ids:
                     going.pop(task_id, None)
 
     def _delete(self, ended: Sequence[tuple[TaskRecord, int]]) -> int:
         """Delete these tasks and return how many. An original that stays gets a note of what its retry has done."""
-        self._runs.note_deletion([record for record, _ in ended])
+        self._executions.note_deletion([record for record, _ in ended])
         return self._tasks.forget(ended)
 
     # -- whole pieces of work
@@ -218,7 +227,7 @@ class Forgetting:
         named = [*dict.fromkeys(task_ids)]
         count = 0
         while True:
-            going, left, budgets = self._plan(named)
+            going, left, budgets = self._plan_deletion(named)
             self._note_turns_of_threads(record for record, _ in going)
             self._delete_traces([record for record, _ in going], budgets)
             going.reverse()  # subtasks first, so that a repeat after a crash finds the rest
@@ -229,13 +238,13 @@ class Forgetting:
             if deleted >= len(going):  # else one has changed meanwhile
                 return count, left
 
-    def _plan(self, named: Sequence[str]) -> _Plan:
+    def _plan_deletion(self, named: Sequence[str]) -> _Plan:
         """Decide what goes with the `named` tasks, by walking down their trees one level at a time.
 
         It deletes no task, but settles those that it visits, which may submit a cleanup.
         """
         found = [record for record, _ in self.read(named)]
-        wanted = self._roots(named, found)
+        wanted = self._root_ids(named, found)
         going: list[tuple[TaskRecord, int]] = []
         left = {record.id: _why_open(record) for record in found if first_id(record.id) not in wanted}
         budgets: set[str] = set()
@@ -257,22 +266,22 @@ class Forgetting:
                     else:
                         going.append((record, version))
                 why_subtasks_stay = f"it is a subtask of {staying[0]}, which stays" if staying else None
-                copies = [task_id for record, _ in members for task_id in copy_ids(record.id)]
-                below |= dict.fromkeys({first, *copies}, why_subtasks_stay)
-            level = {first: below[parent] for parent, first in self._subtasks(below) if first not in seen}
+                retries = [task_id for record, _ in members for task_id in copy_ids(record.id)]
+                below |= dict.fromkeys({first, *retries}, why_subtasks_stay)
+            level = {first: below[parent] for parent, first in self._subtask_links(below) if first not in seen}
             seen.update(level)
 
         left |= self._staying_histories(record for record, _ in going)
         return _Plan(going, left, budgets)
 
-    def _roots(self, named: Sequence[str], found: Sequence[TaskRecord]) -> set[str]:
-        """Return the first ids of the named tasks that are not open, and of their other runs."""
+    def _root_ids(self, named: Sequence[str], found: Sequence[TaskRecord]) -> set[str]:
+        """Return the first ids of the named tasks that are not open, and of their other executions."""
         still_open = {record.id for record in found if record.is_open}
         roots = {first_id(task_id) for task_id in named if task_id not in still_open}
         for record in found:
-            may_have_runs = is_repeated(record) and (record.rerun or record.has_failed)
-            if may_have_runs and not record.is_open:
-                roots.update(first_id(run.id) for run in self._runs.of(record))
+            may_have_executions = is_repeated(record) and (record.rerun or record.has_failed)
+            if may_have_executions and not record.is_open:
+                roots.update(first_id(execution.id) for execution in self._executions.of(record))
         return roots
 
     def _staying_histories(self, going: Iterable[TaskRecord]) -> dict[str, str]:
@@ -286,19 +295,21 @@ class Forgetting:
         return {key: _SESSION_STAYS.format(sessions[key]) for key in stored}
 
     def members(self, first_ids: Collection[str]) -> dict[str, list[tuple[TaskRecord, int]]]:
-        """Return each task with its copies and cleanups, after all that follows from their ends has happened."""
+        """Return each task with its retries and cleanups, after all that follows from their ends has happened."""
         self._dependents.settle(first_ids)
         members: dict[str, list[tuple[TaskRecord, int]]] = {first: [] for first in first_ids}
         for record, version in self.read([*first_ids]):
             members[record.id].append((record, version))
 
-        # Only a task that has failed, or is gone, can have copies or cleanups.
+        # Only a task that has failed, or is gone, can have retries or cleanups.
         prefixes = []
         for first, own in members.items():
             if all(record.has_failed for record, _ in own):
                 prefixes.append(f"{layout.TASK}{first}~")
         related: set[str] = set()
-        while new := {key.removeprefix(layout.TASK) for key in self._keys(layout.TASK, prefixes)} - related:
+        while (
+            new := {key.removeprefix(layout.TASK) for key in self._keys_with_prefixes(layout.TASK, prefixes)} - related
+        ):
             self._dependents.settle(new)  # it may submit a cleanup
             related |= new
             prefixes = [f"{layout.TASK}{task_id}~" for task_id in new]
@@ -308,10 +319,10 @@ class Forgetting:
             members[first_id(record.id)].append((record, version))
         return members
 
-    def _subtasks(self, parent_ids: Collection[str]) -> Iterator[tuple[str, str]]:
+    def _subtask_links(self, parent_ids: Collection[str]) -> Iterator[tuple[str, str]]:
         """Yield the id of the parent and the first id of each subtask."""
         parents = {layout.owned(layout.CHILDREN, parent_id): parent_id for parent_id in parent_ids}
-        for key, link in self.values(self._keys(layout.CHILDREN, [*parents])):
+        for key, link in self.values(self._keys_with_prefixes(layout.CHILDREN, [*parents])):
             # The key of a link begins with `child:<digest of the parent>:`.
             prefix_length = key.index(":", len(layout.CHILDREN)) + 1
             yield parents[key[:prefix_length]], first_id(link["task"])
@@ -319,8 +330,7 @@ class Forgetting:
     def _delete_traces(self, going: Sequence[TaskRecord], kept_budgets: Collection[str]) -> None:
         """Delete what `TaskStore.forget` leaves of these tasks: records of features, wake-ups, budgets and edges.
 
-        A *wake-up* asks to end a task's wait, and an *edge* ties it to a parent or a dependency. The budgets of the ids
-        in `kept_budgets` stay. It also stores a record for `delete_late_writes`.
+        The budgets of the ids in `kept_budgets` stay. It also stores a record for `delete_late_writes`.
         """
         if not going:
             return
@@ -368,7 +378,7 @@ class Forgetting:
             gone = {task_id for task_id in late["tasks"] if not members[first_id(task_id)]}  # an id can be used again
             keys = self._feature_records_of(gone)
             for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM, layout.MEMO):
-                keys += self._keys(family, [layout.owned(family, task_id) for task_id in gone])
+                keys += self._keys_with_prefixes(family, [layout.owned(family, task_id) for task_id in gone])
             store.delete_many([*keys, key])
 
     # -- sessions
@@ -383,8 +393,8 @@ class Forgetting:
         if still_open := [turn.id for turn in turns if turn.is_open]:  # its agent would save the history again
             return 0, 0, dict.fromkeys(still_open, _TURN_IS_OPEN)
         turn_ids = [turn.id for turn in turns]
-        going = self._plan(turn_ids).going
-        histories = self._histories(session, agents, [record for record, _ in going])
+        going = self._plan_deletion(turn_ids).going
+        histories = self._find_histories(session, agents, [record for record, _ in going])
         # A history also names turns that retention has deleted. Their subtasks and records may be left.
         expired = {task_id for ids in histories.values() for task_id in ids}
         expired -= self._tasks.versions(expired).keys()
@@ -407,7 +417,7 @@ class Forgetting:
         if expired:
             self._tasks.store.delete_many(self._feature_records_of(expired))
         # Another agent may serve another user in a session of the same name.
-        states = self.values([*self._histories(session, (), ())])
+        states = self.values([*self._find_histories(session, (), ())])
         histories = [key for key, state in states if state.get("user") in (None, digest(user))]
         self._tasks.store.delete_many(histories)
         self._tasks.store.delete_many([user_session_key(user, session)])  # last, because it leads to the histories
@@ -425,7 +435,7 @@ class Forgetting:
         found = self.read([*dict.fromkeys(link["task"] for _, link in links)])
         return [record for record, _ in found if record.constraints.get("session") == session]
 
-    def _histories(self, session: str, agents: Iterable[str], going: Iterable[TaskRecord]) -> dict[str, list[str]]:
+    def _find_histories(self, session: str, agents: Iterable[str], going: Iterable[TaskRecord]) -> dict[str, list[str]]:
         """Return the keys of the states of a session and its handoffs, each with the ids of the tasks that saved it."""
         keys = self.listed(layout.SESSION, layout.history_lane(session))
         # A state from before records format 3 is in no lane. An agent's name, a task or another state leads to it.
@@ -471,7 +481,7 @@ class Forgetting:
         """Return the tasks that exist, without their results and errors, and their versions."""
         return self._tasks.read_without_outcomes(task_ids)
 
-    def _keys(self, family: str, prefixes: Sequence[str]) -> list[str]:
+    def _keys_with_prefixes(self, family: str, prefixes: Sequence[str]) -> list[str]:
         """Return the keys that begin with one of `prefixes`, all of which begin with `family`."""
         store = self._tasks.store
         if store.blocking or len(prefixes) <= 1:
@@ -506,7 +516,7 @@ def _why_open(record: TaskRecord) -> str:
 
 
 def _why_apart(members: Sequence[tuple[TaskRecord, int]]) -> str | None:
-    """Return why a subtask is not deleted with its parent. Copies and cleanups are detached whatever it was."""
+    """Return why a subtask is not deleted with its parent. Retries and cleanups are detached whatever it was."""
     for record, _ in members:
         if is_keyed(record):
             return "it has a key, so other tasks may share it; forget it by its own id"

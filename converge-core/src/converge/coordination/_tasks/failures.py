@@ -4,7 +4,7 @@ Only one write can end a task, so the process that has made it reports. A proces
 neither the workers' log nor their hooks. It leaves a record in the lane `failures`, and the worker that succeeds in
 deleting that record reports.
 
-An *explanation* is what only the failing agent knows: its name and the traceback. No line may show *hidden* inputs
+An *explanation* is what only the failing agent knows: its name and the traceback. No line may show hidden inputs
 (`hidden`). A *declined* task, which a check has blocked, is not reported.
 """
 
@@ -58,7 +58,7 @@ class _Explanation(NamedTuple):
     variables: Context  # those of the agent, which log records and error trackers read
 
 
-class Failures:
+class FailureReporter:
     """Reports the tasks that fail through one manager, and those that other processes have left. Thread-safe."""
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, hidden: HiddenInputs) -> None:
@@ -115,11 +115,11 @@ class Failures:
             return
         keys = [entry.key for entry in self._tasks.lanes.read([FAILURES], _AT_ONCE)]
         if keys:
-            self._take(keys)
+            self._take_and_report(keys)
         if len(keys) < _AT_ONCE:  # else the next call goes on
             self._seen = seen
 
-    def _take(self, keys: list[str]) -> None:
+    def _take_and_report(self, keys: list[str]) -> None:
         """Delete these records of unreported failures, and report those that no other worker has deleted first."""
         stored: dict[str, Any] = self._tasks.store.get_many(keys)
         left: dict[str, Unreported] = {key: value for key, (value, _) in stored.items()}

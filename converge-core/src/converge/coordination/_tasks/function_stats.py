@@ -1,11 +1,13 @@
-"""The figures of each function, for the whole store. They come from its tally, so a backlog makes them no dearer.
+"""Task statistics for each function, over the whole store.
+
+They are read from the store's counters, so their cost does not grow with the backlog.
 
 The store gives each task a *tag*: its function, its state, and a *bucket* for how long it has waited or run. The
-*tally* counts how many tasks are *present* under each tag, and how many have ever *arrived* there. Tasks that an
-earlier release has written are *untagged*. *Controls* are the pauses and limits that operators have set.
+*tally* counts how many tasks are present under each tag, and how many have ever arrived there. Tasks that an earlier
+release has written have no tag.
 
-A *reading* has one *row* for each function. Workers store a reading each minute under `figures:<minute of the day>`;
-those are the *history*. Rates, percentiles and charts are differences between readings.
+A *reading* has one row for each function. Workers store a reading each minute under `figures:<minute of the day>`.
+Rates, percentiles and charts are differences between the readings in that history.
 """
 
 from __future__ import annotations
@@ -133,7 +135,7 @@ class Figures:
             self._note_oldest(rows, self._oldest_entries())
         controls = read_controls(self._store)
         has_limited = any(row.tasks["limited"] for row in rows.values())
-        workers_affect_history = has_limited or len(rows) > _MAX_FUNCTIONS  # see `_apply_controls` and `_bounded`
+        workers_affect_history = has_limited or len(rows) > _MAX_FUNCTIONS  # see `_apply_controls` and `_limit_rows`
         if not for_history or workers_affect_history:
             self._count_workers(rows, [control for control in controls if control.is_active(now)])
         for name, row in rows.items():
@@ -144,7 +146,7 @@ class Figures:
         """Return the metrics of the whole store. The function "other" has those beyond the first 200."""
         at, rows = reading or self.read()
         samples = []
-        for name, row in _bounded(rows).items():
+        for name, row in _limit_rows(rows).items():
             labels = (("function", name),)
             gauges = {
                 "oldest_ready_seconds": max(0.0, at - row.ready_since),
@@ -160,7 +162,7 @@ class Figures:
             if declined := row.tasks["declined"]:
                 samples.append(Sample("converge_function_tasks", declined, "gauge", (*labels, ("state", "declined"))))
             if self.tally.counts_arrivals:
-                samples += _totals(row, labels)
+                samples += _counter_samples(row, labels)
 
         busiest_first = sorted(read_spending(self._store), key=lambda spent: -spent["requests"])
         for spent in busiest_first[:_MAX_FUNCTIONS]:
@@ -182,12 +184,12 @@ class Figures:
         minute = int(self._clock.time() // 60)
         key = f"{_HISTORY}{minute % _MINUTES}"
         stored, version = self._store.get_versioned(key) or (None, 0)
-        if (old := _parsed(stored)) is None or old.at // 60 != minute:
+        if (old := _parse_reading(stored)) is None or old.at // 60 != minute:
             at, rows = self.read(for_history=True)
             # The plus leaves out the counts of 0.
             plain: Any = {
                 name: [dict(+row.tasks), dict(+row.ended), row.waits, row.runs, row.declined]
-                for name, row in _bounded(rows).items()
+                for name, row in _limit_rows(rows).items()
             }
             with suppress(VersionConflict):  # another process was faster
                 self._store.compare_and_set(key, {"at": at, "functions": plain}, version)
@@ -197,7 +199,7 @@ class Figures:
         """Return the readings of these minutes since 1970, as far as there are any, oldest first."""
         minutes = {*minutes}
         found = read_some(self._store, [f"{_HISTORY}{minute % _MINUTES}" for minute in sorted(minutes)])
-        readings = [_parsed(value) for _, value, _ in found]
+        readings = [_parse_reading(value) for _, value, _ in found]
         # Each key is used again the next day, so it may hold another day's reading.
         return [reading for reading in readings if reading and reading.at // 60 in minutes]
 
@@ -296,7 +298,7 @@ def _stops_all(control: Control) -> bool:
     return control.kind == "pause" and (control.where, control.host, control.build) == (None, None, None)
 
 
-def _bounded(rows: dict[str, Row]) -> dict[str, Row]:
+def _limit_rows(rows: dict[str, Row]) -> dict[str, Row]:
     """Return at most `_MAX_FUNCTIONS` rows, those with workers first, and the sum of the others."""
     if len(rows) <= _MAX_FUNCTIONS:
         return rows
@@ -314,7 +316,7 @@ def _bounded(rows: dict[str, Row]) -> dict[str, Row]:
     return {name: rows[name] for name in names[:_MAX_FUNCTIONS]} | {"other": other}
 
 
-def _totals(row: Row, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
+def _counter_samples(row: Row, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
     """Yield the counters of a row: its ended tasks by state, and the histograms of its waits and runs."""
     ended = {state: row.ended[state] for state in ENDINGS}
     if row.declined:
@@ -332,7 +334,7 @@ def _totals(row: Row, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
         yield Sample(f"converge_function_{metric}_seconds_count", total, labels=labels)
 
 
-def _parsed(value: Any) -> Reading | None:  # noqa: ANN401  # as stored
+def _parse_reading(value: Any) -> Reading | None:  # noqa: ANN401  # as stored
     """Return the reading that `keep` has stored, or None if it is missing or unreadable."""
     try:
         rows = {}

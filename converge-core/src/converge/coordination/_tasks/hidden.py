@@ -1,9 +1,9 @@
 """Which inputs the agents hide, and the values that the log lines of this process's tasks must not show.
 
-Nothing of this is stored with a task, as an older release would not keep to it.
+The hidden names are not stored with the task, because an older release would ignore them.
 
-An agent *declares* the names of the inputs that it hides. When a task begins here, their values are *noted*, so that
-they can be redacted from any text about the task.
+An agent declares the names of the inputs that it hides. When a task begins here, the values of those inputs are noted,
+so that they can be redacted from any text about the task.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Who has joined a task.
 
-A call *joins* an open task of its session to take that task's result (`if_busy`). A joined task goes on when its
-submitter gives it up, and retention keeps it for the workflows that have joined it. The joiners are stored in the
-record that lists who wants a shared subtask (`dependents`).
+A joined task (`if_busy`) goes on when its submitter gives it up, and retention keeps it for the workflows that have
+joined it. The joiners are stored in the record that lists who wants a shared subtask (`dependents`).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from converge.coordination._journal import Entry
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.task_tree import Family
+    from converge.coordination._tasks.task_tree import TaskTree
 
 _KIND_OF_LLM_AGENT = "llm"  # other agents may begin a step while it is being stored, so a seal would only hide it
 
@@ -26,9 +26,9 @@ _KIND_OF_LLM_AGENT = "llm"  # other agents may begin a step while it is being st
 class JournalSeals:
     """Seals the journals of `LLMAgent`. All methods block."""
 
-    def __init__(self, tasks: TaskStore, family: Family) -> None:
+    def __init__(self, tasks: TaskStore, task_tree: TaskTree) -> None:
         self._tasks = tasks
-        self._family = family
+        self._task_tree = task_tree
 
     def seal(self, task_id: str, *, unless: Callable[[list[Entry]], bool]) -> bool:
         """Return whether it is now certain that the worker of an ended task begins no further call.
@@ -44,7 +44,7 @@ class JournalSeals:
         for record, _ in self._tasks.read_each([task_id]):
             if record.was_interrupted:
                 self._seal_record(record, lambda _: False)
-                for child_id in self._family.children(record):
+                for child_id in self._task_tree.children(record):
                     self.seal_with_subtasks(child_id)
 
     def _seal_record(self, record: TaskRecord, unless: Callable[[list[Entry]], bool]) -> bool:

@@ -1,10 +1,9 @@
 """The first entries of the lanes that a process uses, with when it first saw each. It holds no task.
 
-A *lane* is a sorted index of keys in the store (`task_layout`), and its *head* is the part that is kept here. A head is
-read once, and then kept current from the change feed. It is *whole* if the lane has no further entries, and *stale* if
-changes were skipped. The *timed* lanes, of held tasks, pauses and deadlines, have a head whenever they have entries:
-`timers` needs the *sighting* of each entry, the span of time in which it was written. A ready lane, of tasks that can
-be claimed, gets a head when it is asked for.
+A head is read once, and then kept current from the change feed. It `is_whole` if the lane has no further entries, and
+`is_stale` if changes were skipped. The *timed* lanes, of held tasks, pauses and deadlines, have a head whenever they
+have entries, because `timers` needs the sighting of each entry. A ready lane, of tasks that can be claimed, gets a head
+when it is asked for.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The limits of a function, the queues in which its tasks wait, and who has a slot. No I/O.
+"""The limits of a function, the queues in which its tasks wait, and who has a permit. No I/O.
 
 Limits are plain data: a list of dicts with `running`, `per_second`, `per`, and the `default` of that parameter.
 An operator may add the digests of the values that a limit is `only` for, or that it is for all `but`.
 
-A limit with `per` applies to each value of that parameter. The tasks with the same such values share a *queue*, whose
-name has their digests. A task leaves its queue when it gets a *slot*; `admission` gives those out.
+A limit with `per` applies to each value of that parameter. The tasks with the same such values share a queue, whose
+name has their digests. A task leaves its queue when it gets a permit; `admission` gives those out.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ Limits: TypeAlias = list[dict[str, Any]]
 _START_SEC = 0.02  # a job begins a little after its claim
 
 
-class Slot(NamedTuple):
+class Permit(NamedTuple):
     """The permission for one attempt at a task."""
 
     attempt: int
     submitted_at: float  # an id may be used again
     queue: str
     has_started: bool = False
-    withdrawals: int = 0  # those of the task when it got the slot; the next one makes the slot void
+    withdrawals: int = 0  # those of the task when it got the permit; the next one makes the permit void
 
 
 class _Quota(NamedTuple):
@@ -96,34 +96,36 @@ def values_of(queue: str) -> dict[str, str]:
 
 def windows(limits: Limits) -> list[float]:
     """Return for how many seconds a start counts, for each rate."""
-    rates = [_rate(limit["per_second"]) for limit in limits if "per_second" in limit]
+    rates = [_starts_per_window(limit["per_second"]) for limit in limits if "per_second" in limit]
     return [seconds for _most, seconds in rates]
 
 
-class Usage:
-    """How much of each limit is used by `slots` and by `starts`, which are (Unix time, queue).
+class LimitUsage:
+    """How much of each limit is used by `permits` and by `starts`, which are (Unix time, queue).
 
-    A slot counts as a start until its task has started. So tasks that waited for a worker cannot start in a burst.
-    `borrowed` has the `per` and the queue of each slot that shares its place with another; see `loans`.
+    A permit counts as a start until its task has started. So tasks that waited for a worker cannot start in a burst.
+    `borrowed` has the `per` and the queue of each permit that shares its place with another; see `loans`.
     """
 
     def __init__(
         self,
         limits: Limits,
-        slots: Iterable[Slot],
+        permits: Iterable[Permit],
         starts: list[tuple[float, str]],
         now: float,
         borrowed: Iterable[tuple[str, str]] = (),
     ) -> None:
-        slots = [*slots]
+        permits = [*permits]
         self._quotas: list[_Quota] = []
         for limit in limits:
             if "running" in limit:
-                self._count(limit, limit["running"], [slot.queue for slot in slots], is_rate=False)
+                self._add_quota(limit, limit["running"], [permit.queue for permit in permits], is_rate=False)
             if "per_second" in limit:
-                most, seconds = _rate(limit["per_second"])
+                most, seconds = _starts_per_window(limit["per_second"])
                 recent = [queue for at, queue in starts if at + seconds > now]
-                self._count(limit, most, recent + [slot.queue for slot in slots if not slot.has_started], is_rate=True)
+                self._add_quota(
+                    limit, most, recent + [permit.queue for permit in permits if not permit.has_started], is_rate=True
+                )
         for per, queue in borrowed:
             self.share_place(per, queue)
 
@@ -133,7 +135,7 @@ class Usage:
         return min(rooms, default=math.inf)
 
     def room(self, queue: str, borrowed: Container[str] = ()) -> float:
-        """Return how many more tasks of `queue` may get a slot, if they have `borrowed` a place for each such `per`."""
+        """Return how many more tasks of `queue` may get a permit, if they have a place for each `per` in `borrowed`."""
         room = math.inf
         for per, most, used, limit, is_rate in self._quotas:
             value = values_of(queue).get(per)
@@ -141,32 +143,32 @@ class Usage:
             has_place = per in borrowed and not is_rate and most > 0  # a limit of 0 is a pause
             if is_exempt or has_place:
                 continue
-            taken = used[None]  # a slot from before the limit had this parameter counts for all values
+            taken = used[None]  # a permit from before the limit had this parameter counts for all values
             if value:
                 taken += used[value]
             room = min(room, most - taken)
         return max(0, room)
 
     def add(self, queue: str) -> None:
-        """Count a new slot."""
+        """Count a new permit."""
         for quota in self._quotas:
             value = values_of(queue).get(quota.per)
             quota.used[value] += 1
 
     def share_place(self, per: str, queue: str) -> None:
-        """Stop counting a slot of `queue` against the limits on running tasks that have this `per`."""
+        """Stop counting a permit of `queue` against the limits on running tasks that have this `per`."""
         for quota in self._quotas:
             if quota.per == per and not quota.is_rate:
                 quota.used[values_of(queue).get(per)] -= 1
 
-    def _count(self, limit: Mapping[str, Any], most: int, queues: list[str], *, is_rate: bool) -> None:
-        """Add a quota of `most`. Each item of `queues` is the queue of one slot or start that uses it."""
+    def _add_quota(self, limit: Mapping[str, Any], most: int, queues: list[str], *, is_rate: bool) -> None:
+        """Add a quota of `most`. Each item of `queues` is the queue of one permit or start that uses it."""
         per = limit.get("per", "")
         used = Counter(values_of(queue).get(per) for queue in queues)
         self._quotas.append(_Quota(per, most, used, limit, is_rate))
 
 
-def _rate(per_second: float) -> tuple[int, float]:
+def _starts_per_window(per_second: float) -> tuple[int, float]:
     """Return a rate as a whole number of starts in so many seconds."""
     most = max(1, int(per_second))
     return most, most / per_second + _START_SEC

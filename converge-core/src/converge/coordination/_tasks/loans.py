@@ -1,6 +1,6 @@
 """Lending a place under `Limit(running=…)`, so that a task which awaits its own function cannot deadlock.
 
-A running task that has a slot (`admission`) takes one *place* under each such limit. While it awaits a descendant, it
+A running task that has a permit (`admission`) takes one *place* under each such limit. While it awaits a descendant, it
 *lends* that place to the descendant, the *borrower*, and the two count as one. A place has one borrower at a time, who
 may lend it on. So no more tasks are at work than the limit allows, and `Limit(running=1, per=…)` stays a lock.
 
@@ -20,7 +20,7 @@ from converge.core._store.task_layout import label
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from converge.coordination._tasks.limits import Slot
+    from converge.coordination._tasks.limits import Permit
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
 
@@ -36,10 +36,10 @@ class Loan(NamedTuple):
     borrower: str
     borrower_attempt: int
 
-    def is_current(self, slots: Mapping[str, Slot]) -> bool:
-        """Return whether both attempts still have their slots."""
+    def is_current(self, permits: Mapping[str, Permit]) -> bool:
+        """Return whether both attempts still have their permits."""
         parties = [(self.lender, self.lender_attempt), (self.borrower, self.borrower_attempt)]
-        return all(task_id in slots and slots[task_id].attempt == attempt for task_id, attempt in parties)
+        return all(task_id in permits and permits[task_id].attempt == attempt for task_id, attempt in parties)
 
 
 class Awaited(NamedTuple):
@@ -99,16 +99,18 @@ def ancestor_ids(tasks: TaskStore, task: TaskRecord) -> Iterator[str]:
         task, _version = found
 
 
-def offers_for(awaited: Awaited, scopes: Iterable[str], slots: Mapping[str, Slot], loans: Sequence[Loan]) -> list[Loan]:
+def offers_for(
+    awaited: Awaited, scopes: Iterable[str], permits: Mapping[str, Permit], loans: Sequence[Loan]
+) -> list[Loan]:
     """Return the loans that a queued task can get: for each of the `scopes`, a `per`, that of its nearest lender."""
     task = awaited.task
     values = values_of(str(task.queue))
     lent = {(loan.per, loan.lender) for loan in loans}
-    holders = [waiter for waiter in awaited.waiters if waiter in slots and slots[waiter].has_started]
+    holders = [waiter for waiter in awaited.waiters if waiter in permits and permits[waiter].has_started]
     offers = []
     for per in scopes:
-        with_same_value = (holder for holder in holders if values_of(slots[holder].queue).get(per) == values.get(per))
+        with_same_value = (holder for holder in holders if values_of(permits[holder].queue).get(per) == values.get(per))
         lender = next((holder for holder in with_same_value if (per, holder) not in lent), None)
         if lender is not None:
-            offers.append(Loan(per, lender, slots[lender].attempt, task.id, task.attempt + 1))
+            offers.append(Loan(per, lender, permits[lender].attempt, task.id, task.attempt + 1))
     return offers

@@ -1,7 +1,7 @@
 """Task kinds for metrics, with bounded cardinality.
 
-The *kind* of a task is its label in metrics: its objective if that is a short name, and else the capabilities that it
-requires. Each label costs a time series, so a prompt is never a kind, and kinds beyond a maximum count as "other".
+Metrics label a task with its kind: its objective if that is a short name, and else the capabilities that it requires.
+Each label costs a time series, so a prompt is never a kind, and kinds beyond a maximum count as "other".
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ class EndedTasks:
             # An objective that is a known kind already needs no further look.
             may_name_function = required in ([], [kind])
             if not (may_name_function and isinstance(kind, str) and kind in self._kinds):
-                kind = self._admitted(_kind(record), required)
+                kind = self._register_kind(_kind_of(record), required)
             state = record.ending if record.cause else record.state  # spares each completed task two calls
             totals = self._totals[kind, state]
             totals[0] += 1
             if record.claimed_at is not None:
                 totals[1] += max(0.0, record.ended_at - record.claimed_at)
 
-    def _admitted(self, kind: str, required: list[str]) -> str:
+    def _register_kind(self, kind: str, required: list[str]) -> str:
         """Return `kind` if it is known or there is room for one more, and else "other".
 
         A new kind takes up room. A function, which is the one capability that the task requires, has room of its own.
@@ -84,7 +84,7 @@ def oldest_by_kind(waiting: Iterable[tuple[TaskRecord, float]]) -> dict[str, flo
     """Return the earliest of these tasks' times for each kind, for the longest-waiting kinds."""
     oldest: dict[str, float] = {}
     for record, since in waiting:
-        kind = _kind(record)
+        kind = _kind_of(record)
         oldest[kind] = min(since, oldest.get(kind, since))
     if len(oldest) <= _MAX_KINDS:
         return oldest
@@ -93,7 +93,7 @@ def oldest_by_kind(waiting: Iterable[tuple[TaskRecord, float]]) -> dict[str, flo
     return {_OTHER: oldest_of_others, **dict(by_age[:_MAX_KINDS])}
 
 
-def _kind(record: TaskRecord) -> str:
+def _kind_of(record: TaskRecord) -> str:
     """Return the objective if it is a short text and no prompt; else what the task requires."""
     objective = record.objective
     if isinstance(objective, str):

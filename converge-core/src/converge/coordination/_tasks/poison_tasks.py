@@ -3,10 +3,10 @@
 One crash says little, so a task is a suspect from its second. Each further crash puts it into a smaller group, and it
 runs alone before the crash that would fail it. To run all suspects alone would take hours if there are a thousand.
 
-A suspect waits for its turn in the store, where no crash counts against it and any other process may take it.
+A suspect waits in the store, where no crash counts against it and any other process may take it.
 
-The attempt of a suspect is a *trial*. A suspect that runs for long enough without a crash is *cleared*. One that has to
-run alone is claimed as *unbegun*, until the other tasks of the process have had time to end. A task is *exhausted* in
+The attempt of a suspect is a *trial*. A suspect that runs for long enough without a crash is *cleared*. A suspect that
+has to run alone stays unbegun until the other tasks of the process have had time to end. A task is *exhausted* in
 its last allowed attempt.
 """
 
@@ -37,7 +37,7 @@ _PAUSE_SHARE = 0.1  # of the time since its crash, so that a long wait takes few
 
 
 @define
-class _Trial:
+class _SuspectTrial:
     """The attempt of a suspect. Times are monotonic."""
 
     record: TaskRecord
@@ -65,7 +65,7 @@ class Suspects:
         self._clock = clock
         self.agents: dict[str, bool] = {}
         """The agents that do their work in this process, and whether each calls `begin`."""
-        self.trials: dict[str, _Trial] = {}
+        self.trials: dict[str, _SuspectTrial] = {}
         self.keeps_others_out = False
         """Whether agents are shown no pending task, because a suspect runs alone."""
 
@@ -85,13 +85,13 @@ class Suspects:
         group_size = 1 if claimed.is_exhausted else _GROUP_SIZES.get(len(crashes), 1)
         # Each of these times includes that until the crash was noticed, which an outage makes long.
         lasts_sec = max(QUIET_SEC, 2 * min(crashes[-SUSPECT_CRASHES:]))
-        trial = _Trial(claimed, group_size, lasts_sec, self._clock.monotonic())
+        trial = _SuspectTrial(claimed, group_size, lasts_sec, self._clock.monotonic())
 
         with self._cache.lock:
             self.trials.pop(claimed.id, None)  # of a write that has had a conflict
             self._drop_ended()
             if not self._has_room_for(trial):
-                return _postponed(before, now)
+                return _postpone_suspect(before, now)
             self.trials[claimed.id] = trial
             if group_size == 1 and self.agents.get(agent_id):  # only if its agent will call `begin`
                 trial.record = claimed.relabelled(unbegun=claimed.attempt)
@@ -137,7 +137,7 @@ class Suspects:
                 raised(result)
             del self.trials[task.id]
 
-    def _has_room_for(self, new: _Trial) -> bool:
+    def _has_room_for(self, new: _SuspectTrial) -> bool:
         """Return whether a trial fits the running group, which has one function, as the fault is mostly in the code."""
         group = [*self.trials.values(), new]
         functions = {tuple(trial.record.required_capabilities) for trial in group}
@@ -163,7 +163,7 @@ class Suspects:
             self._cache.reconsider()
 
 
-def _postponed(record: TaskRecord, now: float) -> TaskRecord:
+def _postpone_suspect(record: TaskRecord, now: float) -> TaskRecord:
     """Take a suspect out of the queue for a moment, or it would hide the tasks behind it."""
     if not record.is_pending:  # its lease has run out, and `release_expired_claims` puts it back
         return record

@@ -1,8 +1,8 @@
 """Lets coroutines wait for tasks to end. Only the awaited tasks are read.
 
-Each wait is a future, a *waiter*. One background *reader* (`_follow`) serves all waiters: after each change in the
-store, it compares the versions of their tasks, and reads those that differ. A *direct read* skips the comparison. A
-*patient* waiter sits out an outage of the store; an impatient one gets the error.
+Each wait is a future in `_waiting`. One background reader (`_read_results`) serves all these waiters: after each change
+in the store, it compares the versions of their tasks, and reads the tasks that differ. A *direct read* skips the
+comparison. A *patient* waiter sits out an outage of the store; an impatient waiter gets the error.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class TaskWaits:
         self._direct_reads = _DIRECT_READS
         self._changed.set()
         if self._job is None or self._job.done():
-            self._job = asyncio.create_task(self._follow(), name="converge-results")
+            self._job = asyncio.create_task(self._read_results(), name="converge-results")
 
         try:
             return [await waiter for _, waiter in waiters]
@@ -101,7 +101,7 @@ class TaskWaits:
             if not self._waiting:  # lets the reader end, or go idle
                 self._changed.set()
 
-    async def _follow(self) -> None:
+    async def _read_results(self) -> None:
         """Deliver results, sleep until a change or the end of a pause, and repeat. Back off while the store fails."""
         streak = FailureStreak()
         pace = None
@@ -116,7 +116,7 @@ class TaskWaits:
                             pace = Pace(self._loop, self._tasks.notices(), self._changed.set)
                             stack.callback(pace.close)
                         await self._deliver()
-                        pause = self._pause(pace)
+                        pause = self._next_pause(pace)
                 except Exception as error:  # noqa: BLE001  # the store may be down; retry
                     if self._fail_impatient(error):
                         await asyncio.sleep(0)  # lets the failed waiters leave
@@ -132,7 +132,7 @@ class TaskWaits:
                     async with asyncio.timeout(pause):
                         await self._changed.wait()
 
-    def _pause(self, pace: Pace | None) -> float | None:
+    def _next_pause(self, pace: Pace | None) -> float | None:
         """Return the seconds until the next read, or None to wait for a change. `pace` times a reader that watches."""
         if pace is not None:
             return pace.pause(changed=False)

@@ -1,7 +1,7 @@
 """The queue of a session: the lane in which each of its tasks has a place, from the commit that submits it.
 
-The tasks of a session are its *turns*, and run one at a time. A *place* is a small record that names its task. A worker
-that claims a task before its turn has come *parks* it: the task is PENDING again, and sleeps until it is woken.
+The turns of a session run one at a time. A place in the queue is a small record that names its task. A worker that
+claims a task before its turn has come parks the task.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Reading the tree of tasks: the subtasks of a parent, and whether a parent still needs them.
 
-A *link* is a stored record that lists a subtask under its parent and its *call*. The `once_key` names the call, and is
-the same in each attempt of the parent. An ordinary parent submits its subtasks again in each attempt. A *durable* one
-(its `Parent.attempt` is None) keeps them, and finds them in its *journal*. A *copy* is a retry, with the id `<id>~2`
-and so on; it may resume the journal, as does the *cleanup* of an interrupted task.
+An ordinary parent submits its subtasks again in each attempt. A durable parent (its `Parent.attempt` is None) keeps its
+subtasks, and finds them in its journal. A retry or a cleanup may resume that journal.
 """
 
 from __future__ import annotations
@@ -28,10 +26,10 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.store import TaskStore
 
 _LISTED_SINGLY = 8  # for more calls, all subtasks of the parent are listed at once
-_MAX_COPIES = 1_000
+_MAX_RETRIES = 1_000
 
 
-class Family:
+class TaskTree:
     """Finds the relatives of tasks. It stores nothing."""
 
     def __init__(self, tasks: TaskStore) -> None:
@@ -42,10 +40,12 @@ class Family:
         # Begin at the task that started the journal or, for a cleanup, at the first cleanup of the same task.
         cleaned = record.constraints.get("cleans_up")
         first = journal_id(record.id, record.constraints) if cleaned is None else cleanup_id(str(cleaned))
-        copies = [first]
-        while copies[-1] != record.id and len(copies) < _MAX_COPIES:
-            copies.append(retry_id(copies[-1]))
-        return self._linked([key for copy_id in copies for key in self._tasks.store.list(owned(CHILDREN, copy_id))])
+        retries = [first]
+        while retries[-1] != record.id and len(retries) < _MAX_RETRIES:
+            retries.append(retry_id(retries[-1]))
+        return self._linked_subtask_ids(
+            [key for task_id in retries for key in self._tasks.store.list(owned(CHILDREN, task_id))]
+        )
 
     def replaced_by(self, new: Iterable[TaskRecord]) -> list[str]:
         """Return the open subtasks that earlier attempts of their parents submitted for the same calls as `new`."""
@@ -73,13 +73,10 @@ class Family:
         """Return the ids of a parent's subtasks for the calls with these prefixes, oldest first."""
         listed = sorted(prefixes) if len(prefixes) <= _LISTED_SINGLY else [owned(CHILDREN, parent_id)]
         keys = [key for prefix in listed for key in self._tasks.store.list(prefix)]
-        return self._linked([key for key in keys if call_of(key) in prefixes])
+        return self._linked_subtask_ids([key for key in keys if call_of(key) in prefixes])
 
     def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
-        """Return the ids of those whose parent, or a workflow that has joined them, can still run or be retried.
-
-        A workflow, which is durable, *joins* a task to take its result without having submitted it.
-        """
+        """Return the ids of the tasks whose parent, or a workflow that has joined them, can still run or be retried."""
         needed: set[str] = set()
         since: dict[tuple[Parent, bool], float] = {}  # siblings share one look at their parent
         for record in ended:
@@ -106,7 +103,7 @@ class Family:
         """
         latest = self._tasks.latest_copy(parent.id)
         if parent.attempt is not None:  # an ordinary parent needs all of them, or none
-            # If the parent was a copy and has been deleted, its original can still be retried.
+            # If the parent was a retry and has been deleted, its original can still be retried.
             if latest is None and (first := first_id(parent.id)) != parent.id:
                 latest = self._tasks.latest_copy(first)
             # The retry of a failed parent reuses the results of its subtasks, but finds them only by their `once_key`.
@@ -119,8 +116,10 @@ class Family:
             first = first_id(parent.id)
             relatives = [task_id for task_id in self._tasks.ids(first + "~") if first_id(task_id) == first]
             found = [self._tasks.latest_copy(task_id) for task_id in (first, *relatives)]
-        resumable = [run for run in found if run is not None and (run.is_open or run.has_failed)]
-        journals = {journal_id(run.id, run.constraints) for run in resumable}
+        resumable = [
+            execution for execution in found if execution is not None and (execution.is_open or execution.has_failed)
+        ]
+        journals = {journal_id(execution.id, execution.constraints) for execution in resumable}
         return min(map(self._restarted_at, journals), default=math.inf)
 
     def _restarted_at(self, journal: str) -> float:
@@ -131,7 +130,7 @@ class Family:
             return -math.inf
         return -math.inf if restart is None else restart["at"]
 
-    def _linked(self, keys: list[str]) -> list[str]:
+    def _linked_subtask_ids(self, keys: list[str]) -> list[str]:
         """Return the ids of the subtasks that these links name, each once, oldest first."""
         links: dict[str, Any] = self._tasks.store.get_many(keys) if keys else {}
         by_version = sorted(links.values(), key=itemgetter(1))

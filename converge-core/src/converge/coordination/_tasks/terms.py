@@ -1,10 +1,10 @@
 """The constraints that the agents of this process bring to the tasks that they claim.
 
 An agent publishes each function as a capability, with options such as its retries and its timeout. A submitter may not
-know those. So the claimant *offers* them, and the task *adopts* the ones that it lacks.
+know those. So the claimant offers them, and the task *adopts* the ones that it lacks.
 
-The *journal kind* of a task names the kind of worker that has begun its *journal* (the stored steps of a durable
-task), and any versions of the code that do not fit it. Only a matching agent can resume the task.
+The *journal kind* of a task names the kind of worker that has begun its journal, and any versions of the code that do
+not fit the journal. Only a matching agent can resume the task.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def host_and_build() -> tuple[str, str | None]:
     return platform.node(), os.environ.get(BUILD_VARIABLE) or None
 
 
-class Terms:
+class AgentTerms:
     """Knows the functions of the running agents. Thread-safe."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Terms:
         self.last_signal: str | None = None
         """What has ended the process that this one replaces, if that is known."""
         self.version = 0  # grows whenever an agent starts or stops
-        self._offered = lru_cache(1024)(self._offer)
+        self._offered = lru_cache(1024)(self._constraints_offered_by)
 
     def add(self, agent_id: str, capabilities: Iterable[Capability], journal_kind: str | None = None) -> None:
         """Note an agent that starts."""
@@ -128,7 +128,7 @@ class Terms:
         adopted = sorted(missing.union(record.adopted or ()))
         return record.relabelled(constraints=offered | record.constraints, adopted=adopted)
 
-    def _offer(self, _version: int, agent_id: str, is_of_app: bool, *required: str) -> dict[str, Any]:
+    def _constraints_offered_by(self, _version: int, agent_id: str, is_of_app: bool, *required: str) -> dict[str, Any]:
         """Return the constraints that an agent has for such tasks. `_version` only outdates the cache `_offered`."""
         functions = self._functions.get(agent_id, {})
         offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if is_of_app else {}

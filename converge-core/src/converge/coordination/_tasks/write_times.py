@@ -1,7 +1,7 @@
 """When the writes of a store happened, as far as this process can tell without trusting another host's clock.
 
-Each write has a *version*, and each read of the change feed ends at a *cursor*, the latest version so far. A write
-whose version lies between two cursors happened between those two reads. That span of time is its *sighting*.
+Each read of the change feed ends at a cursor. A write whose version lies between two cursors happened between those two
+reads, which gives its sighting.
 """
 
 from __future__ import annotations
