@@ -178,7 +178,7 @@ def test_the_records_of_sessions_limits_and_shared_subtasks_keep_unknown_fields(
     async def use_twice():
         async with app.workers():
             await use_each()
-            keys = [key for prefix in (layout.SESSION, layout.SLOTS, layout.WANTED) for key in store.list(prefix)]
+            keys = [key for prefix in (layout.SESSION, layout.PERMITS, layout.WANTED) for key in store.list(prefix)]
             for key in keys:
                 add_later_field(store, key)
             versions = store.versions_of(keys)

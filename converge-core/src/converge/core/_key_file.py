@@ -40,7 +40,7 @@ def write_private_key(path: Path, private_key: bytes, password: str | bytes | No
     if password is not None:
         if not password:
             raise IdentityError("the password is empty; give one, or None to store the key unencrypted")
-        encryption = BestAvailableEncryption(_encoded(password))
+        encryption = BestAvailableEncryption(_password_bytes(password))
     key = Ed25519PrivateKey.from_private_bytes(private_key)
     temporary = path.with_name(f".{path.name[:100]}.{secrets.token_hex(8)}.tmp")
     _write_new(temporary, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption))
@@ -67,7 +67,7 @@ def read_private_key(path: Path, password: str | bytes | None) -> bytes:
     if password is not None and not encrypted:
         raise IdentityError(f"{path} is not encrypted; leave the password out")
     try:
-        key = load_pem_private_key(pem, _encoded(password) if password else None)
+        key = load_pem_private_key(pem, _password_bytes(password) if password else None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         reason = "the password is wrong or the file is damaged" if encrypted else f"not a PEM private key ({error})"
         raise IdentityError(f"{path} cannot be read: {reason}") from None
@@ -97,7 +97,7 @@ def _require_own(path: Path, status: os.stat_result) -> None:
             )
 
 
-def _encoded(password: str | bytes) -> bytes:
+def _password_bytes(password: str | bytes) -> bytes:
     return password.encode() if isinstance(password, str) else password
 
 

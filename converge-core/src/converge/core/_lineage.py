@@ -50,7 +50,7 @@ def cleanup_id(task_id: str) -> str:
 
 
 def first_id(task_id: str) -> str:
-    """Return the id of the task that this one is a copy or a cleanup of, through any number of copies."""
+    """Return the id of the task that this one is a retry or a cleanup of, through any number of retries."""
     return re.sub(r"(~[1-9][0-9]*)?(~cleanup(~[1-9][0-9]*)?)?\Z", "", task_id)
 
 

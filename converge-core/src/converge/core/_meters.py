@@ -9,13 +9,13 @@ from functools import cache
 def metered() -> Iterator[None]:
     """Enclose work that has a budget or a grant."""
     with ExitStack() as stack:
-        for meter in _meters():
+        for meter in _load_meters():
             stack.enter_context(meter())
         yield
 
 
 @cache
-def _meters() -> list[Callable[[], AbstractContextManager[None]]]:
+def _load_meters() -> list[Callable[[], AbstractContextManager[None]]]:
     from importlib_metadata import entry_points  # slow, and most tasks have neither
 
     return [point.load() for point in entry_points(group="converge.meters")]

@@ -1,4 +1,4 @@
-"""Which tool has *rejected* its call: it has raised `ToolParameterError`, and so says that it has done nothing.
+"""Which tool has rejected its call: it has raised `ToolParameterError`, and so says that it has done nothing.
 
 That error may pass through other tools, which have called this tool after their own effects. So the error keeps the
 name of the first tool or step that it leaves.

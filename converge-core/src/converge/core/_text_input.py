@@ -43,7 +43,7 @@ def read_text(
     pieces: list[str] = []  # joined only if they are within the limit, since that doubles their memory
     left = limit + 1
     line = 1
-    with _decoded(file, encoding, newline=None) as stream:
+    with _open_text(file, encoding, newline=None) as stream:
         while left and (piece := stream.read(min(left, _PIECE_CHARACTERS))):
             _check_text(piece, stream.encoding, name or str(file), line)
             pieces.append(piece)
@@ -62,7 +62,7 @@ def read_lines(
 ) -> Iterator[str]:
     """Yield the lines as they arrive, each with the line end that it has. Like `read_text`, with `limit` for a line."""
     name = name or str(file)
-    with _decoded(file, encoding, newline="") as stream:
+    with _open_text(file, encoding, newline="") as stream:
         number = 1
         while line := stream.readline(limit + 1):
             _check_text(line, stream.encoding, name, number)
@@ -73,7 +73,7 @@ def read_lines(
 
 
 @contextmanager
-def _decoded(
+def _open_text(
     file: str | os.PathLike[str] | IO[bytes], encoding: str | None, newline: str | None
 ) -> Iterator[io.TextIOWrapper]:
     with ExitStack() as stack:

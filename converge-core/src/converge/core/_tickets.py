@@ -57,19 +57,19 @@ class Tickets:
         """Delete a ticket: soon if its question is answered, and else at once, so that no replica begins it."""
         self._used.append(ticket)
         if is_answered:
-            self._timer = self._timer or asyncio.get_running_loop().call_later(_TIDY_SEC, self._tidy)
+            self._timer = self._timer or asyncio.get_running_loop().call_later(_TIDY_SEC, self._delete_tickets)
         else:
             with suppress(RuntimeError):  # the node may have closed
-                await asyncio.shield(self._tidy())
+                await asyncio.shield(self._delete_tickets())
 
     async def close(self) -> None:
         """Delete the used and the spare tickets."""
         await self._issues.join()
         if self._used or self._spare:
-            self._tidy()
+            self._delete_tickets()
         await self._deletions.join()
 
-    def _tidy(self) -> asyncio.Future[None]:
+    def _delete_tickets(self) -> asyncio.Future[None]:
         if self._timer is not None:
             self._timer.cancel()
         tickets = self._used
@@ -87,12 +87,12 @@ class Tickets:
 
     def _take_all(self, requests: list[tuple[str, str | None]]) -> list[Any]:
         found = self._store.get_many(key for key, _ in requests)
-        writes = [Write(key, _taken(by, found[key][0]), found[key][1]) for key, by in requests if key in found]
+        writes = [Write(key, _with_taker(by, found[key][0]), found[key][1]) for key, by in requests if key in found]
         taken = {}
         with suppress(OutcomeUnknown):  # resolved below, like a conflict
             versions = self._store.compare_and_set_many(writes)
             taken = {write.key: write.value for write, version in zip(writes, versions, strict=True) if version}
-        return [taken.get(key) or update(self._store, key, partial(_taken, by)) for key, by in requests]
+        return [taken.get(key) or update(self._store, key, partial(_with_taker, by)) for key, by in requests]
 
     def _delete_all(self, requests: list[list[str]]) -> list[None]:
         with suppress(StoreError, OSError):  # retention deletes them
@@ -100,5 +100,5 @@ class Tickets:
         return [None] * len(requests)
 
 
-def _taken(by: str | None, record: Any) -> Any:  # noqa: ANN401  # what a store holds
+def _with_taker(by: str | None, record: Any) -> Any:  # noqa: ANN401  # what a store holds
     return record if record is None or "by" in record else record | {"by": by}

@@ -22,7 +22,7 @@ def conformed(value: Any, hint: Any, where: str = "$") -> Any:  # noqa: ANN401  
     """
     if type(value) is hint and hint in (str, int, float, bool):
         return value
-    hint = _unwrapped(hint, value)
+    hint = _unwrap_hint(hint, value)
     kind = typing.get_origin(hint) or hint
     args = typing.get_args(hint)
     if kind in (Any, object) or isinstance(kind, typing.TypeVar):
@@ -41,18 +41,18 @@ def conformed(value: Any, hint: Any, where: str = "$") -> Any:  # noqa: ANN401  
             if hasattr(value, name):
                 conformed(getattr(value, name), inner, f"{where}.{name}")
         return value
-    return _converted(value, hint, where)
+    return _convert_to_hint(value, hint, where)
 
 
-def _unwrapped(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
+def _unwrap_hint(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
     if typing.get_origin(hint) is typing.Annotated:
         if any(type(each).__module__ == "msgspec" for each in hint.__metadata__):  # its bounds
             decode(encode(value), for_msgspec(hint))
-        return _unwrapped(hint.__origin__, value)
+        return _unwrap_hint(hint.__origin__, value)
     if typing.get_origin(hint) in (typing.Final, typing.Required, typing.NotRequired):
-        return _unwrapped(typing.get_args(hint)[0], value)
+        return _unwrap_hint(typing.get_args(hint)[0], value)
     inner = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)  # a NewType, a `type` statement
-    return hint if inner is None else _unwrapped(inner, value)
+    return hint if inner is None else _unwrap_hint(inner, value)
 
 
 def _conformed_to_one(value: object, hints: tuple[Any, ...], where: str) -> object:
@@ -97,7 +97,7 @@ def _conformed_items(value: Any, kind: Any, args: tuple[Any, ...], where: str) -
     return kind(items)
 
 
-def _converted(value: object, hint: Any, where: str) -> object:  # noqa: ANN401  # as above
+def _convert_to_hint(value: object, hint: Any, where: str) -> object:  # noqa: ANN401  # as above
     import msgspec
 
     data = encode(value)

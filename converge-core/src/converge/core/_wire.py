@@ -371,13 +371,13 @@ def _unpack(data: bytes, what: str) -> Any:  # noqa: ANN401  # checked by the ca
             max_ext_len=0,
             max_array_len=MAX_ELEMENTS,
             max_map_len=MAX_ELEMENTS,
-            object_pairs_hook=_unique,
+            object_pairs_hook=_dict_without_duplicates,
         )
     except Exception as error:  # noqa: BLE001  # msgpack has error classes that are not ValueErrors
         raise MessageDecodeError(f"{what}: {str(error) or type(error).__name__}") from None
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     entries = dict(pairs)
     if len(entries) != len(pairs):
         raise ValueError("a map has the same key twice")

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["Capability", "CapabilitySet", "as_capabilities", "capability_names"]
 
 
-def _own(value: Mapping[str, Plain]) -> dict[str, Plain]:
+def _plain_copy(value: Mapping[str, Plain]) -> dict[str, Plain]:
     """Return a copy that shares nothing with `value`, of plain data only."""
     if not isinstance(value, Mapping):
         raise TypeError(f"constraints and costs of a capability are dicts, not {type(value).__name__}")
@@ -46,8 +46,8 @@ class Capability:
     name: str = field(validator=validators.and_(validators.instance_of(str), validators.min_len(1)))
     version: str = field(default="1.0", validator=validators.instance_of(str))
     description: str = field(default="", validator=validators.instance_of(str))
-    constraints: dict[str, Plain] = field(factory=dict, converter=_own, hash=False)
-    costs: dict[str, Plain] = field(factory=dict, converter=_own, hash=False)
+    constraints: dict[str, Plain] = field(factory=dict, converter=_plain_copy, hash=False)
+    costs: dict[str, Plain] = field(factory=dict, converter=_plain_copy, hash=False)
     latency_ms: float | None = field(default=None, validator=_check_latency)
 
     def evolve(self, **changes: Any) -> Capability:  # the fields have different types

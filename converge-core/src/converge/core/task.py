@@ -53,7 +53,7 @@ def _random_id() -> str:
     return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{'89ab'[int(text[16], 16) & 3]}{text[17:20]}-{text[20:]}"
 
 
-def _names(capabilities: Iterable[Capability | str]) -> list[str]:
+def _capability_names(capabilities: Iterable[Capability | str]) -> list[str]:
     if type(capabilities) is list and _STR_ALONE.issuperset(map(type, capabilities)):
         return capabilities.copy()
     if isinstance(capabilities, str):
@@ -107,7 +107,7 @@ class Task(_WithExactResult):
     claimed_at: float | None = None
     pool_id: str | None = None
     topic: Topic | None = None
-    required_capabilities: list[str] = field(factory=list, converter=_names)
+    required_capabilities: list[str] = field(factory=list, converter=_capability_names)
     priority: int = field(default=0, kw_only=True)
     attempt: int = field(default=0, kw_only=True)
     error: str | None = field(default=None, kw_only=True)

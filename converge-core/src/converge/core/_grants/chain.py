@@ -219,7 +219,7 @@ def check_grants(stored: object) -> None:
         if not isinstance(stored, list) or not stored:
             raise TypeError("it is not a list of grants")
         grants = Grants.of(stored)
-        limits = [limit for grant in grants.chain for name in grant.may or () for limit in _limits(grant, name)]
+        limits = [limit for grant in grants.chain for name in grant.may or () for limit in _checked_limits(grant, name)]
     except (TypeError, AttributeError) as error:
         raise ValueError(f"the constraint {GRANTS} is invalid; set it with options(user=…, may=…): {error}") from None
     if len({grant.user for grant in grants.chain} - {None}) > 1:
@@ -229,7 +229,7 @@ def check_grants(stored: object) -> None:
         raise ValueError("a total with per counts for a user; give options(user=…) as well")
 
 
-def _limits(grant: Grant, name: str) -> list[Limit]:
+def _checked_limits(grant: Grant, name: str) -> list[Limit]:
     if not isinstance(cast("May", grant.may)[name], dict):
         raise TypeError(f"the limits of {name} are not a dict")
     return [*grant.limits_of(name).values()]

@@ -33,10 +33,10 @@ class OneOf:
         """Return whether `argument`, which is validated, is within this limit."""
         if isinstance(argument, list | tuple | set | frozenset):
             # An empty list is refused, because many filters take it for "all".
-            return bool(argument) and all(map(self._has, argument))
-        return self._has(argument)
+            return bool(argument) and all(map(self._lists_value, argument))
+        return self._lists_value(argument)
 
-    def _has(self, argument: object) -> bool:
+    def _lists_value(self, argument: object) -> bool:
         if isinstance(argument, Enum):
             argument = argument.value
         if isinstance(argument, bool):  # to Python, True is also 1

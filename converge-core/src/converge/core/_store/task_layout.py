@@ -8,7 +8,7 @@
 | `waiting/later`  | tasks in a pause                               | its end, Unix ms             |
 | `waiting/needs`  | tasks with an open dependency                  |                              |
 | `waiting/award`  | tasks that wait for an award                   |                              |
-| `waiting/limit/…`| tasks without a slot, by function and values   | priority, then age           |
+| `waiting/limit/…`| tasks without a permit, by function and values | priority, then age           |
 | `held/<agent>`   | claimed tasks                                  | the length of the lease, ms  |
 | `ended/<state>`  | the rest; `retried` is failed and requeued     | the end, Unix ms             |
 
@@ -26,7 +26,7 @@ submitted again under the same id shares none with the earlier one.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
 `failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
-`task-failed:<digest>`, in the lane `failures`, asks a worker to report that a task has failed; see `Failures`.
+`task-failed:<digest>`, in the lane `failures`, asks a worker to report that a task has failed; see `FailureReporter`.
 `retry:<digest>` says what a retry had done that was deleted before its original.
 `task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first,
 and the workflows that have joined a task.
