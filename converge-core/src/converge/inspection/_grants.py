@@ -28,17 +28,17 @@ def describe_grants(store: VersionedStore, tree: Sequence[TaskRecord], limit: in
     granted = [task.id for task in tree if GRANTS in task.constraints]
     if not granted:
         return {}
-    refusals = sorted(_refusals(store, granted), key=itemgetter("at"))
+    refusals = sorted(_read_refusals(store, granted), key=itemgetter("at"))
     latest = refusals[-max(limit, _LEAST_LIMIT) :]
-    chain = _chain(tree[0])
+    chain = _describe_chain(tree[0])
     return {
         "grants": chain,
-        "grants_ended": _ending(store, tree[0]) if chain else None,
+        "grants_ended": _why_grants_ended(store, tree[0]) if chain else None,
         "refusals": {"items": latest, "omitted": len(refusals) - len(latest)},
     }
 
 
-def _ending(store: VersionedStore, task: TaskRecord) -> str | None:
+def _why_grants_ended(store: VersionedStore, task: TaskRecord) -> str | None:
     try:
         return ending_of(Grants.of(task.constraints[GRANTS]), store)
     except UNREADABLE as error:  # `store check` reports it
@@ -46,7 +46,7 @@ def _ending(store: VersionedStore, task: TaskRecord) -> str | None:
         return None
 
 
-def _chain(task: TaskRecord) -> list[dict[str, Any]]:
+def _describe_chain(task: TaskRecord) -> list[dict[str, Any]]:
     stored = task.constraints.get(GRANTS)
     try:
         check_grants(stored)
@@ -58,7 +58,7 @@ def _chain(task: TaskRecord) -> list[dict[str, Any]]:
     ]
 
 
-def _refusals(store: VersionedStore, task_ids: Sequence[str]) -> Iterator[dict[str, Plain]]:
+def _read_refusals(store: VersionedStore, task_ids: Sequence[str]) -> Iterator[dict[str, Plain]]:
     for start in range(0, len(task_ids), _READ_AT_ONCE):
         owners = {refusals_key(task_id): task_id for task_id in task_ids[start : start + _READ_AT_ONCE]}
         for key, stored, _ in read_some(store, [*owners]):

@@ -1,11 +1,10 @@
 """The tasks that a `StoreView` has read, kept up to date by the change feed.
 
-The *listing* holds the open tasks and about `history` of the latest ones in each final state. It is loaded on first
-use, and is *partial* if more than `open_limit` tasks wait. Any other task is *looked up* by its id. Records are kept
+The listing holds the open tasks and about `history` of the latest ones in each final state. It is loaded on first
+use, and is *partial* if more than `open_limit` tasks wait. Any other task is looked up by its id. Records are kept
 without their large inputs and results; `whole` adds those.
 
-A *lane* is an ordered index in the store, such as that of one function's ready tasks. The *tally* counts the tasks by
-function and state, so that a total needs no scan.
+Totals come from the store's tally, which counts the tasks by function and state, so they need no scan.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from typing import TYPE_CHECKING
 from converge.coordination._tasks.function_stats import WAITING_STATES, Figures
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import PAGE, TaskStore, id_of
-from converge.coordination._tasks.task_tree import Family
+from converge.coordination._tasks.task_tree import TaskTree
 from converge.core._lineage import cleanup_id, parent_of
 from converge.core._store.format import LANES_FORMAT, FormatGate, format_of
 from converge.core._store.tags import Tag
@@ -171,7 +170,7 @@ class TaskListing:
     def children(self, task_id: str) -> list[TaskRecord]:
         """Return the direct subtasks of a task."""
         record = self.record(task_id)
-        return [] if record is None else self.existing(Family(self._tasks).children(record))
+        return [] if record is None else self.existing(TaskTree(self._tasks).children(record))
 
     def open_children(self, task_id: str) -> list[TaskRecord]:
         """Return the direct subtasks of a task that have not ended."""

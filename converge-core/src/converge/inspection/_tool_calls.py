@@ -18,8 +18,8 @@ _PERCENTILE = 0.95
 _OPENAI_FAILURE = "An error occurred while running the tool."  # the Agents SDK returns this in place of an exception
 
 
-class Call(NamedTuple):
-    """One call that has begun. `seconds` is None if the journal does not tell."""
+class JournalToolCall(NamedTuple):
+    """One tool call that has begun. `seconds` is None if the journal does not tell."""
 
     name: str
     task_id: str
@@ -28,7 +28,7 @@ class Call(NamedTuple):
     has_failed: bool
 
 
-def calls_in(entries: list[Entry], task: TaskRecord, now: float) -> Iterator[Call]:
+def calls_in(entries: list[Entry], task: TaskRecord, now: float) -> Iterator[JournalToolCall]:
     """Yield the calls in the journal of `task`. One that still runs has taken the time until `now`."""
     is_function = task.objective in task.required_capabilities
     asked_for = {call["name"] for reply in replies_in(entries) for call in reply["tool_calls"]}
@@ -36,7 +36,7 @@ def calls_in(entries: list[Entry], task: TaskRecord, now: float) -> Iterator[Cal
         match step.get("result"):
             case {"records": list(), "timed_tools": list(timed)}:  # LangGraph runs its tools inside the step of a node
                 for name, began_at, seconds, has_failed, *_ in timed:
-                    yield Call(name, task.id, began_at, seconds, has_failed)
+                    yield JournalToolCall(name, task.id, began_at, seconds, has_failed)
             case {"status": "refused", "value": None} | {"value": {"kind": "approval_required"}}:
                 pass
             case {"status": str(), "value": _, "error": _}:
@@ -45,16 +45,16 @@ def calls_in(entries: list[Entry], task: TaskRecord, now: float) -> Iterator[Cal
                 yield from _runs_of(step, task, now)
 
 
-def summarize(calls: Iterable[Call]) -> list[dict[str, Any]]:
+def summarize(calls: Iterable[JournalToolCall]) -> list[dict[str, Any]]:
     """Return the rows of `Activity.tools`."""
     by_name = defaultdict(list)
     for call in calls:
         by_name[call.name].append(call)
-    rows = [_row(name, own) for name, own in sorted(by_name.items())]
+    rows = [_tool_row(name, own) for name, own in sorted(by_name.items())]
     return sorted(rows, key=lambda row: -(row["p95_sec"] or 0))
 
 
-def _row(name: str, calls: list[Call]) -> dict[str, Any]:
+def _tool_row(name: str, calls: list[JournalToolCall]) -> dict[str, Any]:
     timed = sorted((call.seconds, call.task_id) for call in calls if call.seconds is not None)
     failed = [(call.began_at, call.task_id) for call in calls if call.has_failed]
     slowest_sec, slowest_task = timed[-1] if timed else (None, None)
@@ -94,12 +94,12 @@ def _begun_steps(entries: list[Entry]) -> list[Entry]:
     return steps
 
 
-def _runs_of(step: Entry, task: TaskRecord, now: float) -> Iterator[Call]:
-    """Yield the run of a step, after the failed one that a retry of its task has repeated."""
-    untimed = Call(step["name"], task.id, step["at"], seconds=None, has_failed=False)
+def _runs_of(step: Entry, task: TaskRecord, now: float) -> Iterator[JournalToolCall]:
+    """Yield the execution of a step, after the failed execution that a retry of its task has repeated."""
+    untimed = JournalToolCall(step["name"], task.id, step["at"], seconds=None, has_failed=False)
     if "last_failure" in step:
         yield untimed._replace(has_failed=True)
-    if step.get("again"):  # the journal has only the start of the first run
+    if step.get("again"):  # the journal has only the start of the first execution
         if "ended_at" in step:
             yield untimed._replace(has_failed=_has_failed(step))
     elif "ended_at" in step:

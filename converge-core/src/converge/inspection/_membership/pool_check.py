@@ -9,7 +9,7 @@ from converge.coordination._membership.names import VOTE
 from converge.coordination._membership.seats import named_in
 from converge.core._names import is_fingerprint
 from converge.core.text import shorten_ids
-from converge.policy.governance import BicameralGovernance, QuorumGovernance, UnrestoredGovernance, _decimal
+from converge.policy.governance import BicameralGovernance, QuorumGovernance, UnrestoredGovernance, _exact_fraction
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -46,7 +46,7 @@ def problems(
     """Yield what keeps a pool from deciding. That none of its members runs at the moment is not among that."""
     is_up = any(member["state"] == "running" for member in members)
     if is_up or any(member["is_named"] for member in members):
-        yield from _ghosts(pool, members)
+        yield from _unnamed_absentee_problems(pool, members)
     if model is None or pool.governance is None:
         return
     change = f"`converge pools set {pool.id} --governance …`"
@@ -69,22 +69,22 @@ def problems(
                     f"it was removed; run `converge pools add {pool.id} {max(removed)}` and restart it, or run {change}"
                 )
             yield _problem(f"its governance names {shorten_ids(text)}, who is no member", fix, is_blocking=True)
-        elif (found := _named(by_id[seat.id], change, is_up=is_up, is_needed=text in alone)) is not None:
+        elif (found := _named_member_problem(by_id[seat.id], change, is_up=is_up, is_needed=text in alone)) is not None:
             yield found
     if isinstance(model, QuorumGovernance):
-        yield from _quorum(pool, model, members, is_up=is_up)
+        yield from _quorum_problems(pool, model, members, is_up=is_up)
 
 
-def _ghosts(pool: PoolRecord, members: Sequence[_Member]) -> Iterator[_Problem]:
+def _unnamed_absentee_problems(pool: PoolRecord, members: Sequence[_Member]) -> Iterator[_Problem]:
     ghosts = [each for each in members if not each["is_named"] and _is_absent(each)]
     if ghosts and (pool.governance is not None or any(each["is_named"] for each in members)):
-        ids = _listed([shorten_ids(each["id"]) for each in ghosts])
+        ids = _join_names([shorten_ids(each["id"]) for each in ghosts])
         text = f"votes and auctions wait for members that have no name and run nowhere: {ids}"
         fix = f"if their keys are gone, run `converge pools remove {pool.id} ID` for each"
         yield _problem(text, fix, is_blocking=False)
 
 
-def _named(member: _Member, change: str, *, is_up: bool, is_needed: bool) -> _Problem | None:
+def _named_member_problem(member: _Member, change: str, *, is_up: bool, is_needed: bool) -> _Problem | None:
     names = f"its governance names {member['name']}"
     if VOTE in member["cannot"]:
         return _problem(f"{names}, which cannot vote", f"give it a method vote, or run {change}", is_blocking=True)
@@ -98,10 +98,10 @@ def _named(member: _Member, change: str, *, is_up: bool, is_needed: bool) -> _Pr
     return None
 
 
-def _quorum(
+def _quorum_problems(
     pool: PoolRecord, model: QuorumGovernance, members: Sequence[_Member], *, is_up: bool
 ) -> Iterator[_Problem]:
-    needed = math.ceil(_decimal(model.quorum) * len(members))
+    needed = math.ceil(_exact_fraction(model.quorum) * len(members))
     able = [each for each in members if VOTE not in each["cannot"] and each["state"] != "key revoked"]
     present = [each for each in able if not _is_absent(each)]
     if len(able) < needed:
@@ -115,7 +115,7 @@ def _quorum(
     else:
         return
     ids = {each["id"] for each in counted}
-    others = _listed([each["name"] for each in members if each["id"] not in ids])
+    others = _join_names([each["name"] for each in members if each["id"] not in ids])
     text = f"its quorum is {needed} of {len(members)} members, and {len(counted)} {verb}; it lacks {others}"
     yield _problem(text, f"{advice}, or run `converge pools remove {pool.id} MEMBER`", is_blocking=True)
 
@@ -129,6 +129,6 @@ def _problem(text: str, fix: str, is_blocking: bool) -> _Problem:
     return {"text": text, "fix": fix, "is_blocking": is_blocking}
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
     return ", ".join(names[:_NAMES_SHOWN]) + more

@@ -49,7 +49,7 @@ class Roster:
     def is_running(self, who: str) -> bool:
         """Return whether a replica of this name runs, or the agent with this id."""
         record = self._names.get(who)
-        return who in self._node_of if record is None else any(self._runs(key, record) for key in record.replicas)
+        return who in self._node_of if record is None else any(self._is_running(key, record) for key in record.replicas)
 
     def seats(self, pool: PoolRecord) -> Seats:
         """Return the seats of a pool. If a record of a name or a key is damaged, each key counts as one."""
@@ -62,21 +62,21 @@ class Roster:
     def keys(self) -> list[dict[str, Any]]:
         """Describe each key that is enrolled or has ended, by name and then from the oldest."""
         ids = {place.partition(":")[2] for prefix in (KEY, ENDED) for place in self._store.list(prefix)}
-        return self._described(self._read_keys([*ids]).values())
+        return self._describe_keys(self._read_keys([*ids]).values())
 
     def members(self, pool: PoolRecord, seats: Iterable[Seat], name_of: Callable[[str], str]) -> list[dict[str, Any]]:
         """Describe these seats of a pool, sorted by name. `name_of` is for those that have no enrolled name."""
         seats = [*seats]
         ids = [key for seat in seats if seat.record is not None for key in (seat.keys or seat.record.replicas)]
         known = self._read_keys(ids)
-        keys = {each["id"]: each for each in self._described(known.values())}
+        keys = {each["id"]: each for each in self._describe_keys(known.values())}
         members = []
         for seat in seats:
             if seat.record is None:
                 name = name_of(seat.id)
                 holder = None
                 ways = dict[str, str]()
-                replicas = self._described([Key(seat.id, None, seat.id)])
+                replicas = self._describe_keys([Key(seat.id, None, seat.id)])
             else:
                 name = seat.shown
                 holder = seat.record.holders.get(pool.id)
@@ -108,7 +108,7 @@ class Roster:
             _log.warning("ignoring the record %r: %s", error.key, error.reason)
             return self._read_keys([each for each in ids if each != error.key.partition(":")[2]])
 
-    def _described(self, keys: Iterable[Key]) -> list[dict[str, Any]]:
+    def _describe_keys(self, keys: Iterable[Key]) -> list[dict[str, Any]]:
         described = []
         for key in keys:
             record = None if key.name is None else self._names.get(key.name)
@@ -127,14 +127,14 @@ class Roster:
                     "name": key.name if record is None else record.shown,
                     "state": state,
                     "host": host or (None if node is None else node.host),
-                    "running": self._runs(key.id, record),
+                    "running": self._is_running(key.id, record),
                     "since": None if replica is None else replica.since,
                 }
             )
         return sorted(described, key=lambda key: (key["name"] or shorten_ids(key["id"]), key["since"] or 0, key["id"]))
 
-    def _runs(self, key: str, record: NameRecord | None) -> bool:
-        """A replica counts as running for as long as the others leave it its seat."""
+    def _is_running(self, key: str, record: NameRecord | None) -> bool:
+        """Return whether the agent with this key runs. A replica counts until the other replicas take its seat."""
         replica = None if record is None else record.replicas.get(key)
         return key in self._node_of if replica is None else replica.runs_on(self._heard_lately)
 
