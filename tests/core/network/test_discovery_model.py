@@ -314,7 +314,7 @@ def test_two_services_do_what_the_model_does_for_long() -> None:
 MUTANTS: dict[str, tuple[str, Callable[[Any], Callable[..., object]]]] = {
     "leases do not end": ("_update_index", lambda _: lambda _: None),
     "the wall clock is not asked": (
-        "_know",
+        "_remember_registration",
         lambda real: lambda self, registration, version, age, **own: real(self, registration, version, 0.0, **own),
     ),
     "older ones are accepted": ("_check_successor", lambda _: lambda *_: None),

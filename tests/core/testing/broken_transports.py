@@ -510,8 +510,8 @@ class RemembersWhatItRefused(StoreTransport):
         self._read[_digest_of(message)] = self._now() + 3600
         self._forget({key: _digest_of(message)})
 
-    def _opened(self, item: Any) -> Message | None:
-        message = super()._opened(item)
+    def _open_item(self, item: Any) -> Message | None:
+        message = super()._open_item(item)
         if message is not None and _digest_of(message) in self._read:
             self._drop(item, "refused_replayed")
             return None

@@ -165,7 +165,7 @@ class AgentNetwork:
         return agent.sign_message(message) if agent is not None and not message.is_signed else message
 
     async def _signed_with_others(self, message: Message) -> Message:
-        """Return `_signed`, with one signature for all that are to be signed in the same turn of the event loop."""
+        """Return `_signed`, with one signature for all messages of the same iteration of the event loop."""
         if is_in_trace():
             message = stamped(message)
         loop = asyncio.get_running_loop()

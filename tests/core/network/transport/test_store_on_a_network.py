@@ -104,7 +104,7 @@ async def test_one_process_sweeps_what_those_who_have_gone_have_left(village, ca
     async def clean(seconds):
         village.clock.time += seconds
         for transport in (first, second):
-            await transport._shared._clean()
+            await transport._shared._remove_expired()
 
     await clean(31)
     await clean(3600)

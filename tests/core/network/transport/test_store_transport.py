@@ -291,7 +291,7 @@ async def cleaned(village, transport, seconds):
     """Let `seconds` pass, and the mailboxes of `transport` be cleaned up then."""
     await mailboxes(transport).catch_up()
     village.clock.time += seconds
-    await mailboxes(transport)._clean()
+    await mailboxes(transport)._remove_expired()
     await mailboxes(transport).write({}, ())  # behind the renewals
     await mailboxes(transport).catch_up()
 

@@ -10,7 +10,7 @@ from converge.core._store.records import Follower
 from converge.core.errors import MessageDecodeError
 from converge.core.message import Message
 from converge.core.store import DELETED, update
-from converge.network.transport._mail_format import _BOX, _MAIL, _READ, _item
+from converge.network.transport._mail_format import _BOX, _MAIL, _READ, _parse_item
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -47,7 +47,7 @@ class Inheritance:
         store = self._store
         cursor = self._follower.cursor
         try:
-            if not (items := await _call(store, self._lacking, topics, others)):
+            if not (items := await _call(store, self._items_that_heir_lacks, topics, others)):
                 return 0
             if self._into is None:
                 copies = {item.key.replace(self._old, self._heir, 1): [item.expires_at, item.frame] for item in items}
@@ -60,19 +60,19 @@ class Inheritance:
             raise
         return len(items)
 
-    def _lacking(self, topics: Collection[Topic], others: Collection[str]) -> list[Item]:
+    def _items_that_heir_lacks(self, topics: Collection[Topic], others: Collection[str]) -> list[Item]:
         _, changes = self._follower.poll()
-        items = [item for key, value, _ in changes if value is not DELETED and (item := _item(key, value))]
+        items = [item for key, value, _ in changes if value is not DELETED and (item := _parse_item(key, value))]
         if not items:
             return []
         store = self._store
         _, waiting = store.changes(0, f"{_MAIL}{self._heir}:")  # before the digests, which are written before deletions
-        own = (_message(item) for key, value, _ in waiting if (item := _item(key, value)))
+        own = (_decode_message(item) for key, value, _ in waiting if (item := _parse_item(key, value)))
         known = {_digest(message) for message in own if message is not None}
         known |= _handled_by(store, [self._heir])
         lacking: list[tuple[str, Item]] = []
         for item in items:
-            message = _message(item)
+            message = _decode_message(item)
             if message is None or _digest(message) in known:
                 continue
             if message.recipient is not None or not message.topics or any(each in topics for each in message.topics):
@@ -105,7 +105,7 @@ def _handled_by(store: VersionedStore, agent_ids: Collection[str]) -> set[str]:
     return {key.rpartition(":")[2] for each in agent_ids for key in store.list(f"{_READ}{each}:")}
 
 
-def _message(item: Item) -> Message | None:
+def _decode_message(item: Item) -> Message | None:
     try:
         return Message.from_bytes(item.frame)
     except MessageDecodeError:

@@ -57,12 +57,12 @@ def _sender_of(key: str) -> str:
     return key.rpartition(":")[2].partition(".")[2]
 
 
-def _until(key: str) -> float:
+def _expiry_in_key(key: str) -> float:
     text = key.rpartition(":")[0].rpartition(":")[2]
     return float(text) if text.isdecimal() else 0.0
 
 
-def _item(key: str, value: object) -> Item | None:
+def _parse_item(key: str, value: object) -> Item | None:
     """Return the item in a stored value, or None if it is deleted or malformed."""
     match value:
         case [int() | float() as expires_at, bytes(frame)]:

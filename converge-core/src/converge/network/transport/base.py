@@ -193,7 +193,7 @@ class Transport(ABC):
             self.counters["refused_malformed"] += 1
             return None
         if allow_unsigned and not message.is_signed:
-            reason = self._misaddressed(message)
+            reason = self._address_refusal(message)
         else:
             reason = self._refusal(message, identity_registry) or await self._save_acceptance(message)
         if reason is None:
@@ -210,9 +210,9 @@ class Transport(ABC):
             return "forged"
         if registry is not None and registry.get(message.sender) != message.public_key:
             return "unknown_sender"
-        return self._misaddressed(message) or self.replay_window.refusal(message)
+        return self._address_refusal(message) or self.replay_window.refusal(message)
 
-    def _misaddressed(self, message: Message) -> str | None:
+    def _address_refusal(self, message: Message) -> str | None:
         if message.recipient == self.agent_id or message.recipient in self._former_ids:
             return None
         if message.recipient is not None:

@@ -291,10 +291,10 @@ class StoreTransport(Transport):
                 raise TransportClosed(f"the store transport of {self.agent_id} is not started; call start() first")
             left = None if deadline is None else max(deadline - asyncio.get_running_loop().time(), 0.0)
             item = await items.get(left)
-            if (message := self._opened(item)) is not None:
+            if (message := self._open_item(item)) is not None:
                 return message
 
-    def _opened(self, item: Item) -> Message | None:
+    def _open_item(self, item: Item) -> Message | None:
         """Return the message in an item, or None for one that is dropped and counted."""
         if item.expires_at <= self._now():
             self._drop(item, "expired")
@@ -379,10 +379,10 @@ class StoreTransport(Transport):
         """Remove items, and remember the digests that come with them."""
         read = [(key, digest, self._read.get(digest, 0.0)) for key, digest in items.items()]
         done = self._opened_mailboxes().acknowledge(self.agent_id, read)
-        done.add_done_callback(partial(self._forgotten, items))
+        done.add_done_callback(partial(self._on_acknowledged, items))
         return done
 
-    def _forgotten(self, items: Mapping[str, str], done: asyncio.Future[None]) -> None:
+    def _on_acknowledged(self, items: Mapping[str, str], done: asyncio.Future[None]) -> None:
         if done.cancelled() or done.exception() is not None:
             self._left |= items
             _log.warning("%s: failed to store %d acknowledgements", self.agent_id, len(items))
