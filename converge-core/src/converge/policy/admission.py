@@ -146,7 +146,7 @@ class TokenAdmission(AdmissionPolicy):
             raise PolicyOptionError("TokenAdmission", "token", "or verifier must be given, but not both")
         name = "token" if verifier is None else "verifier"
         try:
-            self.__attrs_init__(make_verifier(_text(token)) if verifier is None else check_verifier(verifier))
+            self.__attrs_init__(make_verifier(_token_text(token)) if verifier is None else check_verifier(verifier))
         except ValueError as error:
             raise PolicyOptionError("TokenAdmission", name, str(error)) from None
 
@@ -157,7 +157,7 @@ class TokenAdmission(AdmissionPolicy):
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
         """Return whether `context["token"]`, a str or a `Secret`, is the token."""
         try:
-            return verifies(self.verifier, _text(context.get("token")))
+            return verifies(self.verifier, _token_text(context.get("token")))
         except ValueError:
             return False
 
@@ -178,7 +178,7 @@ class UnrestoredAdmission(AdmissionPolicy):
         return False
 
 
-def _text(token: object) -> str:
+def _token_text(token: object) -> str:
     if isinstance(token, Secret):
         return token.reveal()
     if isinstance(token, str):

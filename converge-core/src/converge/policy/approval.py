@@ -26,7 +26,7 @@ _DECISIONS: Final[Mapping[str, type[Decision]]] = MappingProxyType(
 )
 
 
-def _names(value: object) -> frozenset[str]:
+def _decision_names(value: object) -> frozenset[str]:
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
         raise PolicyOptionError("ApprovalPolicy", "needed_for", f"is {value!r}; give a list of decision names")
     names = list(value)
@@ -66,7 +66,7 @@ class ApprovalPolicy:
     the tool is one of `optional_tools`. For other rules, subclass this and override `asks`.
     """
 
-    needed_for: frozenset[str] = field(converter=_names)
+    needed_for: frozenset[str] = field(converter=_decision_names)
     timeout_sec: float = field(default=DEFAULT_TIMEOUT_SEC, validator=_check_timeout)
     needs: int = field(default=1, kw_only=True, validator=_check_needs)
     optional_tools: Collection[str] = field(default=(), kw_only=True)

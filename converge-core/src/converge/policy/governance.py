@@ -137,7 +137,7 @@ class DemocraticGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the winner, else `fallback`, else None."""
-        return _first(_majority(context), _fallback(context))
+        return _or_fallback(_majority(context), _fallback(context))
 
 
 @frozen
@@ -169,11 +169,11 @@ class DictatorialGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the leader's option, else `fallback`, else None."""
-        votes = _given(context, "votes", {})
+        votes = _context_value(context, "votes", {})
         if not isinstance(votes, Mapping):
             raise PolicyContextError("votes", "does not say who voted; a leader needs a mapping agent id -> option")
         tally(votes)
-        return _first(votes.get(self.leader_id), _fallback(context))
+        return _or_fallback(votes.get(self.leader_id), _fallback(context))
 
 
 @frozen
@@ -184,7 +184,7 @@ class _BicameralOptions:
     chamber_b: list[str] = field(factory=list)
 
 
-def _chamber(members: object) -> tuple[str, ...]:
+def _check_chamber(members: object) -> tuple[str, ...]:
     if not isinstance(members, list | tuple):
         raise PolicyOptionError("BicameralGovernance", "a chamber", f"is {members!r}; give a list of ids or names")
     return tuple(check_agent_id("BicameralGovernance", "a member of a chamber", each) for each in members)
@@ -202,8 +202,8 @@ class BicameralGovernance(GovernanceModel):
     converge_options: ClassVar[type[_BicameralOptions]] = _BicameralOptions
     member_options: ClassVar[tuple[str, ...]] = ("chamber_a", "chamber_b")
 
-    chamber_a: tuple[str, ...] = field(default=(), converter=_chamber, kw_only=True)
-    chamber_b: tuple[str, ...] = field(default=(), converter=_chamber, kw_only=True)
+    chamber_a: tuple[str, ...] = field(default=(), converter=_check_chamber, kw_only=True)
+    chamber_b: tuple[str, ...] = field(default=(), converter=_check_chamber, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
         if bool(self.chamber_a) != bool(self.chamber_b):
@@ -218,10 +218,10 @@ class BicameralGovernance(GovernanceModel):
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the common majority, else `fallback`, else None."""
         first, second = (
-            strict_majority(tally(_given(context, key, _votes_of(members, context)), key))
+            strict_majority(tally(_context_value(context, key, _votes_of(members, context)), key))
             for key, members in (("chamber_a_votes", self.chamber_a), ("chamber_b_votes", self.chamber_b))
         )
-        casting = _option(context, "tie_breaker")
+        casting = _context_option(context, "tie_breaker")
         fallback = _fallback(context)
         if first is None or second is None:
             return fallback
@@ -262,14 +262,14 @@ class VetoGovernance(GovernanceModel):
         """Return the majority's option unless vetoed, else `fallback`, else None."""
         winner = _majority(context)
         fallback = _fallback(context)
-        return fallback if self._vetoed(context) else _first(winner, fallback)
+        return fallback if self._is_vetoed(context) else _or_fallback(winner, fallback)
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
         """Return `VETO` for the veto agent, so that a ballot's choice of options cannot prevent a veto."""
         return {self.veto_agent_id: (VETO,)}
 
-    def _vetoed(self, context: Mapping[str, object]) -> bool:
-        exercised = _given(context, "veto_exercised", default=False)
+    def _is_vetoed(self, context: Mapping[str, object]) -> bool:
+        exercised = _context_value(context, "veto_exercised", default=False)
         if not isinstance(exercised, bool):
             raise PolicyContextError("veto_exercised", f"is {exercised!r}; it must be True or False")
         votes = context.get("votes")
@@ -309,14 +309,14 @@ class EmpiricalGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the option with the most evidence, else `fallback`, else None."""
-        votes = _given(context, "votes", ())
+        votes = _context_value(context, "votes", ())
         fallback = _fallback(context)
         tally(votes)
         evidence: dict[Hashable, tuple[Option, list[float]]] = {}
-        for option, weight in _weighed(votes, _given(context, "weights", self.weights or None)):
+        for option, weight in _votes_with_weights(votes, _context_value(context, "weights", self.weights or None)):
             evidence.setdefault(option_key(option, "votes"), (option, []))[1].append(weight)
         sums = [(option, _exact_sum(weights)) for option, weights in evidence.values()]
-        return _first(_greatest(sums), fallback)
+        return _or_fallback(_clear_winner(sums), fallback)
 
 
 @frozen
@@ -360,17 +360,17 @@ class QuorumGovernance(GovernanceModel):
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the option with the majority if there is a quorum, else `fallback`, else None."""
-        votes = _given(context, "votes", ())
+        votes = _context_value(context, "votes", ())
         fallback = _fallback(context)
         counted = tally(votes)
-        electors = _electors(context, votes, counted)
-        if counted.total == 0 or counted.total < _decimal(self.quorum) * electors:
+        electors = _electorate_size(context, votes, counted)
+        if counted.total == 0 or counted.total < _exact_fraction(self.quorum) * electors:
             return fallback
-        needed = _decimal(self.majority) * counted.total
-        return _first(next((option for option, count in counted.items() if count > needed), None), fallback)
+        needed = _exact_fraction(self.majority) * counted.total
+        return _or_fallback(next((option for option, count in counted.items() if count > needed), None), fallback)
 
 
-def _given(context: object, key: str, default: object) -> object:
+def _context_value(context: object, key: str, default: object) -> object:
     if not isinstance(context, Mapping):
         raise PolicyContextError(key, f"is missing: the context must be a mapping, not {type(context).__name__}")
     value: object = context.get(key)
@@ -378,14 +378,14 @@ def _given(context: object, key: str, default: object) -> object:
 
 
 def _votes_of(members: Iterable[str], context: Mapping[str, object]) -> list[object]:
-    votes = _given(context, "votes", {}) if members else {}
+    votes = _context_value(context, "votes", {}) if members else {}
     if not isinstance(votes, Mapping):
         raise PolicyContextError("votes", "does not say who voted; chambers need a mapping agent id -> option")
     return [votes[member] for member in members if member in votes]
 
 
-def _option(context: Mapping[str, object], key: str) -> Option | None:
-    value = _given(context, key, None)
+def _context_option(context: Mapping[str, object], key: str) -> Option | None:
+    value = _context_value(context, key, None)
     return None if value is None else check_option(value, key)
 
 
@@ -394,26 +394,26 @@ def _are_same(one: Option | None, other: Option) -> bool:
 
 
 def _fallback(context: Mapping[str, object]) -> Option | None:
-    return _option(context, "fallback")
+    return _context_option(context, "fallback")
 
 
-def _first(decided: Option | None, fallback: Option | None) -> Option | None:
+def _or_fallback(decided: Option | None, fallback: Option | None) -> Option | None:
     return fallback if decided is None else decided
 
 
 def _majority(context: Mapping[str, object]) -> Option | None:
     """Return the option of more than half of the votes, else the casting vote for a leading option, else None."""
-    counts = tally(_given(context, "votes", ()))
-    casting = _option(context, "tie_breaker")
+    counts = tally(_context_value(context, "votes", ()))
+    casting = _context_option(context, "tie_breaker")
     winner = strict_majority(counts)
     if winner is None and any(_are_same(casting, leader) for leader in leaders(counts)):
         return casting
     return winner
 
 
-def _electors(context: Mapping[str, object], votes: object, counted: Tally) -> int:
+def _electorate_size(context: Mapping[str, object], votes: object, counted: Tally) -> int:
     """Return the size of the electorate. Raises `PolicyContextError` when the votes do not fit it."""
-    electorate = _given(context, "electorate", None)
+    electorate = _context_value(context, "electorate", None)
     if isinstance(electorate, int) and not isinstance(electorate, bool) and electorate >= 0:
         electors = electorate
     elif isinstance(electorate, list | tuple | set | frozenset):
@@ -431,20 +431,20 @@ def _electors(context: Mapping[str, object], votes: object, counted: Tally) -> i
     return electors
 
 
-def _decimal(share: float) -> Fraction:
+def _exact_fraction(share: float) -> Fraction:
     from fractions import Fraction
 
     return Fraction(repr(float(share)))
 
 
-def _weighed(votes: object, weights: object) -> Iterable[tuple[Option, float]]:
+def _votes_with_weights(votes: object, weights: object) -> Iterable[tuple[Option, float]]:
     """Return each vote with its weight."""
     if isinstance(votes, Mapping):
         if weights is None:
             return [(option, 1.0) for option in votes.values()]
         if not isinstance(weights, Mapping):
             raise PolicyContextError("weights", "must be a mapping agent id -> weight, because votes is a mapping")
-        checked = {agent: _weight(weight, f"of {agent!r}") for agent, weight in weights.items()}
+        checked = {agent: _check_weight(weight, f"of {agent!r}") for agent, weight in weights.items()}
         return [(option, checked.get(agent, 0.0)) for agent, option in votes.items()]
     options: list[Option] = list(votes)  # type: ignore[call-overload]  # tally() has checked it
     if weights is None:
@@ -453,10 +453,10 @@ def _weighed(votes: object, weights: object) -> Iterable[tuple[Option, float]]:
         raise PolicyContextError("weights", "must be a list of numbers, because votes is a list")
     if len(weights) != len(options):
         raise PolicyContextError("weights", f"has {len(weights)} entries for {len(options)} votes; each vote needs one")
-    return zip(options, (_weight(weight, f"number {index}") for index, weight in enumerate(weights)), strict=True)
+    return zip(options, (_check_weight(weight, f"number {index}") for index, weight in enumerate(weights)), strict=True)
 
 
-def _weight(value: object, which: str) -> float:
+def _check_weight(value: object, which: str) -> float:
     if not isinstance(value, int | float) or not is_amount(value):
         raise PolicyContextError("weights", f"{which} is {value!r}; a weight is a finite number, at least 0")
     return float(value)
@@ -469,7 +469,7 @@ def _exact_sum(weights: Iterable[float]) -> Fraction:
     return sum(map(Fraction, weights), Fraction(0))
 
 
-def _greatest(sums: list[tuple[Option, Fraction]]) -> Option | None:
+def _clear_winner(sums: list[tuple[Option, Fraction]]) -> Option | None:
     ranked = sorted(sums, key=lambda item: item[1], reverse=True)
     if not ranked or ranked[0][1] == 0:
         return None

@@ -154,7 +154,7 @@ class _RateMeter:
 
     def restore(self, state: list[Plain]) -> None:
         """Continue from what `state` returned."""
-        self._tokens, self._at = (_number(value) for value in state)
+        self._tokens, self._at = (_check_stored_count(value) for value in state)
 
 
 class _BudgetMeter:
@@ -192,7 +192,7 @@ class _BudgetMeter:
 
     def restore(self, state: list[Plain]) -> None:
         """Continue from what `state` returned."""
-        used, self._ends = (_number(value) for value in state)
+        used, self._ends = (_check_stored_count(value) for value in state)
         self._used = int(used)
 
 
@@ -206,7 +206,7 @@ def _stored_meter(key: str) -> _RateMeter | _BudgetMeter:
     raise ValueError(f"the stored limit {key!r} is neither a rate nor a budget; delete the record to start again")
 
 
-def _number(value: Plain) -> float:
+def _check_stored_count(value: Plain) -> float:
     if not isinstance(value, int | float) or isinstance(value, bool) or math.isnan(value):
         raise ValueError(f"the stored count of a limit is not a number but {value!r}; delete the record to start again")
     return value

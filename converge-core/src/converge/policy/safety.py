@@ -29,7 +29,7 @@ class ResourceLimits:
     max_network_requests: int = field(default=100, validator=_check_limit)
 
 
-def _names(value: object) -> frozenset[str] | None:
+def _decision_names(value: object) -> frozenset[str] | None:
     if value is None:
         return None
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
@@ -47,7 +47,7 @@ def _names(value: object) -> frozenset[str] | None:
 class ActionPolicy:
     """The allowed decisions, by the names of their classes: None allows all, an empty list none."""
 
-    allowed_actions: frozenset[str] | None = field(default=None, converter=_names)
+    allowed_actions: frozenset[str] | None = field(default=None, converter=_decision_names)
 
     def is_allowed(self, name: str) -> bool:
         """Return whether a decision of this name may be executed."""

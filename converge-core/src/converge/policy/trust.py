@@ -101,7 +101,7 @@ class TrustModel:
         self.half_life_sec = check_half_life(half_life_sec)
         self._name = None if name is None else _check_text(_NAME, name)
         self._clock: Clock = SystemClock() if clock is None else clock
-        self._scores: Scores = MemoryScores(_given(self.default_trust, scores or {}, evidence or {}))
+        self._scores: Scores = MemoryScores(_initial_standings(self.default_trust, scores or {}, evidence or {}))
         if store is not None:
             self.bind(store, name or "default")
 
@@ -240,7 +240,7 @@ class TrustModel:
         return None if is_default and self.store is None else standing
 
 
-def _given(
+def _initial_standings(
     default_trust: float, scores: Mapping[str, float], evidence: Mapping[str, Sequence[float]]
 ) -> dict[str, Standing]:
     given = {}
