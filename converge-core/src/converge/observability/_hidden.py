@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from converge.core._hidden_now import hidden_now
-from converge.observability.logging import _FIELDS, _exception, _loggers, _message
+from converge.observability.logging import _FIELDS, _format_exception, _format_message, _loggers
 
 _FORMATTER = logging.Formatter()
 
@@ -21,10 +21,10 @@ def _redact(record: logging.LogRecord) -> bool:
     hidden = hidden_now.get()
     if not hidden:
         return True
-    record.msg = hidden.redact(_message(record))
+    record.msg = hidden.redact(_format_message(record))
     record.args = ()
     if record.exc_info or record.exc_text:
-        record.exc_text = hidden.redact(_exception(_FORMATTER, record))
+        record.exc_text = hidden.redact(_format_exception(_FORMATTER, record))
         record.exc_info = None  # a handler would format the exception itself
     fields = vars(record).get(_FIELDS, {})
     for name, value in fields.items():

@@ -121,7 +121,7 @@ class JsonFormatter(logging.Formatter):
             "timestamp": _timestamp(record),
             "level": record.levelname,
             "logger": record.name,
-            "message": _message(record),
+            "message": _format_message(record),
         }
         if (agent := logged_agent.get()) is not None:
             line["agent"] = agent
@@ -131,11 +131,11 @@ class JsonFormatter(logging.Formatter):
         if span is not None:
             line["trace_id"], line["span_id"] = span.trace_id, span.span_id
         if record.exc_info or record.exc_text:
-            line["exception"] = _exception(self, record)
+            line["exception"] = _format_exception(self, record)
         if record.stack_info:
             line["stack"] = _clip(record.stack_info)
         reserved = {*line, "event", "trace_id", "span_id", "exception", "stack"} - {"agent"}
-        line.update((f"{name}_" if name in reserved else name, value) for name, value in _fields(record))
+        line.update((f"{name}_" if name in reserved else name, value) for name, value in _extra_fields(record))
         return dumps(line)
 
 
@@ -148,15 +148,15 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the lines, without a trailing newline."""
-        fields = dict(_fields(record))
+        fields = dict(_extra_fields(record))
         agent = fields.pop("agent", logged_agent.get())
-        message = _message(record)
+        message = _format_message(record)
         origin = record.name if agent is None or message.startswith(str(agent)) else f"{agent} {record.name}"
         text = f"{_timestamp(record)} {record.levelname:<8} {origin}: {message}"
         text += "".join(f" {name}={dumps(value, ensure_ascii=False)}" for name, value in fields.items())
         lines = [text]
         if record.exc_info or record.exc_text:
-            lines.extend(f"    {line}" for line in _exception(self, record).split("\n"))
+            lines.extend(f"    {line}" for line in _format_exception(self, record).split("\n"))
         if record.stack_info:
             lines.extend(f"    {line}" for line in _clip(record.stack_info).split("\n"))
         return "\n".join(printable(line) for line in lines)
@@ -219,14 +219,14 @@ def _timestamp(record: logging.LogRecord) -> str:
     return datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _message(record: logging.LogRecord) -> str:
+def _format_message(record: logging.LogRecord) -> str:
     try:
         return _clip(record.getMessage())
     except Exception as error:  # noqa: BLE001  # a message that does not fit its arguments is still worth a line
         return _clip(f"{_jsonable(record.msg)} [{type(error).__name__} when formatted]")
 
 
-def _fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
+def _extra_fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
     given = {name: value for name, value in vars(record).items() if name not in _STANDARD}
     given.update(vars(record).get(_FIELDS) or {})
     tools = sys.modules.get("converge.core.tools")  # too heavy to import here, and without it no task runs
@@ -238,12 +238,12 @@ def _fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
 
 def _portable(record: logging.LogRecord) -> dict[str, _Json]:
     """Return the attributes of `record` as JSON data, for `logging.makeLogRecord` in another process."""
-    exception = _exception(logging.Formatter(), record) or None
-    rendered = {"msg": _message(record), "args": None, "exc_info": None, "exc_text": exception}
+    exception = _format_exception(logging.Formatter(), record) or None
+    rendered = {"msg": _format_message(record), "args": None, "exc_info": None, "exc_text": exception}
     return {str(name): _jsonable(value) for name, value in (vars(record) | rendered).items()}
 
 
-def _exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:
+def _format_exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     try:
         if isinstance(record.exc_info, tuple):
             if isinstance(outage := record.exc_info[1], StoreUnavailable | OutcomeUnknown):  # no bug, so no traceback
@@ -260,7 +260,7 @@ def _jsonable(value: object) -> _Json:
     Bytes become their length, so that no payload gets into a log; NaN and infinity become text; another object its
     `repr`. Depth, the number of items in all, and the length of a text are bounded.
     """
-    return _Budget(_MAX_ITEMS).simplify(value, 0)
+    return _ItemBudget(_MAX_ITEMS).simplify(value, 0)
 
 
 def _clip(text: str) -> str:
@@ -271,7 +271,7 @@ def _clip(text: str) -> str:
     return f"{text[:half]}… [{len(text) - 2 * half} characters left out] …{text[-half:]}"
 
 
-class _Budget:
+class _ItemBudget:
     """How many items may still be written."""
 
     def __init__(self, items: int) -> None:

@@ -176,7 +176,7 @@ def is_tracing() -> bool:
 
 def is_in_trace() -> bool:
     """Return whether the current context belongs to a trace; faster than looking up its id."""
-    return _innermost() is not None
+    return _innermost_span() is not None
 
 
 def current_span() -> Span | None:
@@ -187,13 +187,13 @@ def current_span() -> Span | None:
 
 def get_current_trace_id() -> str | None:
     """Return the id of the current trace, local or from another process, as 32 hex digits, or None."""
-    span = _innermost()
+    span = _innermost_span()
     return span.trace_id if span else None
 
 
 def get_current_traceparent() -> str | None:
     """Return the innermost open span in the form of the W3C header `traceparent`; None outside any."""
-    span = _innermost()
+    span = _innermost_span()
     return span.traceparent if span else None
 
 
@@ -209,7 +209,7 @@ def start_span(
 
     Arguments as for `trace`. Give it to `end_span`, or it is never exported.
     """
-    above = _innermost() if parent is None else parse_traceparent(parent)
+    above = _innermost_span() if parent is None else parse_traceparent(parent)
     span = Span(
         name,
         os.urandom(16).hex() if above is None else above.trace_id,
@@ -233,7 +233,7 @@ def end_span(span: Span, error: BaseException | str | None = None, *, end_ns: in
     if error is not None and f"{type(error).__module__}.{type(error).__name__}" in (BLOCKED, USER_OVER_BUDGET):
         span.set_attribute("converge.outcome", "declined")  # a check or a budget has done its job, which is no error
     elif error is not None:
-        span.error = error if isinstance(error, str) else _describe(error)
+        span.error = error if isinstance(error, str) else _describe_error(error)
         if hidden := hidden_now.get():
             span.error = hidden.redact(span.error)
     if span.sampled:
@@ -254,7 +254,7 @@ class continuing:  # noqa: N801  # used like a function, as `trace`
 
     def __enter__(self) -> None:
         if self._parent is not None or (self._leaves_trace and is_in_trace()):
-            self._leave = _enter(self._parent)
+            self._leave = _make_current(self._parent)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -292,7 +292,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
     def __enter__(self) -> Span:
         span = start_span(self._name, self._attributes, parent=self._parent, kind=self._kind, links=self._links)
-        self._open.append((span, _enter(span), time.perf_counter_ns()))
+        self._open.append((span, _make_current(span), time.perf_counter_ns()))
         return span
 
     def __exit__(
@@ -319,23 +319,23 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
             @functools.wraps(function)
             async def traced_coroutine(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> object:
-                with self._another():
+                with self._fresh_copy():
                     return await function(*args, **kwargs)
 
             return cast("Callable[_Parameters, _Result]", traced_coroutine)
 
         @functools.wraps(function)
         def traced(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
-            with self._another():
+            with self._fresh_copy():
                 return function(*args, **kwargs)
 
         return traced
 
-    def _another(self) -> trace:
+    def _fresh_copy(self) -> trace:
         return trace(self._name, self._attributes, parent=self._parent, kind=self._kind, links=self._links)
 
 
-def _innermost() -> Span | SpanContext | None:
+def _innermost_span() -> Span | SpanContext | None:
     ours = _current.get()
     theirs = _opentelemetry.current()
     if theirs is None or theirs is ours.covered:
@@ -343,7 +343,7 @@ def _innermost() -> Span | SpanContext | None:
     return SpanContext(*_opentelemetry.ids_of(theirs))
 
 
-def _enter(span: Span | SpanContext | None) -> Callable[[], None]:
+def _make_current(span: Span | SpanContext | None) -> Callable[[], None]:
     """Make `span` the current one, for OpenTelemetry too. Return the function that undoes it."""
     attached, is_remote = None, isinstance(span, SpanContext)
     if span is None:
@@ -372,7 +372,7 @@ def _is_wanted(root: Span) -> bool:
     return not _exporters
 
 
-def _describe(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     try:
         return f"{type(error).__name__}: {error}"
     except Exception:  # noqa: BLE001  # an error that cannot be shown still ends the span
