@@ -14,7 +14,7 @@ from converge.coordination._tasks.journal_seals import JournalSeals
 from converge.coordination.task_io import SessionNotes
 from converge.core.errors import StoreUnavailable
 from converge.extensions.llm._agent.memory import Talk
-from converge.extensions.llm._agent.model import Model
+from converge.extensions.llm._agent.model import ModelCaller
 from converge.inspection import Selector
 from converge.ops import Operator
 from converge.runtime._tools.calls import ToolCalls
@@ -112,7 +112,7 @@ def stop_unnoticed(page, monkeypatch, request):
     monkeypatch.setattr(ToolCalls, "_claim", lambda *_: None)
     may_reply = threading.Event()
 
-    async def late_reply(model, talk, ask=Model.ask):
+    async def late_reply(model, talk, ask=ModelCaller.ask):
         reply = await ask(model, talk)
         if [call.name for call in reply.tool_calls] == ["track"]:
             await asyncio.to_thread(may_reply.wait, 30)
@@ -124,18 +124,18 @@ def stop_unnoticed(page, monkeypatch, request):
         page.stop()
         may_reply.set()
 
-    monkeypatch.setattr(Model, "ask", late_reply)
+    monkeypatch.setattr(ModelCaller, "ask", late_reply)
     return stop
 
 
 def test_no_tool_begins_after_a_stop_that_the_worker_has_not_noticed(page, stop_unnoticed, monkeypatch):
     is_shut_out = threading.Event()
 
-    def note_refusal(writer, refusal=JournalWriter._replaced):
+    def note_refusal(writer, refusal=JournalWriter._claim_lost_error):
         is_shut_out.set()
         return refusal(writer)
 
-    monkeypatch.setattr(JournalWriter, "_replaced", note_refusal)
+    monkeypatch.setattr(JournalWriter, "_claim_lost_error", note_refusal)
     stop_unnoticed()
     assert is_shut_out.wait(30)
     assert "tool-track" not in str(calls_in(page))

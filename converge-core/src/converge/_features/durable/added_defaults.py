@@ -25,14 +25,14 @@ _MAX_FORMS = 1_000
 _Field = tuple[object, str]  # its class, or None for a parameter, and its key in the plain form
 
 
-class _Value(NamedTuple):
+class _TypedValue(NamedTuple):
     """The typed value of a parameter or a field."""
 
     value: object
     is_default: bool
 
 
-_UNKNOWN = _Value(None, is_default=False)
+_UNKNOWN = _TypedValue(None, is_default=False)
 
 
 def earlier_forms(function: TypedFunction, inputs: dict[str, Plain]) -> Iterator[dict[str, Plain]]:
@@ -54,20 +54,20 @@ def forms_without_defaults(
 ) -> Iterator[dict[str, Plain]]:
     """Like `earlier_forms`, for any `values` and their `plain` form."""
     droppable: dict[_Field, None] = {}
-    _without(plain, values, defaults, dropped=(), found=droppable)
-    for choice in _choices(list(droppable)):
+    _copy_without_fields(plain, values, defaults, dropped=(), found=droppable)
+    for choice in _field_sets_to_drop(list(droppable)):
         if dropped := set(choice):
-            yield _without(plain, values, defaults, dropped, found={})
+            yield _copy_without_fields(plain, values, defaults, dropped, found={})
 
 
-def _choices(droppable: list[_Field]) -> Iterator[Iterable[_Field]]:
+def _field_sets_to_drop(droppable: list[_Field]) -> Iterator[Iterable[_Field]]:
     """Yield which fields to drop: all of them, then the last few of each class, and then any others."""
     yield droppable
 
     by_class: defaultdict[object, list[_Field]] = defaultdict(list)
     for owner, key in droppable:
         by_class[owner].append((owner, key))
-    tails_by_class = [_tails(fields) for fields in by_class.values()]
+    tails_by_class = [_suffixes(fields) for fields in by_class.values()]
     for tails in islice(product(*tails_by_class), _MAX_FORMS):
         yield chain(*tails)
 
@@ -75,12 +75,12 @@ def _choices(droppable: list[_Field]) -> Iterator[Iterable[_Field]]:
     yield from islice(subsets, _MAX_FORMS)
 
 
-def _tails(fields: list[_Field]) -> list[list[_Field]]:
+def _suffixes(fields: list[_Field]) -> list[list[_Field]]:
     """Return no field, the last one, the last two, and so on."""
     return [fields[start:] for start in range(len(fields), -1, -1)]
 
 
-def _without(
+def _copy_without_fields(
     plain: dict[str, Plain],
     values: Mapping[str, object],
     defaults: Mapping[str, object],
@@ -89,7 +89,7 @@ def _without(
 ) -> dict[str, Plain]:
     """Return `plain` without the `dropped` fields, and add to `found` all that could be dropped."""
 
-    def drop_fields(data: dict[str, Plain], owner: object, known: Mapping[str, _Value]) -> dict[str, Plain]:
+    def drop_fields(data: dict[str, Plain], owner: object, known: Mapping[str, _TypedValue]) -> dict[str, Plain]:
         """Copy the fields of a model of the class `owner`, or the parameters, without the dropped ones."""
         kept = {}
         for key, item in data.items():
@@ -114,14 +114,14 @@ def _without(
     parameters = {}
     for name, value in values.items():
         is_default = name in defaults and _is_equal(value, defaults[name])
-        parameters[name] = _Value(value, is_default)
+        parameters[name] = _TypedValue(value, is_default)
     return drop_fields(plain, None, parameters)
 
 
-def _fields_of(value: Any) -> dict[str, _Value]:  # noqa: ANN401  # a model of any library
+def _fields_of(value: Any) -> dict[str, _TypedValue]:  # noqa: ANN401  # a model of any library
     """Return the value of each field of a model by the keys that it may have, and whether that is its default."""
     kind = type(value)
-    found: dict[str, _Value] = {}
+    found: dict[str, _TypedValue] = {}
 
     def add(name: str, default: object, is_made: bool, *aliases: str | None) -> None:
         """Add a field. If it `is_made` by the model, as by a default factory, any value counts as its default."""
@@ -129,7 +129,7 @@ def _fields_of(value: Any) -> dict[str, _Value]:  # noqa: ANN401  # a model of a
         is_default = is_made or _is_equal(own, default)
         for key in (name, *aliases):
             if key:
-                found[key] = _Value(own, is_default)
+                found[key] = _TypedValue(own, is_default)
 
     if hasattr(kind, "__pydantic_fields_set__"):
         for name, info in kind.model_fields.items():

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge._features.durable.branch_states import Wait
+from converge._features.durable.branch_states import BranchWait
 from converge._features.streams.questions import Reply
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class OpenQuestion(NamedTuple):
         return Reply(status="failed", value=reason)
 
 
-class _Function(NamedTuple):
+class _AnswerFunction(NamedTuple):
     """A running answer function: its branch, and the branches that existed before it."""
 
     branch: Branch
@@ -60,14 +60,14 @@ class Answers:
         self._body = body
         self.unanswered: dict[str, OpenQuestion] = {}
         """By the entry key of the wait that has received the question."""
-        self._running: list[_Function] = []
+        self._running: list[_AnswerFunction] = []
         self._restarts: dict[Branch, asyncio.Event] = {}  # those that wait; each event ends one wait
         self._has_no_restart = asyncio.Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Enclose the call of an answer function."""
-        function = _Function(self._body.branch(), frozenset(self._body.branches.values()))
+        function = _AnswerFunction(self._body.branch(), frozenset(self._body.branches.values()))
         self._running.append(function)
         try:
             yield
@@ -106,7 +106,7 @@ class Answers:
         if not self._restarts:
             return False
         body = self._body
-        waiting = [body.branches.get(task) for task, why in body.suspended.items() if isinstance(why, Wait)]
+        waiting = [body.branches.get(task) for task, why in body.suspended.items() if isinstance(why, BranchWait)]
         return not any(map(self._is_answering, waiting))
 
     def release_restarts(self) -> None:

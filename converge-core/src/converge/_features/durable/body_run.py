@@ -1,16 +1,11 @@
-"""One run of a durable body against its journal, until its end: a result, an error, parking or a restart.
+"""One replay of a durable body against its journal, until its end: a result, an error, parking or a restart.
 
-The *body* is the user's function, and a *branch* is one of its asyncio tasks. A `Replay` answers the calls of the body
-from the journal. A `BodyRun` starts the body, watches it, and records what the next attempt has to know.
+A `Replay` answers the calls of the body from the journal. A `BodyRun` starts the body, watches it, and records what the
+next attempt has to know.
 
-- A body that only waits is *parked*: the attempt ends, and a later one replays the body.
-- When the body fails, the journal is prepared for a retry (`failures`). A call whose error has left the body has
-  *escaped*. An *undo* is a step that takes back an earlier call, which the retry then makes anew.
-- A *cleanup* replays a task that was cancelled, and cancels the body where the journal ends, so that its `finally`
-  blocks run.
-
-The journal has an entry for each call, and *marks* for anything else, each under a key called its *entry key*. The fields
-`MADE` and `SEEN` say where in the order of `facts` the body made a call, and saw its outcome.
+- When the body only waits, the task is parked: the attempt ends, and a later one replays the body.
+- When the body fails, the journal is prepared for a retry (`failures`). The retry makes an undone call anew.
+- In a cleanup, the body is cancelled where the journal ends, so that its `finally` blocks run.
 """
 
 from __future__ import annotations
@@ -27,7 +22,7 @@ from attrs import evolve
 
 from converge._features.durable.answers import is_binding
 from converge._features.durable.branch_scheduler import CANCEL
-from converge._features.durable.branch_states import Body, Wait, this_task
+from converge._features.durable.branch_states import Body, BranchWait, this_task
 from converge._features.durable.client_calls import ClientCalls
 from converge._features.durable.compensations import owed, to_carry
 from converge._features.durable.facts import SEEN, facts_since
@@ -86,7 +81,7 @@ class BodyRun:
         self._has_begun = False
 
     async def run(self, work: Callable[[Task], object]) -> object:
-        """Return the result of `work`. Raises `Parked` if it has to wait, and `JournalMismatch` if it cannot be replayed.
+        """Return the result of `work`. Raises `Parked` if it has to wait, and `JournalMismatch` if it does not fit.
 
         A restart raises `Parked` too. A cleanup returns its *gap*: why it may have left work for a person, or None.
         """
@@ -110,7 +105,7 @@ class BodyRun:
                 self._end_cleanup(replay.cleanup)
                 return replay.cleanup.gap
             if (restart := restart_in(replay.main.exception())) is None:
-                return await self._end()
+                return await self._return_or_raise()
         finally:
             await self._close()
 
@@ -187,7 +182,7 @@ class BodyRun:
     def _context_of_body(self) -> Context:
         """Return the context in which the body runs.
 
-        Its `current_call()` has a new `once_key` after a restart. In a copy of the task, such as a retry, it shows the
+        Its `current_call()` has a new `once_key` after a restart. In a retry of the task, or its cleanup, it shows the
         task id that the recorded calls have seen.
         """
         replay = self._replay
@@ -195,7 +190,7 @@ class BodyRun:
             return copy_context()
         own = evolve(current_call(), once_key=replay.once_key())
         shown = evolve(own, task_id=replay.shown_id)
-        with calling(own, innermost=lambda: shown):  # log lines keep the id of the copy
+        with calling(own, innermost=lambda: shown):  # log lines keep the running task's own id
             return copy_context()
 
     async def _clean_up(self, work: Callable[[Task], object], task: Task) -> None:
@@ -259,7 +254,7 @@ class BodyRun:
         body = self._replay.body
         if self._attempt.context.is_draining:  # a call that was held back must not be parked with the waits beside it
             return
-        waits = [why for why in body.suspended.values() if isinstance(why, Wait)]
+        waits = [why for why in body.suspended.values() if isinstance(why, BranchWait)]
         if replay.abandoned:
             if body.is_idle() or replay.main.done():
                 while replay.abandoned:
@@ -270,7 +265,7 @@ class BodyRun:
         elif waits and not replay.main.done():
             await self._park(waits, quiet_sec)
 
-    async def _park(self, waits: list[Wait], quiet_sec: float) -> None:
+    async def _park(self, waits: list[BranchWait], quiet_sec: float) -> None:
         """Raise `Parked`, unless the body is busy or may go on so soon that a replay would cost more.
 
         `quiet_sec` is for how long the body has done nothing. The store is told which subtasks wake the task.
@@ -305,7 +300,7 @@ class BodyRun:
     # -- when the body has ended
 
     def _check_end(self) -> None:
-        """Raise `JournalMismatch` if the body has ended before its journal. If it has failed, its own error says more."""
+        """Raise `JournalMismatch` if the body has ended before its journal. A failed body's own error says more."""
         main = self._replay.main
         error = None if main.cancelled() else main.exception()
         has_failed = error is not None and restart_in(error) is None
@@ -317,7 +312,7 @@ class BodyRun:
         missed = next((fact for fact in self._replay.facts.unreached() if fact.binds), None)
         return None if missed is None else JournalMismatch.of_end(missed.entry, ending, error)
 
-    async def _end(self) -> object:
+    async def _return_or_raise(self) -> object:
         """Return the result of the body, or prepare the journal for a retry, and raise its error.
 
         The error becomes a `GiveUp` if a retry cannot help, and a `Retry` if this attempt has only replayed an earlier
@@ -351,7 +346,7 @@ class BodyRun:
             changes[_UNDONE] = {
                 "is_latest": True,
                 "is_complete": was_hidden or not has_failed_handler,
-                "try": None if isinstance(error, Retry) else await self._try(),
+                "try": None if isinstance(error, Retry) else await self._read_try_id(),
                 "reason": str(error) if isinstance(error, GiveUp) else reason_of(error),
                 "types": types_of(error),
                 "final": isinstance(error, GiveUp),
@@ -365,13 +360,13 @@ class BodyRun:
         That attempt has then died after it prepared the journal for a retry. Without this check, the body would make
         the undone calls again, although no retry was granted.
         """
-        if undone["try"] == await self._try():
+        if undone["try"] == await self._read_try_id():
             reason = undone["reason"]
             error = GiveUp(reason) if undone["final"] else StepFailed(self._attempt.task.id, TaskState.FAILED, reason)
             raise with_types(error, undone["types"])
         self._writer.note(_UNDONE, {"is_latest": False})
 
-    async def _try(self) -> list[object]:
+    async def _read_try_id(self) -> list[object]:
         """Return what identifies the present try: the id of the task, and the number of its failures so far."""
         record, _ = await self._writer.on_store(self._writer.tasks._tasks.read_existing, self._attempt.task.id)
         return [record.id, record.failures]
@@ -453,7 +448,7 @@ class BodyRun:
     async def _close(self) -> None:
         """Cancel what is left of the body, store the last page of the journal, and free the replay.
 
-        If steps outlast the attempt, the journal says so, and a cleanup waits for them (`running_steps`).
+        If steps outlast the attempt, the journal says so, and a cleanup waits for them (`step_leases`).
         """
         replay = self._replay
         body = self._replay.body
@@ -495,7 +490,7 @@ def _wake_ups(body: Body) -> dict[str, list[str]]:
     last_of: dict[object, str] = {}  # the last subtask of each `gather`, or of a branch outside of any
     for task in dict.fromkeys([*body.branches, *body.suspended]):  # in the order in which they began
         wait = body.suspended.get(task)
-        if not isinstance(wait, Wait) or wait.subtask is None:
+        if not isinstance(wait, BranchWait) or wait.subtask is None:
             continue
         gather = gather_of(task)
         last_of[gather or task] = wait.subtask

@@ -1,19 +1,17 @@
 """Letting the branches of a body go on one at a time: in the order of the recorded facts, and then in that of time.
 
-A *branch* is one asyncio task of a durable body. A *fact* is a recorded event: the body has `MADE` a call, or has
-`SEEN` an outcome, a timeout or the end of a branch. In a replay each fact has to *recur*, and the *head* is the next
-one (`facts`). A fact *binds* if it is a call that the body must make again. Its *age* is how many seconds its attempt
-had run; the facts of version 0.2 have none, and include no timers or branches.
+A fact *binds* if it is a call that the body must make again. Its *age* is how many seconds its attempt had run; the
+facts of version 0.2 have none, and include no timers or branches.
 
-A branch awaits a *turn*, which is a future, before it sees an outcome or ends. A call waits at the *gate* before it
+A branch awaits a `Waiter`, which is a future, before it sees an outcome or ends. A call waits at the *gate* before it
 takes effect. An outcome that is not among the facts ahead is *fresh*. `WaitQueues` keeps all these futures, and one
 background job, `_dispatch`, completes them:
 
-- While there is a head, `_replay` lets only that fact happen. If the body gets no further, `_try_to_unblock` looks for a
-  harmless way on, or else reports a *mismatch*: the code does not make the recorded calls.
+- While there is a head, `_advance_replay` lets only that fact happen. If the body gets no further, `_try_to_unblock`
+  looks for a harmless way on, or else reports that the code does not make the recorded calls.
 - After that, `_advance_live` opens the gate, and hands out the fresh outcomes by the time at which they were due.
 
-A *cleanup* replays a cancelled task, and cancels its body where the facts end.
+In a cleanup, the body is cancelled where the facts end.
 """
 
 from __future__ import annotations
@@ -58,8 +56,8 @@ REFUSAL_SEC = 3.0
 class BranchScheduler:
     """Holds back results, timeouts and effects until the facts before them have recurred.
 
-    `fire` records and fires a timeout, `fail` ends the attempt, and `mismatch` returns the error for a recorded call that
-    the body does not make.
+    `fire` records and fires a timeout, `fail` ends the attempt, and `mismatch` returns the error for a recorded call
+    that the body does not make.
     """
 
     def __init__(
@@ -104,7 +102,7 @@ class BranchScheduler:
         return int(self._loop.time() - self._began_at)
 
     def take_if_next(self, entry_key: str) -> bool:
-        """For a body without other branches: take the turn of a result if nothing comes before it."""
+        """For a body without other branches: let the body see a result at once if nothing comes before it."""
         head = self._facts.head
         is_next = head is None or (head.entry_key, head.what) == (entry_key, SEEN)
         if self._job is not None or not is_next:
@@ -121,7 +119,7 @@ class BranchScheduler:
         else:
             due = _SEEN_BEFORE if entry.get(SEEN) else (entry.get("due") or entry["ended_at"])
             self._queues.add_outcome(due, entry_key, entry["kind"], waiter)
-        return self._started(waiter)
+        return self._dispatch_soon(waiter)
 
     def waiter_for_end(self, entry_key: str, branch: Branch, mark: Entry) -> Waiter:
         """Return a future that is done when `branch` may end. `mark` is what the journal has about that end."""
@@ -130,23 +128,23 @@ class BranchScheduler:
         if self._facts.is_ahead(entry_key, SEEN):
             self._queues.waiters.setdefault(entry_key, []).append(waiter)
             self._facts.ask(entry_key, SEEN, branch.name)
-            return self._started(waiter)
+            return self._dispatch_soon(waiter)
 
         is_ordered = head is not None and head.age is not None
         if not is_ordered or mark.get(SEEN) or self._is_closed:
             waiter.set_result(None)
             return waiter
         self._queues.ends[waiter] = branch  # last time, it had not ended before the facts that are left
-        return self._started(waiter)
+        return self._dispatch_soon(waiter)
 
     def gate(self, call: Call) -> Waiter:
         """Return a future that is done when `call` may take effect."""
         waiter = self._loop.create_future()
         self._queues.gate[waiter] = call
-        return self._started(waiter)
+        return self._dispatch_soon(waiter)
 
     def time_out(self, timer: Timer) -> None:
-        """Take a timeout that is due, and fire it in its turn.
+        """Take a timeout that is due, and fire it at its place in the order.
 
         During a replay it is put aside, because the replay may be what has made the body late.
         """
@@ -183,7 +181,7 @@ class BranchScheduler:
         self._fire = self._fail = _ignore
         self._mismatch = None
 
-    def _started(self, waiter: Waiter) -> Waiter:
+    def _dispatch_soon(self, waiter: Waiter) -> Waiter:
         """Return `waiter`, after waking the job that will complete it."""
         self.wake()
         return waiter
@@ -210,7 +208,7 @@ class BranchScheduler:
                     head = self._facts.head
 
                 self._is_resting = False
-                has_moved = self._advance_live(waited) if head is None else self._replay(head, waited)
+                has_moved = self._advance_live(waited) if head is None else self._advance_replay(head, waited)
                 if has_moved:
                     continue
 
@@ -246,7 +244,7 @@ class BranchScheduler:
         """
         queues = self._queues
         self._resume_late_timers()
-        if queues.open(_any) or queues.end(_any):
+        if queues.open(_select_all) or queues.end(_select_all):
             return True
         if queues.waiters:
             _entry_key, waiters = queues.waiters.popitem()
@@ -254,7 +252,7 @@ class BranchScheduler:
                 return True
         if queues.new_outcomes:
             first = queues.new_outcomes[0]
-            # A turn that is done was cancelled.
+            # A waiter that is done was cancelled.
             is_next = waited >= _LOOK_SEC or first.waiter.done() or self._is_earliest(first)
             return is_next and finish([heapq.heappop(queues.new_outcomes).waiter])
 
@@ -298,8 +296,8 @@ class BranchScheduler:
 
     # -- while there are recorded facts
 
-    def _replay(self, head: Fact, waited: float) -> bool:
-        """Bring about the next fact, or find a way round it. Return whether anything has gone on."""
+    def _advance_replay(self, head: Fact, waited: float) -> bool:
+        """Make the next recorded fact recur, or else try to unblock the body. Return whether anything has gone on."""
         queues = self._queues
         facts = self._facts
         body = self._body
@@ -311,7 +309,7 @@ class BranchScheduler:
         if head.what == SEEN and head.entry_key in queues.waiters:
             tied = facts.tied()  # what happened in one instant is handed out together
             if all(fact.entry_key in queues.waiters for fact in tied) or self._is_stuck():
-                return self._give([fact.entry_key for fact in tied if fact.entry_key in queues.waiters])
+                return self._deliver_outcomes([fact.entry_key for fact in tied if fact.entry_key in queues.waiters])
         elif head.entry_key == CANCEL and self._cancel is not None:
             return self._try_cancel()
         elif (timer := self._timer_for(head)) is not None:
@@ -342,8 +340,8 @@ class BranchScheduler:
             return True
         return self._try_to_unblock(head, waited, is_same)
 
-    def _give(self, entry_keys: list[str]) -> bool:
-        """Let the body see the outcomes in these entry keys, and return True. A cancelled wait repeats no fact."""
+    def _deliver_outcomes(self, entry_keys: list[str]) -> bool:
+        """Let the body see the outcomes of these entries, and return True. A cancelled wait repeats no fact."""
         for entry_key in entry_keys:
             if not all(waiter.done() for waiter in self._queues.waiters[entry_key]):
                 self._facts.recur(entry_key, SEEN)
@@ -382,7 +380,7 @@ class BranchScheduler:
         return next((timer for timer, timeout in timeouts.items() if timeout.entry_key == head.entry_key), None)
 
     def _is_same_code(self, head: Fact) -> bool:
-        """Return whether the code that runs has made the next recorded call before, so that it deserves patience."""
+        """Return whether the code that runs has made the next recorded call before, so that it is worth waiting for."""
         return not self.is_dry  # other code has to pass a dry run first
 
     def _skip_overtaken(self, head: Fact) -> bool:
@@ -412,7 +410,7 @@ class BranchScheduler:
             return True
         if not head.binds:
             return self._skip()
-        if self._queues.end(_any, most=1):  # a deploy may have moved calls into another branch
+        if self._queues.end(_select_all, most=1):  # a deploy may have moved calls into another branch
             return True
         if head.entry.get("after_failure") and (has_moved := self._retry_failed(head)) is not None:
             return has_moved
@@ -497,7 +495,7 @@ class BranchScheduler:
         return False
 
 
-def _any(_: object) -> bool:
+def _select_all(_: object) -> bool:
     """Select every call or branch that is held."""
     return True
 

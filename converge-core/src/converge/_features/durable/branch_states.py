@@ -1,8 +1,7 @@
 """What each branch of a durable body is doing.
 
-The *body* is the user's function, and a *branch* is one of its asyncio tasks (`branches`). A branch is *working* while
-it runs the effect of a call, such as a step, and *suspended* while only the journal can wake it. From this, `body_run`
-learns when to park the task, and `branch_scheduler` when a replay is stuck.
+A branch is *working* while it runs the effect of a call, such as a step, and *suspended* while only the journal can
+wake it. From this, `body_run` learns when to park the task, and `branch_scheduler` when a replay is stuck.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-class Wait(NamedTuple):
+class BranchWait(NamedTuple):
     """Why a branch waits, in words, and until which Unix time. The end of `subtask` wakes it."""
 
     text: str
@@ -43,7 +42,7 @@ class Body:
         self.branches: dict[asyncio.Task[Any], Branch] = {}
         self.depth = 0
         """How deeply branches have been nested."""
-        self.suspended: dict[asyncio.Task[Any], Wait | Call | None] = {}
+        self.suspended: dict[asyncio.Task[Any], BranchWait | Call | None] = {}
         """The tasks that only the journal can wake, and why. A `Call` is one that `lenient` holds back."""
         self.working: set[asyncio.Task[Any]] = set()
         self.awaiting: dict[asyncio.Task[Any], Call] = {}
@@ -91,7 +90,7 @@ class Body:
                     other.name = branch.name
             branch.name = name
 
-    async def suspend(self, until: Awaitable[_T], why: Wait | Call | None = None) -> _T:
+    async def suspend(self, until: Awaitable[_T], why: BranchWait | Call | None = None) -> _T:
         """Await something that only the journal can bring about.
 
         With `why`, the `BodyRun` that watches the body is woken, and may park it.
@@ -113,9 +112,9 @@ class Body:
     def may_have_ended_before(self, due: float) -> bool:
         """Return whether a branch is still reading the state of a wait that may have ended before the time `due`."""
         earlier = (task for task, earliest_end in self.looking.items() if earliest_end < due)
-        return not all(self._rests(task) for task in earlier)
+        return not all(self._is_resting(task) for task in earlier)
 
-    def _rests(self, task: asyncio.Task[Any]) -> bool:
+    def _is_resting(self, task: asyncio.Task[Any]) -> bool:
         """Return whether `task` is suspended, and no reader is about to wake it.
 
         A *reader* is an asyncio task that watches for the end of a wait. Cancelling it wakes `task` too.

@@ -1,8 +1,7 @@
-"""Which recorded call a call is: by name and arguments, and among equal calls by occurrence. No I/O.
+"""Matching a call to its entry in the journal: by name and arguments, and among equal calls by occurrence. No I/O.
 
-A *call* is a step, a subtask or a wait of a durable function. Its *entry key* is its key in the journal:
-`<digest>:<occurrence>`. The digest covers the kind, the name, and the key or else the arguments. A *branch* is one
-asyncio task of the function, and a *loose* call is one that a retry is free to move or to leave out.
+The entry key of a call is `<digest>:<occurrence>`. The digest covers the kind, the name, and the key or else the
+arguments.
 """
 
 from __future__ import annotations
@@ -146,7 +145,7 @@ class Calls:
         )
 
     def next_entry_key(self, call_digest: str) -> str:
-        """Take the entry key for the next occurrence of a digest. A call that was undone is made anew, in another entry key."""
+        """Take the entry key for the next occurrence of a digest. An undone call is made anew, under another key."""
         while True:
             self._counts[call_digest] += 1
             entry_key = f"{call_digest}:{self._counts[call_digest]}"
@@ -154,7 +153,7 @@ class Calls:
                 return entry_key
 
     def _find(self, call_digest: str, request: Request, branch: Branch, site: Site | None) -> tuple[str, Plain]:
-        """Return the entry key of a call, and its recorded arguments if a deploy has since added fields with defaults."""
+        """Return the entry key of a call, and its recorded arguments if a deploy has added fields with defaults."""
         if request.kind == "sleep":
             return self._take_sleep(call_digest, branch), None
 

@@ -1,9 +1,8 @@
 """Where in the user's code a call is made, and which version of the project that code belongs to.
 
-The *project* is the user's own source, as opposed to libraries. A *site* is the stack of the project's frames that has
-led to a call of a durable task. It tells whether the call depends on a condition, or is in a `finally` block. A frame
-has no line number, but a *position* in the syntax tree of its function, so that comments and formatting do not count.
-`syntax` defines positions, and the *arms* of an `if`, a loop or a `try`.
+A *site* is the stack of the project's frames that has led to a call of a durable task. It tells whether the call
+depends on a condition, or is in a `finally` block. A frame has no line number, but a position in the syntax tree of its
+function (`syntax`), so that comments and formatting do not count.
 """
 
 from __future__ import annotations
@@ -96,7 +95,7 @@ def stored_frame(frame: Frame) -> list[int]:
     return [frame.function.version, frame.statement, frame.position]
 
 
-class _File(NamedTuple):
+class _SourceFile(NamedTuple):
     """A source file. Its time and size are part of the key under which a `Project` is cached."""
 
     name: str
@@ -110,7 +109,7 @@ class Project:
     `version` changes with any of its files, and with the installed distributions.
     """
 
-    def __init__(self, files: tuple[_File, ...] = (), installed: tuple[str, ...] = ()) -> None:
+    def __init__(self, files: tuple[_SourceFile, ...] = (), installed: tuple[str, ...] = ()) -> None:
         self._texts = {file.name: _text_of(file.name) for file in files}
         contents = b"\0".join([*self._texts.values(), repr(installed).encode()])
         self.version = hashlib.sha256(contents).hexdigest()[:10]
@@ -127,7 +126,7 @@ class Project:
         is_own: bool | None = None  # decided by the innermost frame that is not of a module in `_PASSED_THROUGH`
         frame: FrameType | None = sys._getframe(1)
         while frame is not None and task is not None:
-            if (found := self._frame(frame)) is not None:
+            if (found := self._locate_cached(frame)) is not None:
                 if is_own is None:
                     is_own = True
                 # A lambda has a frame inside its own statement.
@@ -142,7 +141,7 @@ class Project:
         """Return whether this file is the user's own, though it may be installed."""
         return file in self._texts or not file.startswith(self._libraries)
 
-    def _frame(self, frame: FrameType) -> Frame | None:
+    def _locate_cached(self, frame: FrameType) -> Frame | None:
         """Return the place in the project at which a Python frame is, or None. This caches `_locate`."""
         code = frame.f_code
         key = (id(code), frame.f_lasti)
@@ -153,7 +152,7 @@ class Project:
 
     def _locate(self, code: CodeType, offset: int) -> Frame | None:
         """Return the place of the instruction at the byte `offset` of `code`; None outside the project's functions."""
-        tree = self._tree(code.co_filename) if self.owns(code.co_filename) else None
+        tree = self._syntax_tree(code.co_filename) if self.owns(code.co_filename) else None
         instruction = max(offset, 0) // 2  # each has two bytes
         line, last_line, column, last_column = next(islice(code.co_positions(), instruction, None))
         if tree is None or line is None:
@@ -170,7 +169,7 @@ class Project:
         position = function.position_of(start, end)
         return Frame(function, position, function.statement_at(position))
 
-    def _tree(self, file: str) -> ast.Module | None:
+    def _syntax_tree(self, file: str) -> ast.Module | None:
         """Return the syntax tree of a file, which is parsed only once, or None if it cannot be parsed."""
         if file not in self._trees:
             self._trees[file] = None
@@ -202,7 +201,7 @@ def project_of(function: Callable[..., object], *, with_imports: bool = False) -
     for name in sorted({*neighbours, *imported, code.co_filename}):
         with suppress(OSError):
             stat = Path(name).stat()
-            files.append(_File(name, stat.st_mtime_ns, stat.st_size))
+            files.append(_SourceFile(name, stat.st_mtime_ns, stat.st_size))
 
     site_packages = Path(sysconfig.get_path("purelib"))
     installed = sorted(folder.name for folder in site_packages.glob("*.dist-info"))

@@ -1,8 +1,8 @@
 """The answers of `changed`. No I/O.
 
 `changed(name)` guards new code in a workflow. It is False where an earlier attempt has gone past that point without
-asking, so that a replay takes the old path there. Each answer is a mark in the journal. Its key, or *entry key*, is
-`#changed:<digest of the name>:<branch>:<occurrence>`, where a branch is one asyncio task of the workflow.
+asking, so that a replay takes the old path there. Each answer is a mark in the journal, with the entry key
+`#changed:<digest of the name>:<branch>:<occurrence>`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 CHANGED = MARK + "changed:"
 
 
-class Changes:
+class ChangeMarkers:
     """Finds the recorded answer for each occurrence of a name in a branch, or works one out."""
 
     def __init__(self, marks: Mapping[str, Entry], facts: Facts, body: Body) -> None:
@@ -47,7 +47,7 @@ class Changes:
         if change_in(entry_key) in self.made or not self.has_passed(branch):
             return entry_key, True
 
-        others = self._others(branch)
+        others = self._other_branch_names(branch)
         for recorded in self._unasked:  # a later deploy may have moved it to another branch
             if recorded.startswith(prefix) and _branch_in(recorded) not in others:
                 return entry_key, self._unasked.pop(recorded)
@@ -62,9 +62,9 @@ class Changes:
         if self._facts.head is None:
             return False
         ahead = [name for name in self._facts.branches_with_calls_to_make() if branch.is_in_line_with(name)]
-        return bool(ahead) and not self._others(branch).issuperset(ahead)
+        return bool(ahead) and not self._other_branch_names(branch).issuperset(ahead)
 
-    def _others(self, branch: Branch) -> set[str]:
+    def _other_branch_names(self, branch: Branch) -> set[str]:
         """Return the names of the running branches, without `branch` and its ancestors."""
         running = {other.name for other in self._body.branches.values()}
         return running - {member.name for member in branch.line()}

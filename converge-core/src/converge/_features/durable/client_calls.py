@@ -1,6 +1,6 @@
 """The calls that the client, agents and topics of an app make in a durable body.
 
-The *body* is the user's function. Each call is recorded in its journal, so that a replay does not repeat the effect.
+Each call is recorded in the journal, so that a replay does not repeat the effect.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ClientCalls(Replay):
             await self.writer.flush()  # its caller has no key to give, so it must not overlap with its record
             return await effect()
 
-        run_step = current_journal()._identified(request, once_stored, approval=False)
+        run_step = current_journal()._identify_step(request, once_stored, approval=False)
         return run_step()
 
     def identify_question(

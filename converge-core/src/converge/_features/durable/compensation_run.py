@@ -1,9 +1,7 @@
 """Running the compensations of a task that has not completed, newest first. The function of the task is not called.
 
 Each is a step of the cleanup, so it has its own retries, approval and `once_key`, and runs until it has ended once.
-
-A *compensation* is a step that takes back an earlier call; `compensations` reads them from the journal. The *cleanup*
-is a second task with the same journal, which the store submits when the first has failed or was cancelled.
+`compensations` reads them from the journal. The store submits the cleanup when the task has failed or was cancelled.
 """
 
 from __future__ import annotations
@@ -112,10 +110,10 @@ class CompensationRun(BodyRun):
 
 
 def _read_subtask(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
-    """Return the latest copy of a subtask, and its cleanup, if any.
+    """Return the last retry of a subtask, and its cleanup, if any.
 
-    The *latest copy* is its last retry, which has an id of its own, or else the subtask itself; None if it is gone. If
-    that has failed or was cancelled, this first submits the cleanup that it still needs.
+    A retry has an id of its own. Without a retry, this returns the subtask itself; None if it is gone. If that task has
+    failed or was cancelled, this first submits the cleanup that it still needs.
     """
     subtask = tasks._tasks.latest_copy(task_id)
     if subtask is None or not subtask.has_failed:

@@ -2,9 +2,8 @@
 
 A worker does that before it resumes a workflow that other code has run, and `converge check` does the same.
 
-Code *fits* if the workflow's function (its *body*) makes the recorded calls again, so that all recorded `facts` recur.
-Otherwise a `JournalMismatch` says what differs. A *change* is a name that the body passes to `changed` (`change_markers`). A *loose*
-call is one that a retry is free to leave out.
+If not all recorded facts recur, a `JournalMismatch` says what differs. A *change* is a name that the body passes to
+`changed` (`change_markers`).
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _MAX_AT_ONCE = 100  # calls; a longer replay leaves room for other tasks
 _T = TypeVar("_T")
 
 
-class Verdict(NamedTuple):
+class DryRunVerdict(NamedTuple):
     """Why the code does not fit, or else the marks with the new `answers` of `changed` under which it does."""
 
     mismatch: JournalMismatch | None
@@ -51,23 +50,25 @@ class Verdict(NamedTuple):
 
 async def try_code(
     attempt: Attempt, log: JournalLog, project: Project, work: Callable[[Task], object] | None
-) -> Verdict:
+) -> DryRunVerdict:
     """Find out whether the code of `attempt` fits the journal. Without `work`, only its compensations have to exist."""
     for compensation in owed(log):
         if compensation.name not in attempt.agent._steps:
             mismatch = JournalMismatch(
                 f"this code has no step {compensation.name}, which the task keeps as a compensation"
             )
-            return Verdict(mismatch, {})
+            return DryRunVerdict(mismatch, {})
     if work is None:
-        return Verdict(None, {})
+        return DryRunVerdict(None, {})
 
-    async def dry_run(made: Collection[str]) -> Verdict:
+    async def dry_run(made: Collection[str]) -> DryRunVerdict:
         """Replay a copy of the journal. Where no answer is recorded, `changed` is True for the changes in `made`."""
         writer = _DryWriter(attempt, log.copy())
         mismatch = await _DryRun(attempt, writer, project).mismatch(work, made)
         new = {entry_key: mark for entry_key, mark in writer.log.marks.items() if entry_key not in log.marks}
-        return Verdict(mismatch, {entry_key: mark for entry_key, mark in new.items() if entry_key.startswith(CHANGED)})
+        return DryRunVerdict(
+            mismatch, {entry_key: mark for entry_key, mark in new.items() if entry_key.startswith(CHANGED)}
+        )
 
     verdict = await dry_run(())
     if verdict.mismatch is not None:
@@ -162,7 +163,7 @@ class _DryReplay(ClientCalls):
         error_of: Callable[[Entry], Exception],
         fetch: Callable[[Entry], Awaitable[None]] | None = None,
     ) -> Plain:
-        """Return a result whose turn it is without a round of the event loop, to shorten a check."""
+        """Return a result that is next in the order without yielding to the event loop, to shorten a check."""
         entry = self.entries.get(call.entry_key, {})
         may_hurry = not self.may_race and len(self.entries) <= _MAX_AT_ONCE
         has_seen_result = entry.get(SEEN) and "result" in entry and is_done(entry)
@@ -184,9 +185,9 @@ class _DryReplay(ClientCalls):
         done.set_result(None)
         return done
 
-    def _site(self, branch: Branch) -> Site | None:
+    def _call_site(self, branch: Branch) -> Site | None:
         """Return where the code makes a call, but only in a cleanup, which has to recognise `finally` blocks."""
-        return None if self.cleanup is None else super()._site(branch)  # reading the stack is slow
+        return None if self.cleanup is None else super()._call_site(branch)  # reading the stack is slow
 
 
 class _DryRun(BodyRun):

@@ -1,11 +1,11 @@
 """What a body does to other tasks, and learns of them. A replay takes it from the journal, as those tasks may be gone.
 
-The *body* is the user's durable function. A *dealing* is one use of another task's handle: a read, an event, a question
-or a wait. A dealing is no call of the journal: version 0.4 recorded nothing here, and its journals have to fit. So its
-outcome is kept in a *mark*, which a replay is not bound to. An *entry key* is the key of a mark.
+A *dealing* is one use of another task's handle: a read, an event, a question or a wait. A dealing is no call of the
+journal: version 0.4 recorded nothing here, and its journals have to fit. So its outcome is kept in a mark, which a
+replay is not bound to.
 
-A dealing that suspends the body is an *exchange*. Its beginning and its end take *turns* in the recorded order of
-`facts`. While `facts.head` is not None, the body is being replayed. A *dry run* only checks that the code fits (`dry_run`).
+A dealing that suspends the body is an *exchange*. Its beginning and its end each have a place in the recorded order of
+`facts`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from converge._features.durable.branch_states import Wait, this_task
+from converge._features.durable.branch_states import BranchWait, this_task
 from converge._features.durable.call_identity import Call
-from converge._features.durable.facts import SEEN, TURN
+from converge._features.durable.facts import SEEN, SEEN_BETWEEN
 from converge.app._current_replay import outside_replay
 from converge.app._writes import outlast_outage
 from converge.coordination._journal import MARK
@@ -38,7 +38,7 @@ _REFUSALS: Final = (UnknownTask, InvalidTransition, TaskConflict, ValueError, Ti
 """The errors that depend on the other task. Any other error is a fault, and is not recorded."""
 
 
-class _Outcome(NamedTuple):
+class _DealingOutcome(NamedTuple):
     """The packed `value` of a dealing, or the class, the text and the task of its error. A mark has it as a list."""
 
     value: bytes = repack(None)
@@ -47,7 +47,7 @@ class _Outcome(NamedTuple):
     task_id: str = ""
 
     @classmethod
-    def of_error(cls, error: Exception) -> _Outcome:
+    def of_error(cls, error: Exception) -> _DealingOutcome:
         """Return the outcome for a refusal. Raises any other error."""
         if type(error) not in _REFUSALS:
             raise error
@@ -84,12 +84,12 @@ class OtherTasks:
         """Return what `read` returned when the body first came here, or raise what it raised."""
         writer = self._replay.writer
         entry_key = self._entry_key_for(self._replay.effect_id(kind, task_id), is_final)
-        outcome = self._recorded(entry_key)
+        outcome = self._recorded_outcome(entry_key)
         if outcome is None:
             try:
-                outcome = _Outcome(repack(read()))
+                outcome = _DealingOutcome(repack(read()))
             except ValueError as error:
-                outcome = _Outcome.of_error(error)
+                outcome = _DealingOutcome.of_error(error)
             writer.add_before_effects(entry_key, {"outcome": [*outcome]})
         return outcome.result()
 
@@ -112,7 +112,7 @@ class OtherTasks:
         If version 0.4 has sent it without a record, it is no error that the other task is gone.
         """
         replay = self._replay
-        entry_key = self._entry_key_for(effect_id, _always)
+        entry_key = self._entry_key_for(effect_id, _is_always_final)
 
         async def perform() -> None:
             if replay.is_dry:
@@ -125,7 +125,7 @@ class OtherTasks:
                 if not was_done_by_0_4:
                     raise
 
-        await self._exchange(entry_key, perform)
+        await self._replay_or_perform(entry_key, perform)
 
     async def ask(
         self, effect_id: str, ask: Callable[[], Awaitable[Plain]], is_final: Callable[[Plain], bool]
@@ -142,17 +142,17 @@ class OtherTasks:
             await self._store_causes()
             return await outlast_outage(replay.attempt.task.id, ask)
 
-        return await self._exchange(self._entry_key_for(effect_id, is_final), perform)
+        return await self._replay_or_perform(self._entry_key_for(effect_id, is_final), perform)
 
     async def wait(self, client: Client, task: Task, summarize: Callable[[Task], Plain]) -> Plain:
         """Wait for the end of a task that is no subtask, and return what `summarize` makes of it."""
-        entry_key = self._entry_key_for(self._replay.effect_id("await", task.id), _always)
+        entry_key = self._entry_key_for(self._replay.effect_id("await", task.id), _is_always_final)
 
         async def perform() -> Plain:
             await self._wait_for_cancel()
-            return summarize(await self._ended(entry_key, client, task))
+            return summarize(await self._wait_for_end(entry_key, client, task))
 
-        return await self._exchange(entry_key, perform)
+        return await self._replay_or_perform(entry_key, perform)
 
     def changes_for_retry(self, binding_calls: int) -> dict[str, Entry]:
         """Return what to record so that a retry finds out anew what the body has learned after so many calls.
@@ -163,8 +163,10 @@ class OtherTasks:
         for entry_key, calls_before, is_final in self._handle_calls:
             if calls_before < binding_calls:  # a later call, which the retry has to repeat, may depend on it
                 continue
-            changes |= {mark: {TURN: None} for mark in (entry_key, entry_key + _BEGUN) if mark in self._replay.marks}
-            outcome = self._recorded(entry_key)
+            changes |= {
+                mark: {SEEN_BETWEEN: None} for mark in (entry_key, entry_key + _BEGUN) if mark in self._replay.marks
+            }
+            outcome = self._recorded_outcome(entry_key)
             if outcome is not None and (outcome.error or not is_final(outcome.result())):
                 changes[entry_key]["outcome"] = None
         return changes
@@ -175,17 +177,19 @@ class OtherTasks:
         self._handle_calls.append(_HandleCall(entry_key, self._replay.failures.calls, is_final))
         return entry_key
 
-    def _recorded(self, entry_key: str) -> _Outcome | None:
+    def _recorded_outcome(self, entry_key: str) -> _DealingOutcome | None:
         stored = self._replay.marks.get(entry_key, {}).get("outcome")
-        return None if stored is None else _Outcome(*stored)
+        return None if stored is None else _DealingOutcome(*stored)
 
     # -- exchanges
 
-    async def _exchange(self, entry_key: str, perform: Callable[[], Coroutine[object, object, Plain]]) -> Plain:
-        """Return the recorded outcome of an exchange, or `perform` and record it. The body sees it in its turn."""
+    async def _replay_or_perform(
+        self, entry_key: str, perform: Callable[[], Coroutine[object, object, Plain]]
+    ) -> Plain:
+        """Return the recorded outcome of an exchange, or `perform` and record it. The body sees it in order."""
         replay = self._replay
         is_ordered = self._begin(entry_key)
-        outcome = self._recorded(entry_key)
+        outcome = self._recorded_outcome(entry_key)
         fields: Entry = {}
         if outcome is None:
             if is_ordered and replay.facts.head is not None:
@@ -193,13 +197,13 @@ class OtherTasks:
                 await replay.suspend(replay.order.waiter_for_end(entry_key, replay.body.branch(), {}))
             replay._check_caller()
             try:
-                outcome = _Outcome(repack(await perform()))
+                outcome = _DealingOutcome(repack(await perform()))
             except (ValueError, TimeoutError) as error:
-                outcome = _Outcome.of_error(error)
+                outcome = _DealingOutcome.of_error(error)
             fields["outcome"] = [*outcome]
 
         if is_ordered:
-            fields |= await self._take_turn(entry_key)
+            fields |= await self._wait_for_place(entry_key)
         replay._check_caller()
         if fields:
             replay.writer.add_before_effects(entry_key, fields)
@@ -215,10 +219,10 @@ class OtherTasks:
         if replay.facts.head is not None:  # 0.4 has gone past it, or a deploy has added it
             return False
         if replay.is_strict:  # the order of `durable=True` is frozen
-            replay.writer.note(entry_key + _BEGUN, self._new_turn())
+            replay.writer.note(entry_key + _BEGUN, self._new_place_fields())
         return replay.is_strict
 
-    async def _take_turn(self, entry_key: str) -> Entry:
+    async def _wait_for_place(self, entry_key: str) -> Entry:
         """Wait until the body may see the end of an exchange. If that is a new fact, return its fields."""
         replay = self._replay
         is_new = replay.facts.head is None
@@ -229,14 +233,18 @@ class OtherTasks:
             # Of several waits, the one that has ended first goes first. An effect goes on at once, as a step does.
             timing = {"kind": "step", "due": time.time()} if ended_at is None else {"kind": "event", "due": ended_at}
             await replay.suspend(replay.order.waiter(entry_key, timing))
-        return self._new_turn() if is_new else {}
+        return self._new_place_fields() if is_new else {}
 
-    def _new_turn(self) -> Entry:
+    def _new_place_fields(self) -> Entry:
         """Return the fields that put the beginning or the end of an exchange last in the order of facts."""
         replay = self._replay
-        return {TURN: replay.facts.new_turn(), "branch": replay.body.branch().name, "seen_age": replay.order.age}
+        return {
+            SEEN_BETWEEN: replay.facts.new_place_between(),
+            "branch": replay.body.branch().name,
+            "seen_age": replay.order.age,
+        }
 
-    async def _ended(self, entry_key: str, client: Client, task: Task) -> Task:
+    async def _wait_for_end(self, entry_key: str, client: Client, task: Task) -> Task:
         """Return `task` once it has ended. A workflow in the same store can be parked meanwhile."""
         replay = self._replay
         await client.caller.locate()
@@ -246,7 +254,7 @@ class OtherTasks:
 
         # Like an event, the end may have come before the wait began.
         call = Call(entry_key, "event", task.id, False, replay.body.branch(), None)
-        why = Wait(f"the end of task {task.id}", subtask=task.id)
+        why = BranchWait(f"the end of task {task.id}", subtask=task.id)
         with replay.looking(call, this_task()):
             while (found := await replay.writer.ended_task(task.id)) is None:
                 await self._stop_dry_run()
@@ -276,6 +284,6 @@ class OtherTasks:
             await replay.admit(Call("", "event", "", False, replay.body.branch(), None))  # never returns in a dry run
 
 
-def _always(_value: Plain) -> bool:
-    """As `is_final`: the outcome never changes."""
+def _is_always_final(_value: Plain) -> bool:
+    """Return True, as the `is_final` of an outcome that never changes."""
     return True

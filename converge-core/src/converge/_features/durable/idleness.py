@@ -1,11 +1,8 @@
-"""Telling whether a durable body does anything but wait for its journal.
-
-The *body* is the user's function, and a *branch* is one of its asyncio tasks. A body that only waits is *parked*: its
-task gives up the worker, and is replayed later. The *waiter* of an asyncio task is the future that it awaits.
+"""Telling whether a durable body does anything but wait for its journal. If it only waits, its task can be parked.
 
 Parking cancels the body, so it must not happen while a branch is in a request, a thread or a timeout. Python 3.11 has
-no public way to ask what a task waits for, so this module alone reads asyncio's private attributes. Whatever it does
-not recognise counts as work, which only keeps the task on its worker.
+no public way to ask which future an asyncio task awaits (its `waiter`), so this module alone reads asyncio's private
+attributes. Whatever it does not recognise counts as work, which only keeps the task on its worker.
 """
 
 from __future__ import annotations
@@ -97,7 +94,7 @@ def _is_join(waiter: asyncio.Future[Any], branches: Container[object]) -> bool:
 
 def _only_waits(task: asyncio.Task[Any], branches: Container[object], is_own_file: Callable[[str], bool]) -> bool:
     """Return whether the innermost frame of `task` shows a sleep, or a wait that only other branches can end."""
-    frames = _frames(task.get_coro())
+    frames = _suspended_frames(task.get_coro())
     if not frames:
         return False
     innermost = frames[-1]
@@ -137,7 +134,7 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _frames(awaited: Any) -> list[FrameType]:  # noqa: ANN401  # any awaitable
+def _suspended_frames(awaited: Any) -> list[FrameType]:  # noqa: ANN401  # any awaitable
     """Return the frames of a suspended coroutine and of what it awaits, the outermost first."""
     if type(awaited).__name__ in _GENERATOR_STEPS:  # no attribute leads to its generator
         awaited = gc.get_referents(awaited)[0]
@@ -147,4 +144,4 @@ def _frames(awaited: Any) -> list[FrameType]:  # noqa: ANN401  # any awaitable
     else:
         frame = getattr(awaited, "cr_frame", None)
         inner = getattr(awaited, "cr_await", None)
-    return [] if frame is None else [frame, *_frames(inner)]
+    return [] if frame is None else [frame, *_suspended_frames(inner)]

@@ -1,12 +1,11 @@
 """Writing the journal of one attempt: what its branches record at the same time shares a page.
 
-A *page* is one write to the store: a list of fields to add to entries, each with the key of its entry, the *entry key*. An
-entry is about a call, or else is a *mark*. `converge.coordination._journal` has the format. `note` collects fields,
-`push` begins to store them, and `flush` waits for that. One page is written at a time, while the next one fills.
+A page is a list of fields to add to entries, each with its entry key. `converge.coordination._journal` has the format.
+`note` collects fields, `push` begins to store them, and `flush` waits for that. One page is written at a time, while
+the next one fills.
 
-Two things have to be in the store before the page that depends on them. The *kind* of the journal keeps the task for
-workers that can replay it. And the store has to know whether to submit a *cleanup*: a second task that runs the
-`finally` blocks and the compensations of a task that has not completed.
+Two things have to be in the store before the page that depends on them. The journal's `kind` keeps the task for workers
+that can replay it. And the store has to know whether to submit a cleanup if the task does not complete.
 """
 
 from __future__ import annotations
@@ -235,7 +234,7 @@ class JournalWriter:
         new_salt = os.urandom(8).hex()  # the ids of subtasks are derived from it
         is_stored = await self.on_store(log.restart, task.id, task.attempt, restarted, new_salt)
         if not is_stored:
-            raise self._error or self._replaced()
+            raise self._error or self._claim_lost_error()
         await self.on_store(log.drop_old_pages)
         await self.on_store(self.tasks._change, task.id, TaskRecord.restart, task.assigned_to, claim_id(task))
 
@@ -305,14 +304,14 @@ class JournalWriter:
         if self._unstored_kind is not None:
             await self.keep_for_kind()
 
-    def _replaced(self) -> ClaimLost:
+    def _claim_lost_error(self) -> ClaimLost:
         return ClaimLost(f"attempt {self._task.attempt} of task {self._task.id} has been replaced", self._task.id)
 
     async def _append(self, page: list[tuple[str, Entry]]) -> None:
         """Store `page` as the next one. Raises `ClaimLost` if a later attempt has written, or the task is deleted."""
         is_over = self.attempt.is_lost or self._is_closed
         if is_over and await self.on_store(self.log.is_forgotten, self._task.id):
-            raise self._replaced()
+            raise self._claim_lost_error()
         await self._prepare(page)
 
         task = self._task
@@ -321,7 +320,7 @@ class JournalWriter:
         while not (is_stored or await self.on_store(self.log.append, task.id, task.attempt, page)):
             # If no later attempt has written that page, it is left over from before a failover.
             if not await self.on_store(self.log.drop_stale_pages, self._is_only_writer):
-                raise self._replaced()
+                raise self._claim_lost_error()
         self._written_at = began_at
 
         if self._may_have_crashed and any("ended_at" in fields for _, fields in page):

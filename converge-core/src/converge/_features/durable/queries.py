@@ -1,8 +1,7 @@
 """What a workflow tells its callers: `set_state` and `answer`.
 
-A caller's question arrives as an event. The workflow's function (its *body*) computes the reply, and does so again in
-each replay. The journal keeps the status of the reply in the entry of the wait, so that a replay which would decide
-otherwise is noticed.
+A caller's question arrives as an event. The body computes the reply, and does so again in each replay. The journal
+keeps the status of the reply in the entry of the wait, so that a replay which would decide otherwise is noticed.
 """
 
 from __future__ import annotations

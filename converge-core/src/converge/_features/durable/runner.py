@@ -1,11 +1,8 @@
 """One attempt at a durable task: open its journal, see that the code fits, run the body, and compensate.
 
-The *body* is the user's function, and the *journal* has the calls that it has made. Code *fits* a journal if it makes
-the recorded calls again. After a deploy, a dry run (`dry_run`) checks that first. A workflow that does not fit is *parked*:
-it gives up its worker, and waits for other code.
+After a deploy, `dry_run` first checks that the code fits. A workflow that does not fit is parked until other code runs.
 
-A *cleanup* is a second task with the same journal, whose constraint `cleans_up` names the task that has ended. It runs
-the `finally` blocks of that task, and its *compensations*: the steps that take back what it has done.
+The constraint `cleans_up` of a cleanup names the task that has ended.
 """
 
 from __future__ import annotations
@@ -63,9 +60,9 @@ class Runner:
         writer = JournalWriter(attempt, workflow_kind(kind) if self._is_workflow else kind)
         if "cleans_up" in attempt.task.constraints:
             return call_user_code(self._clean_up, writer, work)
-        return call_user_code(self._work, writer, work, require_grant)
+        return call_user_code(self._run_attempt, writer, work, require_grant)
 
-    async def _work(self, writer: JournalWriter, work: _Work, require_grant: _Check) -> object:
+    async def _run_attempt(self, writer: JournalWriter, work: _Work, require_grant: _Check) -> object:
         """Run an ordinary attempt, which is no cleanup, and return the result of the body."""
         await writer.open()
         # Work that has begun is refused call by call once its grant has ended, so that it can still clean up.

@@ -1,9 +1,9 @@
 """What an agent's task tells others while it runs: the readers of its stream, and the next turn of its session.
 
-A *turn* is one task of a session. *Marks* in its journal tell the next turn what this one has done, in case it never
-ends; `converge.coordination._unfinished_turns` reads them. *Extras* are stored beside the items of the stream, for
-`converge._features.streams.merger`. Nothing here is a call of the journal, so it changes no replay. A *dry* replay
-only checks that the code fits the journal, and must show nothing.
+Marks in the journal tell the next turn what this one has done, in case it never ends;
+`converge.coordination._unfinished_turns` reads them. *Extras* are stored beside the items of the stream, for
+`converge._features.streams.merger`. Nothing here is a call of the journal, so it changes no replay. A dry run must show
+nothing.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _open_call: ContextVar[str | None] = ContextVar("converge_open_call", default=No
 """The id of the tool call that this branch has begun. An approval that the branch asks for is about that call."""
 
 
-class Turn:
+class SessionTurn:
     """One attempt at a task, for Converge's own agents and adapters. Use it on the event loop of the task."""
 
     def __init__(self, replay: Replay) -> None:
@@ -86,7 +86,7 @@ class Turn:
                 fields["replacement"] = session.replacement.task
             if (since := self._since_saved(session)) is not None:
                 fields["since"] = since
-            self._mark(TURN_MARK, fields)
+            self._set_mark(TURN_MARK, fields)
 
     def _since_saved(self, session: Session) -> Plain:
         """For backtests, return what else has made the history of this turn since it was saved. Mostly None."""
@@ -124,7 +124,7 @@ class Turn:
         self._emit(item, call_id, "begun")
         if self._session is not None and CALL_MARK + call_id not in self._replay.marks:
             kept = _if_small("arguments", arguments) or {"arguments": _LEFT_OUT}
-            self._mark(CALL_MARK + call_id, {"call": {"name": name, "status": "running", **kept}})
+            self._set_mark(CALL_MARK + call_id, {"call": {"name": name, "status": "running", **kept}})
             if current_replay.get() is None:  # a graph calls its tools within a step, so no commit comes first
                 self.push_marks()
         return call_id
@@ -169,14 +169,14 @@ class Turn:
             self._mark_call(call_id, {"status": "running" if is_approved else "refused"})
 
     async def hand_over(self, agent: str, task_id: str, *, turn: int, shows_text: bool) -> None:
-        """Have readers follow the stored subtask `task_id`. `turn` is the number of the latest model call."""
+        """Have readers follow the stored subtask `task_id`. `turn` is the number of the latest round of the model."""
         if self._replay.is_dry:
             return
         await self._writer.on_store(note_handoff, self._writer.tasks._tasks.store, self._task.id)
         handoff: Plain = {"type": HANDOFF, "agent": agent, "task": task_id, "turn": turn, "shows_text": shows_text}
         self._emit_extra(handoff, once=task_id)
         if self._session is not None:
-            self._mark(HANDOFF_MARK + first_id(task_id), {"agent": agent})
+            self._set_mark(HANDOFF_MARK + first_id(task_id), {"agent": agent})
             self._writer.push()
 
     async def flush_stream(self) -> None:
@@ -210,9 +210,9 @@ class Turn:
         """Update the mark of a tool call, if it has one."""
         entry_key = f"{CALL_MARK}{call_id}"
         if (mark := self._replay.marks.get(entry_key)) is not None:
-            self._mark(entry_key, {"call": mark["call"] | fields})
+            self._set_mark(entry_key, {"call": mark["call"] | fields})
 
-    def _mark(self, entry_key: str, fields: dict[str, Any]) -> None:
+    def _set_mark(self, entry_key: str, fields: dict[str, Any]) -> None:
         """Set a mark, unless it has these fields already. It is stored with the next write of the journal."""
         if not self._replay.is_dry and self._replay.marks.get(entry_key) != fields:
             self._writer.note(entry_key, fields)

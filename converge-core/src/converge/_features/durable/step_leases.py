@@ -2,9 +2,6 @@
 
 A cancel ends a task at once, but Python cannot end the thread of a plain step. So the worker that loses a task says in
 the mark `#running` of the journal whether steps still run, and renews that like a lease. It also stores their results.
-
-An *undo* or a *compensation* is a step that takes back another. A *cleanup* is a second task with the same journal,
-which runs those after the first has ended. A *page* is one write to the journal.
 """
 
 from __future__ import annotations
@@ -41,7 +38,7 @@ _log = logging.getLogger("converge.app._durable.running")
 
 
 @define(eq=False)
-class _Thread:
+class _StepThread:
     """One try of a plain step. After its `timeout_at` it counts as hung, and its lease is no longer renewed."""
 
     once_key: str
@@ -62,12 +59,12 @@ class RunningSteps:
 
     def __init__(self, coroutines: Collection[asyncio.Task[Any]]) -> None:
         self._coroutines = coroutines
-        self._abandoned: list[_Thread] = []  # their callers have stopped waiting
+        self._abandoned: list[_StepThread] = []  # their callers have stopped waiting
         self._reporting: asyncio.Task[None] | None = None
 
     async def in_thread(self, name: str, call: Callable[[], Plain], timeout: float | None) -> Plain:
         """Like `call_in_thread`, for a try of the present step."""
-        thread = _Thread(current_call().once_key, time.time() + (timeout or math.inf))
+        thread = _StepThread(current_call().once_key, time.time() + (timeout or math.inf))
         try:
             return await call_in_thread(name, thread.run, call)
         except asyncio.CancelledError:
@@ -90,7 +87,7 @@ class RunningSteps:
         """
         is_needed = writer.expects_cleanup and (may_be_last or writer.attempt.is_lost or self._any_runs())
         if is_needed:
-            for entry_key, fields in self._page(writer):
+            for entry_key, fields in self._lease_page(writer):
                 writer.note(entry_key, fields)
         return is_needed
 
@@ -112,7 +109,7 @@ class RunningSteps:
                 lease_left = until - time.time()
                 should_renew = lease_left < lease_sec * 2 / 3 and self._any_runs(before_timeout=True)
                 if should_renew or not self._any_runs():
-                    await writer.append_late(self._page(writer))
+                    await writer.append_late(self._lease_page(writer))
                     until = writer.log.marks[_RUNNING]["until"]
             await writer.on_store(writer.tasks.store.put, *wake_up(cleanup_id(writer.attempt.task.id)))
         except Exception as error:  # noqa: BLE001  # a later attempt has begun, or the lease runs out by itself
@@ -128,7 +125,7 @@ class RunningSteps:
             return any(now < thread.timeout_at for thread in running)
         return bool(running)
 
-    def _page(self, writer: JournalWriter) -> list[tuple[str, Entry]]:
+    def _lease_page(self, writer: JournalWriter) -> list[tuple[str, Entry]]:
         """Return the mark, and for their compensations the results of the steps that have ended too late."""
         task = writer.attempt.task
         until = time.time() + _lease_sec(writer) if self._any_runs() else None

@@ -26,8 +26,8 @@ def has_never_begun(tasks: TaskManager, compensation: Compensation) -> bool:
     if not found:  # it may also have run, and been deleted
         return compensation.is_unsent
     stored_ids = {run.id for run in found}
-    lacks_earlier_copy = not stored_ids.issuperset(copy_ids(found[-1].id))
-    if lacks_earlier_copy or runs.deleted_retries(found):
+    lacks_earlier_retry = not stored_ids.issuperset(copy_ids(found[-1].id))
+    if lacks_earlier_retry or runs.deleted_retries(found):
         return False
     return all(map(_has_ended_unbegun, found))
 

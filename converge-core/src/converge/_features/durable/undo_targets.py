@@ -1,11 +1,10 @@
-"""Which call an undo has taken back. No I/O.
+"""Which call an undo has taken back, such as the charge of a refund. No I/O.
 
-An *undo* is a step with `undoes=`, such as a refund for a charge, which the user's function calls after a failure. A
-retry has to make the undone call anew. `undoes=` names only a function, so this module finds the call: the undo's
-*target*. Where that is not clear, the retry is refused.
+The user's function calls an undo after a failure, and a retry has to make the undone call anew. `undoes=` names only a
+function, so this module finds the call: the undo's *target*. Where that is not clear, the retry is refused.
 
-`entries` has what the journal knows of each call, by a key called its *entry key*. `at` is an index into `begun`, the calls
-of the attempt in the order in which they began.
+`entries` has what the journal knows of each call, by entry key. `at` is an index into `begun`, the calls of the attempt
+in the order in which they began.
 """
 
 from __future__ import annotations
@@ -111,7 +110,7 @@ def _match(
     undo_of: dict[int, int] = {}
     for undo in undos:
         free = {at: begun[at] for at in targets if at < undo and at not in undo_of}
-        target = _target(begun[undo], free, entries)
+        target = _find_target(begun[undo], free, entries)
         if target is not None:
             undo_of[target] = undo
     return undo_of
@@ -160,7 +159,7 @@ def _check_reach(undo: Call, earlier: list[Call]) -> None:
         )
 
 
-def _target(undo: StartedCall, calls: dict[int, StartedCall], entries: Mapping[str, Entry]) -> int | None:
+def _find_target(undo: StartedCall, calls: dict[int, StartedCall], entries: Mapping[str, Entry]) -> int | None:
     """Return the call whose result `undo` was given, or else the one that agrees with it in its arguments.
 
     Of equal calls, that is the last. Raises `GiveUp` if different calls match equally well.

@@ -1,8 +1,7 @@
 """What a replay holds back from its body. No I/O.
 
-Before a branch (an asyncio task of the body) sees an outcome, has an effect or ends, it awaits a future: its *turn*.
-`branch_scheduler` decides which turn comes next, and `facts` explains the recorded order. A call that waits to take effect is at
-the *gate*.
+Before a branch sees an outcome, has an effect or ends, it awaits a `Waiter`. `branch_scheduler` decides which waiter is
+completed next, and `facts` explains the recorded order.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ class WaitQueues:
 
 
 def finish(waiters: Iterable[Waiter], forget: Callable[[Waiter], object] | None = None) -> bool:
-    """Wake the branches that await `waiters`, and pass each turn to `forget`. Return whether there were any turns."""
+    """Wake the branches that await `waiters`, and pass each waiter to `forget`. Return whether there were any."""
     waiters = [*waiters]
     for waiter in waiters:
         if forget is not None:

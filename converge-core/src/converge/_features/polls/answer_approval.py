@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def hold_answer(
     approvals: Approvals, policy: ApprovalPolicy, agent_id: str, decision: Vote | SubmitBid
 ) -> Outcome | None:
-    """Queue the answer to a call of a pool, if it is one. All keys of a name share one request, and its denial."""
+    """Queue the answer to a poll request, if it is one. All keys of a name share one approval, and its denial."""
     calls = Calls(approvals._records.store)
     poll, answer = (
         (decision.vote_id, decision.option) if isinstance(decision, Vote) else (decision.auction_id, decision.amount)
@@ -38,12 +38,13 @@ def hold_answer(
     if record is not None and (record.is_open or (record.agent_id != agent_id and record.approved_by)):
         approvals._take_over(record.id, agent_id)
         return Outcome(decision, "waiting", value=record.id)
-    approval_id = str(uuid4())  # stored in the call first, so that a crash leaves no request that nobody follows
+    # Stored in the poll request first, so that a crash leaves no approval that nobody follows.
+    approval_id = str(uuid4())
     noted = calls.change([call], lambda it: evolve(it, approval=approval_id) if is_awaited(it) else it)
     if not noted or noted[0].approval != approval_id:
         return Outcome(decision, "refused", error=f"its {call.kind} is no longer awaited from this key")
     about = f"the {call.kind} {answer!r:.60} in pool {call.pool!r} on {call.question!r}"
     approvals._ask(approval_id, agent_id, decision, about, policy.timeout_sec, needs=policy.needs)
-    if not calls.change([call], lambda it: it):  # a call that has ended meanwhile withdraws it there
+    if not calls.change([call], lambda it: it):  # a poll request that has ended meanwhile withdraws it there
         approvals.withdraw(approval_id, f"its {call.kind} is no longer awaited")
     return Outcome(decision, "waiting", value=approval_id)

@@ -195,9 +195,9 @@ class AuctionResult:
 class AuctionRecord:
     """A stored auction. Times are Unix seconds.
 
-    That of an app has a `pool_id`, and takes its bids as answers to calls until `closes_at`. It has the `names` of its
-    bidders, and once it has ended who has `passed`, why each of the `missing` gave no answer, the amounts that were
-    `passed_over` for lack of trust, and the key that made the winning bid.
+    That of an app has a `pool_id`, and takes its bids as answers to poll requests until `closes_at`. It has the `names`
+    of its bidders, and once it has ended who has `passed`, why each of the `missing` gave no answer, the amounts that
+    were `passed_over` for lack of trust, and the key that made the winning bid.
     """
 
     id: str
@@ -284,15 +284,15 @@ class AuctionRecord:
         """
         check_agent(agent_id)
         if self.is_over(now):
-            raise self._refused(agent_id, "the auction has ended")
+            raise self._refusal_error(agent_id, "the auction has ended")
         if agent_id == self.rules.seller:
-            raise self._refused(agent_id, "the seller cannot bid")
+            raise self._refusal_error(agent_id, "the seller cannot bid")
         if self.rules.bidders is not None and agent_id not in self.rules.bidders:
-            raise self._refused(agent_id, "it is not among the bidders of this auction")
+            raise self._refusal_error(agent_id, "it is not among the bidders of this auction")
         try:
             bid = Bid(agent_id, amount_of(amount, "amount"), bounded(content, MAX_CONTENT_BYTES, "content"), now)
         except ValueError as error:
-            raise self._refused(agent_id, str(error)) from None
+            raise self._refusal_error(agent_id, str(error)) from None
         return _ACCEPT[self.rules.type](self, bid, now)
 
     def resolved(self, now: float, agent_id: str | None = None) -> AuctionRecord:
@@ -315,17 +315,17 @@ class AuctionRecord:
             if self.rules.beats(bid.amount, best.amount):
                 best = bid
         price = self._second_price(best) if self.rules.type is _SECOND_PRICE else best.amount
-        return self._sold(best, price, now)
+        return self._sell_to(best, price, now)
 
     def _accept_sealed(self, bid: Bid, now: float) -> AuctionRecord:
         own = self.bid_of(bid.agent_id)
         if own is not None:
             if bid.repeats(own):
                 return self
-            raise self._refused(bid.agent_id, "it has already made another bid; the first one counts")
+            raise self._refusal_error(bid.agent_id, "it has already made another bid; the first one counts")
         if len(self._bids) >= MAX_BIDDERS:
-            raise self._refused(bid.agent_id, f"the auction has {MAX_BIDDERS} bids, which is the limit")
-        return evolve(self, bids=[*self._bids, _row(bid)])
+            raise self._refusal_error(bid.agent_id, f"the auction has {MAX_BIDDERS} bids, which is the limit")
+        return evolve(self, bids=[*self._bids, _bid_to_row(bid)])
 
     def _accept_english(self, bid: Bid, now: float) -> AuctionRecord:
         if self._bids and bid.repeats(self._last):
@@ -333,17 +333,17 @@ class AuctionRecord:
         asked = self.asking_price(now)
         if asked is not None and self.rules.beats(asked, bid.amount):
             bound = "at most" if self.rules.reverse else "at least"
-            raise self._refused(bid.agent_id, f"the amount must be {bound} {asked}, not {bid.amount}")
+            raise self._refusal_error(bid.agent_id, f"the amount must be {bound} {asked}, not {bid.amount}")
         if self._bids and not self.rules.beats(bid.amount, self._last.amount):
-            raise self._refused(bid.agent_id, f"{bid.amount} does not beat the last bid of {self._last.amount}")
-        return evolve(self, bids=[*self._bids, _row(bid)][-MAX_HISTORY:])
+            raise self._refusal_error(bid.agent_id, f"{bid.amount} does not beat the last bid of {self._last.amount}")
+        return evolve(self, bids=[*self._bids, _bid_to_row(bid)][-MAX_HISTORY:])
 
     def _accept_dutch(self, bid: Bid, now: float) -> AuctionRecord:
         asked = self.asking_price(now)
         if asked is not None and bid.amount < asked:
-            raise self._refused(bid.agent_id, f"{bid.amount} is below the present price of {asked}")
+            raise self._refusal_error(bid.agent_id, f"{bid.amount} is below the present price of {asked}")
         price = bid.amount if self.rules.start_price is None or asked is None else asked
-        return evolve(self, bids=[_row(bid)])._sold(bid, price, now)
+        return evolve(self, bids=[_bid_to_row(bid)])._sell_to(bid, price, now)
 
     def _second_price(self, best: Bid) -> Amount:
         reserve = self.rules.reserve_price
@@ -353,10 +353,10 @@ class AuctionRecord:
             return min(limits, default=best.amount)
         return max([*others, reserve or 0])
 
-    def _sold(self, bid: Bid, price: Amount, now: float) -> AuctionRecord:
+    def _sell_to(self, bid: Bid, price: Amount, now: float) -> AuctionRecord:
         return evolve(self, state=_SOLD, winner=bid.agent_id, price=price, ended_at=now)
 
-    def _refused(self, agent_id: str, reason: str) -> AuctionRefused:
+    def _refusal_error(self, agent_id: str, reason: str) -> AuctionRefused:
         return AuctionRefused(f"the bid of {agent_id!r} in auction {self.id!r} is refused: {reason}", self.id)
 
     def _check(self) -> None:
@@ -381,7 +381,7 @@ _ACCEPT = {
 }
 
 
-def _row(bid: Bid) -> list[Any]:
+def _bid_to_row(bid: Bid) -> list[Any]:
     return [bid.agent_id, bid.amount, bid.content, bid.at]
 
 

@@ -110,7 +110,7 @@ class Ballot:
             if not isinstance(value := getattr(self, name), types):
                 raise ValueError(f"{name} is {type(value).__name__}")
         if self.pool_id is None:
-            for option in _distinct(self.votes.values()):
+            for option in _distinct_options(self.votes.values()):
                 _check_countable(option)
             if self != Ballot(id=self.id, votes=self.votes):
                 raise ValueError("it has settings but no pool")
@@ -156,7 +156,7 @@ class Ballot:
         """Return the ballot with this vote, unchanged if it was already counted. Raises `VoteRefused`."""
         agent_id = self.replicas.get(agent_id, agent_id)
         try:
-            offered = self._offered(agent_id, option)
+            offered = self._option_as_offered(agent_id, option)
         except ValueError as error:
             raise VoteRefused(self.id, agent_id, str(error)) from None
         if agent_id in self.votes:
@@ -191,12 +191,12 @@ class Ballot:
 
     def _check_votes(self) -> None:
         """Check all votes at once where possible, because each new vote reads all earlier ones."""
-        are_offered = all(_is_option(option, self.options) for option in _distinct(self.votes.values()))
+        are_offered = all(_is_option(option, self.options) for option in _distinct_options(self.votes.values()))
         if not are_offered or not {*self.electorate}.issuperset(self.votes):
             for agent_id, option in self.votes.items():
-                self._offered(agent_id, option)
+                self._option_as_offered(agent_id, option)
 
-    def _offered(self, agent_id: str, option: Plain) -> Plain:
+    def _option_as_offered(self, agent_id: str, option: Plain) -> Plain:
         """Return the option as it was offered to this agent. Raises `ValueError` if it may not vote for it."""
         if self.pool_id is None:
             return _check_countable(option)
@@ -221,7 +221,7 @@ def check_option(option: object) -> Plain:
     raise ValueError(f"an option must be a str, a number, a bool or bytes, not {option!r}")
 
 
-def _distinct(options: Collection[Plain]) -> Collection[Plain]:
+def _distinct_options(options: Collection[Plain]) -> Collection[Plain]:
     """Return `options` without repetitions; all of them if one is a list or a dict."""
     try:
         return {*options}

@@ -1,4 +1,4 @@
-"""Answering the calls of ballots and auctions: one replica of each name holds its seat, and takes its calls."""
+"""Answering poll requests: one replica of each name holds its seat, and takes its requests."""
 
 from __future__ import annotations
 
@@ -27,31 +27,31 @@ if TYPE_CHECKING:
     from converge.coordination.pool_manager import PoolManager
     from converge.runtime.node import Node
 
-_LOOK_SEC = 0.5  # while a call to a name of this process is with another replica, which may die
+_LOOK_SEC = 0.5  # while a poll request to a name of this process is with another replica, which may die
 _MAX_TAKES = 5
 _log = logging.getLogger("converge.application._answering")
 
 
 class Answering:
-    """Takes the calls to the agents of `naming`, which run on `node`. Use it on the event loop."""
+    """Takes the poll requests to the agents of `naming`, which run on `node`. Use it on the event loop."""
 
     def __init__(self, naming: Naming, pools: PoolManager, node: Node) -> None:
         self._naming = naming
         self._pools = pools
         self._feed = CallFeed.of(node, pools.store)
         self._node_id = node.id
-        self._jobs: dict[str, tuple[Call, asyncio.Task[None]]] = {}  # by the id of the call, also when they are done
+        self._jobs: dict[str, tuple[Call, asyncio.Task[None]]] = {}  # by poll request id, also when they are done
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Answer calls until cancelled."""
+        """Answer poll requests until cancelled."""
         stop_listening = self._feed.listen(self._changed)
         streak = FailureStreak()
         try:
             while True:
                 self._changed.clear()
                 try:
-                    pause = _LOOK_SEC if await self._look() else None
+                    pause = _LOOK_SEC if await self._sync_jobs() else None
                     streak.succeeded()
                 except Exception as error:  # noqa: BLE001  # the store may be down; retry
                     streak.failed()
@@ -66,7 +66,7 @@ class Answering:
                 job.cancel()
 
     def give_back(self) -> None:
-        """Release the calls that were taken here, so that the stop is not held against them. May block."""
+        """Release the poll requests that were taken here, so that the stop is not held against them. May block."""
 
         def release(call: Call) -> Call:
             is_own = call.is_open and call.node == self._node_id
@@ -74,8 +74,8 @@ class Answering:
 
         self._feed.calls.change([call for call, _ in self._jobs.values()], release)
 
-    async def _look(self) -> bool:
-        """Start and cancel jobs to match the open calls. Return whether any is to a name here."""
+    async def _sync_jobs(self) -> bool:
+        """Start and cancel jobs to match the open poll requests. Return whether any is to a name here."""
         here = self._naming.here
         now = time.time()
         calls = {
@@ -96,7 +96,7 @@ class Answering:
                 worker = cast("Worker", named.runtime.agent)  # no other agent has its own way to answer
                 self._jobs[call.id] = call, start_answer(worker, call, named.capability)
         if untaken := [call for call in ready if not self._is_taken(call)]:
-            await self._feed.on_store(self._take, untaken, {call.who: here[call.who] for call in untaken})
+            await self._feed.on_store(self._take_requests, untaken, {call.who: here[call.who] for call in untaken})
             await self._feed.catch_up()
         return bool(calls)
 
@@ -106,7 +106,7 @@ class Answering:
 
     # -- in the store thread
 
-    def _take(self, calls: Sequence[Call], here: dict[str, Named]) -> None:
+    def _take_requests(self, calls: Sequence[Call], here: dict[str, Named]) -> None:
         members = {pool: {*self._pools._records.get(pool).members} for pool in {call.pool for call in calls}}
         wanted: defaultdict[str, set[str]] = defaultdict(set)
         for call in calls:
@@ -128,9 +128,9 @@ class Answering:
             if records[call.who].holders[call.pool] == here[call.who].key
             if not _is_due(records[call.who], here[call.who].key)  # its rotation would cut the answer short
         ]
-        self._feed.calls.change(held, lambda call: self._taken(call, here[call.who]))
+        self._feed.calls.change(held, lambda call: self._assign_to_replica(call, here[call.who]))
 
-    def _taken(self, call: Call, named: Named) -> Call:
+    def _assign_to_replica(self, call: Call, named: Named) -> Call:
         if not call.is_open or (call.node, call.by) == (self._node_id, named.key):
             return call
         way = named.runtime.agent._way_to_answer(call.kind)

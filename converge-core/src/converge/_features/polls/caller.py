@@ -1,4 +1,4 @@
-"""The caller's side of a ballot or an auction: it opens the poll, waits for its calls, and closes it."""
+"""The caller's side of a ballot or an auction: it opens the poll, waits for its poll requests, and closes it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 
 from attrs import evolve
 
-from converge._features.durable.branch_states import Wait
+from converge._features.durable.branch_states import BranchWait
 from converge._features.polls.calls import ABSTAINED, FAILED, Call
 from converge._features.polls.feed import CallFeed
 from converge._features.polls.poll_store import is_void, postpone, withdraw
@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 _log = logging.getLogger("converge.app._pools")  # the name under which votes and auctions are logged
 
 
-class Poll:
+class PollCaller:
     """One vote or auction, held by the agent of `context`. With a `replay`, this runs in a step of a durable task."""
 
     def __init__(self, context: AgentContext, replay: Replay | None, call: Call) -> None:
@@ -60,7 +60,7 @@ class Poll:
         self._changed = asyncio.Event()
         self.void: str | None = None
         """The id of the last poll of this step that has come to nothing."""
-        self._requests: dict[str, tuple[Call, asyncio.Task[None]]] = {}  # by the id of the call
+        self._requests: dict[str, tuple[Call, asyncio.Task[None]]] = {}  # by the id of the poll request
         self._sent_at: dict[str, float] = {}  # of the requests that await a reply
         self._outage = None if replay is None else OutageWait.of(context.network, f"task {replay.attempt.task.id}")
         self._after_outage_sec = RECOVERY_SEC + min(call.deadline - time.time(), _REPLY_SEC)  # for members to answer
@@ -69,7 +69,7 @@ class Poll:
         """Return what `close` makes of the poll's id. `open_poll` returns the times at which it began and ends."""
         if (attempt := Attempt.current()) is not None:
             attempt.waits += 1
-        call = self._call = await self._identified()
+        call = self._call = await self._assign_poll_id()
         try:
             opened_at, deadline = await self._on_store(partial(self._open, open_poll))
             late = await self._wait(opened_at, deadline)
@@ -83,8 +83,8 @@ class Poll:
             await self._on_store(partial(self._cancel_tasks, late))
         return await self._on_store(partial(close, call.poll))
 
-    async def _identified(self) -> Call:
-        """Return the call with its poll's id. A durable task finds its poll again, unless that has come to nothing."""
+    async def _assign_poll_id(self) -> Call:
+        """Return the poll request with its poll's id. A durable task finds its poll again, unless that is void."""
         caller = _current_call()
         poll_id = str(uuid4())
         if caller is not None and self._replay is not None:
@@ -112,10 +112,10 @@ class Poll:
         return times
 
     async def _wait(self, opened_at: float, deadline: float) -> list[Call]:
-        """Wait until no call is open, or until the deadline. Return the calls that are open then."""
+        """Wait until no poll request is open, or until the deadline. Return the requests that are open then."""
         stop_listening = self._feed.listen(self._changed)
         try:
-            await self._outlasting(self._feed.catch_up)
+            await self._retry_during_outage(self._feed.catch_up)
             while True:
                 self._changed.clear()
                 calls, now = self._feed.open.get(self._call.poll, {}), time.time()
@@ -138,7 +138,7 @@ class Poll:
                 await self._note_messages()
                 until = min(deadline, now + min(max((now - opened_at) / 2, _MIN_PARKED_SEC), _MAX_PARKED_SEC))
                 await self._replay.wait(
-                    Wait(f"the {self._call.kind}s of pool {self._call.pool!r}", until), self._next_change(until)
+                    BranchWait(f"the {self._call.kind}s of pool {self._call.pool!r}", until), self._next_change(until)
                 )
         finally:
             stop_listening()
@@ -146,7 +146,7 @@ class Poll:
                 request.cancel()
 
     def _outage_for(self, calls: dict[str, Call]) -> OutageWait | None:
-        """Return the wait for the transport, if one of these open calls depends on the transport."""
+        """Return the wait for the transport, if one of these open poll requests depends on the transport."""
         if self._outage is not None and any(call.is_by_message for call in calls.values()):
             return self._outage
         return None
@@ -169,7 +169,7 @@ class Poll:
     # -- members that answer messages
 
     def _send_messages(self, calls: dict[str, Call]) -> bool:
-        """Start a request for each call that needs one, and end those that are over. Return whether one began."""
+        """Start sending the poll requests that need it, and stop those that are over. Return whether one began."""
         for call_id, (asked, request) in [*self._requests.items()]:
             if call_id not in calls or (calls[call_id].node, calls[call_id].by) != (asked.node, asked.by):
                 request.cancel()
@@ -229,16 +229,16 @@ class Poll:
         tasks.carry_out(CancelMove(None, call.task_id, f"its {call.kind} is no longer awaited") for call in taken)
 
     async def _on_store(self, work: Callable[[], _T]) -> _T:
-        done: _T = await self._outlasting(partial(self._feed.on_store, work))
+        done: _T = await self._retry_during_outage(partial(self._feed.on_store, work))
         return done
 
-    async def _outlasting(self, call: Callable[[], Any]) -> Any:  # noqa: ANN401  # what the call gives
-        """A durable task waits for a store that is down: an error here would be the result of its step."""
+    async def _retry_during_outage(self, call: Callable[[], Any]) -> Any:  # noqa: ANN401  # what the call gives
+        """Await `call()`. A durable task waits for a store that is down, as an error would be its step's result."""
         return await (call() if self._replay is None else outlast_outage(self._replay.attempt.task.id, call))
 
 
 def _after_reply(reply: Message, call: Call) -> Call:
-    """Return the call of a member that has replied. In a ballot its `Vote` may still follow, unless it has passed."""
+    """Return the poll request after its member's reply. In a ballot a `Vote` may still follow, unless it has passed."""
     if not call.is_open:
         return call
     if reply.payload.get("pass") is True:

@@ -29,11 +29,11 @@ def answer_validator(task: Task) -> Callable[[object], Plain] | None:
     """
     if task.inputs.keys() != _INPUTS.get(task.evaluator) or task.outputs is None:
         return None
-    read = partial(_option, task.inputs["options"]) if task.evaluator == "vote" else _amount
-    return lambda answer: read(_unwrapped(answer, task.evaluator))
+    read = partial(_match_option, task.inputs["options"]) if task.evaluator == "vote" else _parse_amount
+    return lambda answer: read(_unwrap_answer(answer, task.evaluator))
 
 
-def _unwrapped(answer: object, kind: str) -> object:
+def _unwrap_answer(answer: object, kind: str) -> object:
     if isinstance(answer, str) and (text := answer.strip().removeprefix("```json").strip("`\r\n ")).startswith("{"):
         try:
             fields = json.loads(text)
@@ -46,17 +46,17 @@ def _unwrapped(answer: object, kind: str) -> object:
     return float(answer) if isinstance(answer, Decimal) else answer
 
 
-def _option(options: Any, answer: object) -> Plain:  # noqa: ANN401  # a list of plain values
+def _match_option(options: Any, answer: object) -> Plain:  # noqa: ANN401  # a list of plain values
     same = [each for each in options if each == answer and isinstance(each, bool) == isinstance(answer, bool)]
-    near = [each for each in options if answer is not None and _meaning(each) == _meaning(answer)]
+    near = [each for each in options if answer is not None and _normalize(each) == _normalize(answer)]
     if not same and len(near) != 1:
         raise ValueError(f"{answer!r:.200} is not one of {options!r:.300}")
     option: Plain = (same or near)[0]
     return option
 
 
-def _amount(answer: object) -> Plain:
-    amount = _meaning(answer) if isinstance(answer, str) else answer
+def _parse_amount(answer: object) -> Plain:
+    amount = _normalize(answer) if isinstance(answer, str) else answer
     if amount in (None, "null", "none", "pass"):
         return None
     if isinstance(amount, Decimal):
@@ -66,7 +66,7 @@ def _amount(answer: object) -> Plain:
     return amount
 
 
-def _meaning(value: object) -> str | Decimal:
+def _normalize(value: object) -> str | Decimal:
     """Return `value` without its case, quotes, emphasis and full stop."""
     text = str(value).lstrip(_MARKS).rstrip(_MARKS + ".!").casefold()
     return Decimal(text) if _NUMBER.fullmatch(text) else text

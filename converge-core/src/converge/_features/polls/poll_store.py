@@ -1,4 +1,4 @@
-"""The ballots and auctions of an app in the store: opened with a call to each seat, then closed or withdrawn.
+"""The ballots and auctions of an app in the store: opened with a poll request to each seat, then closed or withdrawn.
 
 Each function can be repeated, by any process.
 """
@@ -55,7 +55,7 @@ def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_i
         )
         table = pools.governance_table(call.pool)
         named = [] if table is None else named_in(pools.governance(call.pool, table), table)
-        ballot = box._create(box._seated(draft, seats, [text for text in named if seats.find(text) is None]))
+        ballot = box._create(box._with_electorate(draft, seats, [text for text in named if seats.find(text) is None]))
     required = {*named_in(pools.governance(call.pool, ballot.governance), ballot.governance), *ballot.extra_options}
     common = {"governance": ballot.governance.get("use"), "rules": ballots._rules_by_name(ballot)}
 
@@ -94,7 +94,7 @@ def open_auction(pools: PoolManager, call: Call, rules: AuctionRules, now: float
     elif rules.seller not in (auction.rules.seller, *(auction.rules.bidders or ())):  # bidders check who asks them
         auction = records.change(call.poll, lambda it: evolve(it, rules=evolve(it.rules, seller=rules.seller)))
     call = evolve(call, deadline=auction.closes_at or call.deadline)
-    passes = dict.fromkeys(_paused(pools.store, seats.all.values(), now), call.ended(ABSTAINED, PAUSED))
+    passes = dict.fromkeys(_paused_seat_ids(pools.store, seats.all.values(), now), call.ended(ABSTAINED, PAUSED))
     _ask(pools.store, seats, auction.rules.bidders or (), auction.names, lambda seat_id: passes.get(seat_id, call))
     return auction
 
@@ -105,7 +105,7 @@ def close_ballot(pools: PoolManager, ballot_id: str) -> Ballot:
 
 
 def close_auction(pools: PoolManager, pool_id: str, auction_id: str) -> AuctionRecord:
-    """Resolve an auction by the answers to its calls, and by the trust in its bidders."""
+    """Resolve an auction by the answers to its poll requests, and by the trust in its bidders."""
     pool = pools.get_pool(pool_id)
 
     def trusts(agent_id: str) -> bool:
@@ -171,7 +171,7 @@ def is_void(store: VersionedStore, poll_id: str) -> bool:
     return auction is not None and auction.is_withdrawn
 
 
-def _paused(store: VersionedStore, seats: Iterable[Seat], now: float) -> list[str]:
+def _paused_seat_ids(store: VersionedStore, seats: Iterable[Seat], now: float) -> list[str]:
     """Return the ids of the seats that are paused by name, on every host and for all their tasks."""
     pauses = [control for control in read_controls(store) if control.kind == "pause" and control.is_active(now)]
     names = {pause.name for pause in pauses if (pause.where, pause.host, pause.build) == (None, None, None)}
@@ -179,7 +179,7 @@ def _paused(store: VersionedStore, seats: Iterable[Seat], now: float) -> list[st
 
 
 def _names_of(seat: Seat) -> set[str]:
-    """Return its own name and that of its entry: `van-2` and `van@9ae1c0de` are copies of `van`."""
+    """Return its own name and that of its entry: `van-2` and `van@9ae1c0de` are agents of the entry `van`."""
     name = seat.who.partition("@")[0]
     replicas = {} if seat.record is None else seat.record.replicas
     is_entry = any(replica.origin.endswith(f":{name}") for replica in replicas.values())  # as by app.add("van-2", …)
@@ -190,12 +190,12 @@ def _ask(
     store: VersionedStore, seats: Seats, seat_ids: Iterable[str], names: dict[str, str], call_to: Callable[[str], Call]
 ) -> None:
     calls = Calls(store)
-    asked = [_addressed(call_to(each), each, names.get(each), seats, store) for each in seat_ids]
+    asked = [_address_to_seat(call_to(each), each, names.get(each), seats, store) for each in seat_ids]
     have_calls = {call.seat for call in calls.of(asked[0].poll)} if asked else set()
     calls.open(call for call in asked if call.seat not in have_calls)
 
 
-def _addressed(call: Call, seat_id: str, name: str | None, seats: Seats, store: VersionedStore) -> Call:
+def _address_to_seat(call: Call, seat_id: str, name: str | None, seats: Seats, store: VersionedStore) -> Call:
     if (seat := seats.find(name or seat_id)) is None:
         call = evolve(call, who=seat_id, seat=seat_id, shown=name or seat_id, is_named=not is_fingerprint(seat_id))
         return call if name is None else call.unable("it was removed from the pool")

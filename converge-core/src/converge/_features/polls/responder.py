@@ -1,4 +1,4 @@
-"""How a worker answers a call of its pool: by a method, or by a task for its model, and then with a decision."""
+"""How a worker answers a poll request: by a method, or by a task for its model, and then with a decision."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class _NoAnswer(Exception):
 
 def start_answer(worker: Worker, call: Call, capability: str) -> asyncio.Task[None]:
     """Begin to answer `call` by a method of `worker`, or else by a task with `capability`, which reaches its name."""
-    answer = Answer(worker, call)
+    answer = SeatAnswer(worker, call)
     method = worker._method_for(call) if isinstance(worker, Member) else None
 
     async def give() -> None:
@@ -59,8 +59,8 @@ def start_answer(worker: Worker, call: Call, capability: str) -> asyncio.Task[No
     return asyncio.create_task(give(), name=f"converge-{call.kind}-{worker.name}")
 
 
-class Answer:
-    """The answer of `agent` to a call that it has taken."""
+class SeatAnswer:
+    """The answer of `agent` to a poll request that it has taken."""
 
     def __init__(self, agent: Agent, call: Call) -> None:
         assert agent.context.store is not None  # an app has one
@@ -79,7 +79,7 @@ class Answer:
                 if call.approval is not None and await self._on_store(partial(self._takes_over, call.approval)):
                     await self._wait_for_approval(call.approval)
                 elif (found := await find()) is None:
-                    await self._end(ABSTAINED, None)
+                    await self._end_without_answer(ABSTAINED, None)
                 else:
                     await self._cast(
                         Vote(call.poll, found) if call.kind == VOTE else SubmitBid(call.poll, found, agent.name)
@@ -88,7 +88,7 @@ class Answer:
             reason = str(error) if isinstance(error, _NoAnswer) else reason_of(error)
             details = None if isinstance(error, _NoAnswer | GiveUp) else details_of(error)
             log_with_details(_log, logging.ERROR, f"{agent.name} cannot answer: {reason}", details)
-            await self._end(FAILED, reason[:_MAX_REASON].encode(errors="backslashreplace").decode())
+            await self._end_without_answer(FAILED, reason[:_MAX_REASON].encode(errors="backslashreplace").decode())
 
     async def by_task(self, capability: str) -> Plain:
         """Return the result of a task for the agent's name. After a takeover, the new holder finds the same task."""
@@ -143,7 +143,7 @@ class Answer:
                 return
             await asyncio.sleep(_APPROVAL_SEC)
 
-    async def _end(self, state: str, reason: str | None) -> None:
+    async def _end_without_answer(self, state: str, reason: str | None) -> None:
         await self._on_store(
             lambda: self._calls.change([self._call], lambda it: it.ended(state, reason, by=self._agent.id))
         )

@@ -19,10 +19,10 @@ _Answer = tuple[str, object, str | None]  # a state, the vote or the amount, and
 
 
 def describe_ballot(ballot: Ballot, name_of: Callable[[str], str]) -> dict[str, Any]:
-    """Describe a ballot that has the answers of its calls."""
-    answers = dict.fromkeys(ballot.electorate, _none(SILENT if ballot.is_closed else "awaited"))
-    answers |= {seat: _none(text) for seat, text in ballot.missing.items()}
-    answers |= dict.fromkeys(ballot.abstained, _none(ABSTAINED))
+    """Describe a ballot that has the answers of its poll requests."""
+    answers = dict.fromkeys(ballot.electorate, _answer_without_value(SILENT if ballot.is_closed else "awaited"))
+    answers |= {seat: _answer_without_value(text) for seat, text in ballot.missing.items()}
+    answers |= dict.fromkeys(ballot.abstained, _answer_without_value(ABSTAINED))
     answers |= {seat: ("voted", option, None) for seat, option in ballot.votes.items()}
     return {
         "kind": VOTE,
@@ -36,7 +36,7 @@ def describe_ballot(ballot: Ballot, name_of: Callable[[str], str]) -> dict[str, 
         "winner": ballot.winner,
         "price": None,
         "reason": ballot.reason or ballot.failure,
-        "answers": _listed(answers.items(), lambda seat: ballot.names.get(seat) or name_of(seat)),
+        "answers": _answer_rows(answers.items(), lambda seat: ballot.names.get(seat) or name_of(seat)),
     }
 
 
@@ -46,14 +46,20 @@ def describe_auction(auction: AuctionRecord, calls: Sequence[Call], name_of: Cal
     def name(seat: str) -> str:
         return auction.names.get(seat) or name_of(seat)
 
-    answers = dict.fromkeys(auction.rules.bidders or (), _none("awaited" if auction.is_open else SILENT))
+    answers = dict.fromkeys(
+        auction.rules.bidders or (), _answer_without_value("awaited" if auction.is_open else SILENT)
+    )
     if auction.is_open:
         states = {ANSWERED: "bid", ABSTAINED: "passed"}
-        answers |= {call.seat: _none(states.get(call.state) or reason_of(call)) for call in calls if not call.is_open}
-        answers |= {bid.agent_id: _none("bid") for bid in auction.bids}
+        answers |= {
+            call.seat: _answer_without_value(states.get(call.state) or reason_of(call))
+            for call in calls
+            if not call.is_open
+        }
+        answers |= {bid.agent_id: _answer_without_value("bid") for bid in auction.bids}
     else:
-        answers |= {seat: _none(text) for seat, text in auction.missing.items()}
-        answers |= dict.fromkeys(auction.passed, _none("passed"))
+        answers |= {seat: _answer_without_value(text) for seat, text in auction.missing.items()}
+        answers |= dict.fromkeys(auction.passed, _answer_without_value("passed"))
         answers |= {bid.agent_id: ("bid", bid.amount, None) for bid in auction.bids}
         distrusted = "passed over, as its trust is below the threshold"
         answers |= {seat: ("bid", amount, distrusted) for seat, amount in auction.passed_over.items()}
@@ -69,7 +75,7 @@ def describe_auction(auction: AuctionRecord, calls: Sequence[Call], name_of: Cal
         "winner": None if auction.winner is None else name(auction.winner),
         "price": auction.price,
         "reason": _why_unsold(auction),
-        "answers": [] if auction.is_withdrawn else _listed(answers.items(), name),  # it has kept no bid
+        "answers": [] if auction.is_withdrawn else _answer_rows(answers.items(), name),  # it has kept no bid
     }
 
 
@@ -81,13 +87,13 @@ def _why_unsold(auction: AuctionRecord) -> str | None:
     return "no bid meets the reserve price" if auction.bids else "nobody has bid"
 
 
-def _none(text: str) -> _Answer:
+def _answer_without_value(text: str) -> _Answer:
     """Return an answer without a value from a state, which may be followed by a colon and a reason."""
     state, _, reason = text.partition(": ")
     return state, None, reason or None
 
 
-def _listed(answers: Iterable[tuple[str, _Answer]], name_of: Callable[[str], str]) -> list[dict[str, Any]]:
+def _answer_rows(answers: Iterable[tuple[str, _Answer]], name_of: Callable[[str], str]) -> list[dict[str, Any]]:
     rows = [
         {"name": name_of(seat), "state": state, "value": value, "reason": reason}
         for seat, (state, value, reason) in answers

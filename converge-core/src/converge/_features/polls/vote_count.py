@@ -27,7 +27,7 @@ _NAMES_SHOWN = 10
 
 
 def with_answers(ballot: Ballot, calls: Iterable[Call], model: GovernanceModel | None = None) -> Ballot:
-    """Return `ballot` with what these calls have ended in. With the `model` it also says whose absence may block."""
+    """Return `ballot` with the outcomes of these poll requests. With `model` it also says whose absence may block."""
     calls = [call for call in calls if call.seat not in ballot.votes and ballot.is_elector(call.seat)]
     missing = [call for call in calls if call.state in (FAILED, SILENT)]
     return evolve(
@@ -43,14 +43,14 @@ def count(ballot: Ballot, model: GovernanceModel) -> tuple[BallotResult, str | N
     """Return the result of a ballot. For that of an app, also why it has decided nothing."""
     if ballot.is_withdrawn:
         return BallotResult(), WITHDRAWN
-    result = _decided(ballot, model)
+    result = _decide_result(ballot, model)
     if result.failure is not None or not ballot.has_calls:
         return result, None
     if result.option is None:
         return result, _why_undecided(ballot)
     fallback = ballot.rules.get("fallback")
-    if result.option != fallback and any(_decided(each, model) != result for each in _could_have_been(ballot)):
-        reason = f"no answer from {_listed(ballot, ballot.blocking)}, which could have changed the result"
+    if result.option != fallback and any(_decide_result(each, model) != result for each in _could_have_been(ballot)):
+        reason = f"no answer from {_format_names(ballot, ballot.blocking)}, which could have changed the result"
         return BallotResult(fallback), reason
     return result, None
 
@@ -58,7 +58,7 @@ def count(ballot: Ballot, model: GovernanceModel) -> tuple[BallotResult, str | N
 def with_bids(
     auction: AuctionRecord, calls: Sequence[Call], is_trusted: Callable[[str], bool], now: float
 ) -> AuctionRecord:
-    """Return the auction resolved by its closed calls. Distrusted bidders count only if no other has a valid bid."""
+    """Resolve the auction by its closed poll requests. Distrusted bidders count only if no other has a valid bid."""
     bids = [call for call in calls if call.state == ANSWERED and not auction.bid_of(call.seat)]
     bids.sort(key=lambda call: (call.at, call.shown))
     trusted = {call.seat: call for call in bids if is_trusted(call.seat)}
@@ -95,7 +95,7 @@ def _could_have_been(ballot: Ballot) -> Iterator[Ballot]:
             yield evolve(ballot, votes=ballot.votes | {seat: option})
 
 
-def _decided(ballot: Ballot, model: GovernanceModel) -> BallotResult:
+def _decide_result(ballot: Ballot, model: GovernanceModel) -> BallotResult:
     decided = decide(model, ballot.context())
     if decided.failure is not None or decided.option is None:
         return BallotResult(failure=decided.failure)
@@ -109,12 +109,12 @@ def _why_undecided(ballot: Ballot) -> str:
         return "all members have stopped"
     for seat, extra in ballot.extra_options.items():
         if seat in ballot.votes and ballot.votes[seat] in extra:
-            return f"{_listed(ballot, [seat])} voted {ballot.votes[seat]!r}"
-    absent = f"; no answer from {_listed(ballot, [*ballot.missing])}" if ballot.missing else ""
+            return f"{_format_names(ballot, [seat])} voted {ballot.votes[seat]!r}"
+    absent = f"; no answer from {_format_names(ballot, [*ballot.missing])}" if ballot.missing else ""
     return f"no option has enough votes under the governance {ballot.governance.get('use', 'of the pool')!r}{absent}"
 
 
-def _listed(ballot: Ballot, seats: Sequence[str]) -> str:
+def _format_names(ballot: Ballot, seats: Sequence[str]) -> str:
     names = sorted(ballot.names.get(seat) or shorten_ids(seat) for seat in seats)
     more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
     return ", ".join(names[:_NAMES_SHOWN]) + more

@@ -6,7 +6,7 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
-from converge._features.durable.branch_states import Wait
+from converge._features.durable.branch_states import BranchWait
 from converge._features.durable.client_calls import ClientCalls
 from converge._features.durable.lenient.calls import LenientCalls
 from converge._features.durable.lenient.detours import Detours
@@ -50,7 +50,9 @@ class LenientReplay(ClientCalls):
             call.entry_key
             for task, call in self.body.awaiting.items()
             if self.cleanup is not None and self.is_in_way_of_cleanup(call) and not self.cleanup.allows(call)
-            if not call.has_effect and isinstance(wait := self.body.suspended.get(task), Wait) and wait.until >= until
+            if not call.has_effect
+            and isinstance(wait := self.body.suspended.get(task), BranchWait)
+            and wait.until >= until
         }
         if entry_keys:
             self._detours.added -= entry_keys
