@@ -18,7 +18,7 @@ from converge.network.transport.local import LocalTransport
 from converge.network.transport.store import StoreTransport
 from converge.plugins import hookimpl
 from converge.runtime import _inbox as backlog
-from converge.runtime._inbox import MAX_FAILURES, MAX_WAITING, Attempt, Backlog, Inbox
+from converge.runtime._inbox import MAX_FAILURES, MAX_WAITING, Backlog, DeliveryAttempt, Inbox
 from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.lifecycle import Lifecycle
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
@@ -392,7 +392,7 @@ def test_the_pauses_grow_from_a_tenth_of_a_second_to_some_ten_seconds() -> None:
     waiting = Backlog(Inbox(), lambda: now[0])
     pauses = []
     for failures in range(1, 8):
-        waiting.retry(Attempt(Message(), failures))
+        waiting.retry(DeliveryAttempt(Message(), failures))
         pauses.append(waiting.due_in())
         assert waiting.next() == ([], None), "not before the pause is over"
         now[0] += pauses[-1] or 0.0
@@ -408,9 +408,9 @@ def test_who_waits_for_the_longest_comes_first_and_equals_in_their_order() -> No
     now = [0.0]
     waiting = Backlog(Inbox(), lambda: now[0])
     messages = [Message(payload={"n": n}) for n in range(4)]
-    waiting.retry(Attempt(messages[3], 2))
+    waiting.retry(DeliveryAttempt(messages[3], 2))
     for message in messages[:3]:
-        waiting.retry(Attempt(message, 1))
+        waiting.retry(DeliveryAttempt(message, 1))
     now[0] = 1.0
     assert [waiting.next()[0][0] for _ in messages] == messages
 
@@ -553,7 +553,7 @@ async def test_a_sender_who_fills_the_backlog_keeps_nobody_else_waiting():
     inbox = Inbox()
     waiting = Backlog(inbox, lambda: 0.0)
     for _ in range(MAX_WAITING):
-        waiting.retry(Attempt(Message(sender="mallory"), 1))
+        waiting.retry(DeliveryAttempt(Message(sender="mallory"), 1))
         await inbox.push(Message(sender="mallory"))
     assert not waiting.has_due
     await inbox.push(good := Message(sender="ann"))

@@ -71,7 +71,7 @@ async def test_a_loop_that_dies_shows_at_once_and_is_an_error_for_who_waits(worl
     await agent.called(1)
     assert runtime.is_healthy()
     if isinstance(error, asyncio.CancelledError):
-        task_of("AgentRuntime._live").cancel()  # as the end of the event loop does
+        task_of("AgentRuntime._run_until_stopped").cancel()  # as the end of the event loop does
     else:
         scheduler.error = error
         scheduler.notify()
@@ -120,7 +120,7 @@ async def test_a_loop_or_a_listener_that_is_cancelled_from_outside_goes_on(world
     agent, peer = Scripted(), await world.peer()
     runtime = await world.started(agent, Listened(agent.id, world.registry))
     await agent.called(1)
-    for part in ("AgentRuntime._loop", "AgentRuntime._repeat"):
+    for part in ("AgentRuntime._loop", "AgentRuntime._repeat_until_end"):
         task_of(part).cancel()
         await asyncio.sleep(0)
     await peer.tell(agent.id, 1)

@@ -15,7 +15,7 @@ def offer(deaths=0):
 
 
 def claim(supply, offers, *, free, now=0.0, may_have_more=False):
-    supply.begin_turn(now)
+    supply.begin_iteration(now)
     request = supply.request(free, 0)
     if request.asks_store:
         supply.restock(request, offers, may_have_more=may_have_more)
@@ -45,7 +45,7 @@ def test_a_second_suspect_waits_for_a_pause_and_until_its_offer_expires():
     assert claim(supply, [*offers], free=3) == offers[:2]
     assert 0 < supply.due_at() < HOLD_SEC
     assert not supply.request(1, 0).asks_store
-    supply.begin_turn(HOLD_SEC)
+    supply.begin_iteration(HOLD_SEC)
     assert supply.request(1, 0).asks_store
 
 

@@ -45,13 +45,13 @@ class LaneAlarm:
     async def follow(self) -> NoReturn:
         """Make the calls until cancelled."""
         listeners = self._tasks._cache.change_listeners
-        listeners.append(self._notice)
+        listeners.append(self._on_lane_changes)
         try:
             await self._call_when_due()
         finally:
-            listeners.remove(self._notice)
+            listeners.remove(self._on_lane_changes)
 
-    def _notice(self, changes: list[LaneEntry] | None) -> None:
+    def _on_lane_changes(self, changes: list[LaneEntry] | None) -> None:
         if changes is None or self._lane in [entry.lane for entry in changes]:  # None: they were skipped
             with suppress(RuntimeError):  # the loop is closed: nobody waits any more
                 self._loop.call_soon_threadsafe(self._written.set)

@@ -32,13 +32,13 @@ class DecisionLimits:
 
     def __init__(self, limiters: Iterable[Limiter]) -> None:
         self._limiters = tuple(limiters)
-        turns = [(each.limits.decisions_per_turn, each) for each in self._limiters]
-        self._turn = min(
-            ((most, each) for most, each in turns if most is not None), key=lambda one: one[0], default=None
+        per_iteration = [(each.limits.decisions_per_turn, each) for each in self._limiters]
+        self._iteration_limit = min(
+            ((most, each) for most, each in per_iteration if most is not None), key=lambda one: one[0], default=None
         )
         self._shared = tuple(each for each in self._limiters if isinstance(each, SharedLimiter))
-        self._in_turn = 0
-        self._claim_waits: dict[str, float] = {}  # seconds, by the task of each claim refused in this turn
+        self._in_iteration = 0
+        self._claim_waits: dict[str, float] = {}  # seconds, by the task of each claim refused in this iteration
         self._failed: Exception | None = None
 
     @property
@@ -52,13 +52,13 @@ class DecisionLimits:
         return any(each.blocking for each in self._shared)
 
     def begin_turn(self) -> None:
-        """Reset the per-turn count for a new call of `decide`."""
-        self._in_turn = 0
+        """Reset the per-iteration count for a new call of `decide`."""
+        self._in_iteration = 0
         self._claim_waits = {}
 
     def reserve(self, decisions: Iterable[object]) -> None:
         """Reserve quota for `decisions` from the shared limits. If that fails, all of them are refused."""
-        counts = Counter(name for one in decisions if isinstance(one, Decision) for name in _names(one))
+        counts = Counter(name for one in decisions if isinstance(one, Decision) for name in _limit_names(one))
         self._failed = None
         try:
             for limiter in self._shared:
@@ -70,7 +70,7 @@ class DecisionLimits:
     def refusal(self, decision: Decision, metrics: MetricsCollector | None = None) -> str | None:
         """Count `decision` and return None, or return why it is refused. A refusal counts only in `metrics`."""
         try:
-            exceeded = self._take(decision)
+            exceeded = self._count_decision(decision)
         except BaseException as error:  # noqa: BLE001  # whatever a limit raises, it denies; nothing awaits here
             _log.warning("the limits failed on %s, so it is refused", type(decision).__name__, exc_info=True)
             text = f"the limits failed: {describe(error)}"
@@ -88,18 +88,18 @@ class DecisionLimits:
             metrics.inc(LIMITED, labels={"limit": limit, "scope": scope})
         return text
 
-    def _take(self, decision: Decision) -> Exceeded | None:
+    def _count_decision(self, decision: Decision) -> Exceeded | None:
         if self._failed is not None:
             raise self._failed
-        if self._turn is not None and self._in_turn >= self._turn[0]:
-            most, limiter = self._turn
+        if self._iteration_limit is not None and self._in_iteration >= self._iteration_limit[0]:
+            most, limiter = self._iteration_limit
             return Exceeded("decisions_per_turn", limiter.scope, limiter.owner, f"{most} of each call of decide", 0.0)
-        exceeded = take(self._limiters, _names(decision))
-        self._in_turn += exceeded is None
+        exceeded = take(self._limiters, _limit_names(decision))
+        self._in_iteration += exceeded is None
         return exceeded
 
 
-def _names(decision: Decision) -> list[str]:
+def _limit_names(decision: Decision) -> list[str]:
     """Return the limits that a decision counts for."""
     names = ["decisions", *(name for kind, name in _NAMES if isinstance(decision, kind))]
     return [*names, f"tools.{decision.tool_name}"] if isinstance(decision, InvokeTool) else names

@@ -29,12 +29,12 @@ class Scheduler:
             return
         with self._lock:  # the first wait must not begin between the test and the setting
             if self._loop is None or self._thread == threading.get_ident():
-                self._notice()
+                self._wake_waiter()
                 return
         with suppress(RuntimeError):  # the loop is closed: nobody waits any more
-            self._loop.call_soon_threadsafe(self._notice)
+            self._loop.call_soon_threadsafe(self._wake_waiter)
 
-    def _notice(self) -> None:
+    def _wake_waiter(self) -> None:
         self._noticed = True
         _resolve(self._waiter, found=True)
 

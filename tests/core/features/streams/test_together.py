@@ -222,7 +222,11 @@ async def test_a_renewal_passes_the_calls_that_wait_for_the_store_thread():
     async with Node() as node:
         service = node.tasks(tasks)
         tasks.holders = lambda: order.append("renewal") or ()
-        calls = [node.run(go.wait), *(node.run(order.append, "write") for _ in range(3)), service._renewed({"a"})]
+        calls = [
+            node.run(go.wait),
+            *(node.run(order.append, "write") for _ in range(3)),
+            service._renew_due_claims({"a"}),
+        ]
         all_calls = asyncio.gather(*calls)
         await asyncio.sleep(0)
         go.set()

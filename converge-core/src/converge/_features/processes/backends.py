@@ -1,9 +1,8 @@
-"""The two ways to start a worker: forked by a guard on Linux, or as a fresh interpreter on any Unix.
+"""The two ways to start a worker process: forked by a guard on Linux, or as a fresh interpreter on any Unix.
 
-A *worker* is a process that runs calls. Its *lifeline* is a socket from this process to its *supervisor*, which is the
-guard (`guard.py`) or a reaper (`reaper.py`). The supervisor writes two lines there: the worker's process id, and its
-exit code once its descendants are gone too. When the lifeline is closed, as when this process dies, the supervisor
-kills them all.
+The supervisor (`guard.py` or `reaper.py`) writes two lines to the lifeline: the worker's process id, and its exit code
+once its descendants are gone too. When the lifeline is closed, as when this process dies, the supervisor kills them
+all.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class ForkBackend:
             control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs:
                 try:
-                    guard = _launch(_python("guard", theirs.fileno()), [theirs.fileno()])
+                    guard = _launch(_python_command("guard", theirs.fileno()), [theirs.fileno()])
                     self._guard = guard, control
                 except OSError:
                     control.close()
@@ -88,7 +87,7 @@ class SpawnBackend:
         grace_sec = "0"
         # `-I -S`: Python ignores the environment and site-packages.
         reaper_command = [sys.executable, "-I", "-S", _reaper.__file__, portable, str(lifeline), grace_sec]
-        worker_command = _python("call_server", options, *descriptors)
+        worker_command = _python_command("call_server", options, *descriptors)
         self._reapers.append(_launch(reaper_command + worker_command, [lifeline, *descriptors]))
 
     async def close(self) -> None:
@@ -96,7 +95,7 @@ class SpawnBackend:
         await asyncio.gather(*map(_wait, self._reapers))
 
 
-def _python(module: str, *arguments: object) -> list[str]:
+def _python_command(module: str, *arguments: object) -> list[str]:
     """Return the command that calls `main` of a sibling module, with the import path and arguments of this process."""
     path = [entry or os.getcwd() for entry in sys.path]  # noqa: PTH109  # as the import system reads it
     return [sys.executable, "-c", _BOOT.format(module), json.dumps([path, sys.argv, *arguments])]

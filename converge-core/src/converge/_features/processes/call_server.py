@@ -3,9 +3,8 @@
 It has no store, no keys and no sockets but its own channel. Its standard output goes to standard error, and its input
 is empty. Its runtime cancels a call with SIGINT, which raises `KeyboardInterrupt` in it.
 
-The *channel* is the socket to the runtime. A *request* on it brings one call, or several of the same tool. Before each
-further call the process takes a *ticket* from a pipe; if none is left, the runtime has taken the call back. Two *flags*
-in shared memory say how many calls have begun, and whether the call is cancelled. `frames.py` has the protocol.
+A request on the channel brings one call, or several of the same tool. If no ticket is left for a further call, the
+runtime has taken that call back. `frames.py` has the protocol.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ def main(options: str, channel: int, log: int, flags: int, tickets: int) -> NoRe
         os.close(flags)
         limits, settings = json.loads(options)
         connection = socket.socket(fileno=channel)
-        server = _Server(connection, shared, log, tickets, ToolLimits(**limits), TaskProcesses(**settings))
+        server = _CallServer(connection, shared, log, tickets, ToolLimits(**limits), TaskProcesses(**settings))
         with suppress(KeyboardInterrupt, ConnectionError):  # cancelled just before or after a call
             server.run()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -70,7 +69,7 @@ def main(options: str, channel: int, log: int, flags: int, tickets: int) -> NoRe
         os._exit(70)  # EX_SOFTWARE
 
 
-class _Server:
+class _CallServer:
     def __init__(
         self,
         channel: socket.socket,
@@ -109,7 +108,7 @@ class _Server:
                 is_cancelled_already = self._flags[CANCELLED]
                 if is_cancelled_already:
                     return
-                answer = self._answer(named, fields, params, max_bytes, is_import, loggers)
+                answer = self._run_call(named, fields, params, max_bytes, is_import, loggers)
                 if self._flags[CANCELLED]:
                     return
                 loggers = None  # the first call has applied them
@@ -134,7 +133,7 @@ class _Server:
         except OSError:  # none is left, or the call has closed the pipe
             return False
 
-    def _answer(
+    def _run_call(
         self,
         named: int | list[Any],
         fields: list[Any],
@@ -166,7 +165,7 @@ class _Server:
                     # The context variables that an import sets stay, and those of a call do not.
                     value = tool.run(params) if is_import else copy_context().run(tool.run, params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
-                        value = asyncio.run(_awaited(value))
+                        value = asyncio.run(_as_coroutine(value))
             finally:
                 if os.getpid() != self._pid:  # the tool has forked, and its child must not answer too
                     _end_fork(sys.exception())
@@ -175,10 +174,10 @@ class _Server:
 
             if is_import:
                 self._keep_imported()
-            return self._result(value, max_bytes)
+            return self._result_answer(value, max_bytes)
         except BaseException as error:  # noqa: BLE001  # reported to the caller
             status = "rejected" if is_rejection(error, call.tool) else "failed"
-            return self._failure(describe(as_exception(error)), status)
+            return self._failure_answer(describe(as_exception(error)), status)
 
     def _load(self, reference: ToolReference) -> Tool:
         """Import a tool, and tell the runtime, which starts the timeout of the call then."""
@@ -198,7 +197,7 @@ class _Server:
         self._children.keep()
         self._log.follow()
 
-    def _result(self, value: object, max_bytes: int) -> _Answer:
+    def _result_answer(self, value: object, max_bytes: int) -> _Answer:
         """Return the answer with `value`, or a failure if it cannot be made plain data or exceeds `max_bytes`."""
         try:
             try:
@@ -206,13 +205,15 @@ class _Server:
             except TypeError:
                 packed = pack(as_plain(value, "the result"))
         except TypeError as error:
-            return self._failure(f"TypeError: {error}; a tool that returns something else needs isolation='thread'")
+            return self._failure_answer(
+                f"TypeError: {error}; a tool that returns something else needs isolation='thread'"
+            )
         if len(packed) > max_bytes:
             size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
-            return self._failure(f"ValueError: {size}; store it, and return its key")
+            return self._failure_answer(f"ValueError: {size}; store it, and return its key")
         return "done", packed
 
-    def _failure(self, text: str, status: str = "failed") -> _Answer:
+    def _failure_answer(self, text: str, status: str = "failed") -> _Answer:
         """Return the answer of a failed call, with its text shortened and made valid UTF-8."""
         return status, text[:_MAX_ERROR].encode(errors="backslashreplace").decode()
 
@@ -251,7 +252,7 @@ def _span_of(call: ToolCall) -> AbstractContextManager[None]:
     return continuing(call.traceparent)
 
 
-async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable
+async def _as_coroutine(value: Any) -> object:  # noqa: ANN401  # any awaitable
     """Wrap any awaitable in a coroutine, which `asyncio.run` requires."""
     return await value
 

@@ -1,8 +1,8 @@
 """Child processes that end with their parent, even a killed one, and leave no process behind.
 
-Each command runs under a *reaper* (`reaper.py`), which is connected to this process by a socket, the *lifeline*. When
-that is closed, or *cut*, the reaper ends the command. It *reports* two numbers on the lifeline: the process id, which
-is also the process group, and later the exit code. If the command cannot start, it reports only the negated errno.
+Each command runs under a reaper (`reaper.py`), which ends the command when its lifeline is cut. The reaper reports two
+numbers on the lifeline: the process id, which is also the process group, and later the exit code. If the command cannot
+start, it reports only the negated errno.
 
 Needs Linux or macOS. Only on Linux are descendants ended that have left the process group of the child.
 """
@@ -54,7 +54,7 @@ async def open_process(
     With `exit_grace_sec`, its input is closed first, and it has that long to exit. Then it gets SIGTERM, and SIGKILL
     after `term_grace_sec`.
     """
-    with closing(_Lifeline(command, term_grace_sec)) as lifeline:
+    with closing(_ReaperLifeline(command, term_grace_sec)) as lifeline:
         with lifeline.far_end:
             reaper = await asyncio.create_subprocess_exec(
                 *lifeline.reaper_command,
@@ -94,7 +94,7 @@ def run_while(command: Sequence[str], condition: Callable[[], bool], *, env: Map
     """
     if not 1 <= stall_sec <= 255:  # a heartbeat is one byte
         raise ValueError(f"stall_sec must be from 1 to 255, not {stall_sec!r}")
-    with closing(_Lifeline(command, _TERM_GRACE_SEC)) as lifeline:
+    with closing(_ReaperLifeline(command, _TERM_GRACE_SEC)) as lifeline:
         with lifeline.far_end:
             lifeline.send_heartbeat(stall_sec)
             reaper = subprocess.Popen(  # noqa: S603  # the caller's own command
@@ -114,7 +114,7 @@ def run_while(command: Sequence[str], condition: Callable[[], bool], *, env: Map
     return exit_code
 
 
-class _Lifeline:
+class _ReaperLifeline:
     """The socket to the reaper of one command, and what the reaper has reported on it."""
 
     def __init__(self, command: Sequence[str], grace_sec: float) -> None:
@@ -184,7 +184,7 @@ async def _finish(watching: asyncio.Task[None], seconds: float) -> None:
 
 async def _watch(
     reaper: asyncio.subprocess.Process,
-    lifeline: _Lifeline,
+    lifeline: _ReaperLifeline,
     diagnostics: Diagnostics,
     on_stderr: Callable[[bytes], object] | None,
 ) -> None:

@@ -36,13 +36,13 @@ def _check(registry: ToolRegistry | None) -> None:
             'here, executor = "standard" runs plain ones in threads'
         )
     tools = [] if registry is None else [registry.get(name) for name in registry.list_names()]
-    findings = [_problem(tool) for tool in tools if tool is not None]
+    findings = [_import_problem(tool) for tool in tools if tool is not None]
     problems = [problem for problem in findings if problem is not None]
     if problems:
         raise ToolNotImportable("; ".join(problems))
 
 
-def _problem(tool: Tool) -> str | None:
+def _import_problem(tool: Tool) -> str | None:
     """Return why another process could not import `tool`, or None if it can, or if the tool needs no process."""
     if is_inline(tool):
         return None

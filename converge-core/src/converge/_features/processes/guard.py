@@ -4,8 +4,6 @@ The guard has one thread and never imports a tool. Its runtime controls it by so
 lifeline and the other descriptors of a new worker. When the runtime closes a lifeline, or ends in any way, the guard
 kills that worker with its process group, and then every process the worker has left anywhere: the guard is their
 subreaper, so they become its children. It closes the lifeline when nothing is left.
-
-A *lifeline* is a socket to the runtime, on which the guard reports the process id and the exit code of one worker.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ def main(control: int) -> None:
     _Guard(socket.socket(fileno=control)).run()
 
 
-class _Worker:
+class _GuardedWorker:
     """A process, and the guard's end of its lifeline."""
 
     def __init__(self, pid: int, lifeline: socket.socket) -> None:
@@ -56,7 +54,7 @@ class _Guard:
         self._control = control
         self._selector = selectors.DefaultSelector()
         self._selector.register(control, selectors.EVENT_READ)
-        self._workers: dict[int, _Worker] = {}  # by process id
+        self._workers: dict[int, _GuardedWorker] = {}  # by process id
 
         # Python writes a byte to `_signalled` for each signal that has a handler, so a child's end wakes the selector.
         self._wakeup, self._signalled = socket.socketpair()
@@ -72,14 +70,14 @@ class _Guard:
             for key, _ in self._selector.select():
                 if key.fileobj is self._control:
                     if not self._fork_one():
-                        self._end(list(self._workers.values()))
+                        self._kill_workers(list(self._workers.values()))
                         return
                 elif key.fileobj is self._wakeup:
                     with suppress(BlockingIOError):
                         self._wakeup.recv(4096)
                     self._reap()
                 elif key.data.pid in self._workers:  # the runtime has closed this worker's lifeline
-                    self._end([key.data])
+                    self._kill_workers([key.data])
 
     def _fork_one(self) -> bool:
         """Fork the worker that the next message asks for. Return False if the runtime has closed `control` instead."""
@@ -90,7 +88,7 @@ class _Guard:
                 if (pid := os.fork()) == 0:
                     self._become_worker(options.decode(), descriptors, guard)  # never returns
                 lifeline = socket.socket(fileno=descriptors.pop(0))
-                worker = _Worker(pid, lifeline)
+                worker = _GuardedWorker(pid, lifeline)
                 self._workers[pid] = worker
                 self._selector.register(worker.lifeline, selectors.EVENT_READ, worker)
                 report(worker.lifeline.fileno(), pid)
@@ -132,7 +130,7 @@ class _Guard:
                 os.killpg(worker.pid, signal.SIGKILL)  # what it left in its group
             self._forget(worker, status)
 
-    def _end(self, workers: Iterable[_Worker]) -> None:
+    def _kill_workers(self, workers: Iterable[_GuardedWorker]) -> None:
         """Kill the workers and everything they have started."""
         ending = list(workers)
         for worker in ending:
@@ -143,7 +141,7 @@ class _Guard:
             _, status = os.waitpid(worker.pid, 0)
             self._forget(worker, status)
 
-    def _forget(self, worker: _Worker, status: int) -> None:
+    def _forget(self, worker: _GuardedWorker, status: int) -> None:
         """Kill what an ended worker has left, report its exit code, and close its lifeline."""
         del self._workers[worker.pid]
         end_orphans(self._workers)

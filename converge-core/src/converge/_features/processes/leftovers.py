@@ -1,8 +1,8 @@
-"""What a call can leave behind in its worker: changed process state, child processes, and memory.
+"""What a call can leave behind in its worker process: changed process state, child processes, and memory.
 
-A *worker* is a process that runs one call after another. Its state is restored after each call. It is replaced if a
-call has left a process running, or too much memory in use. The *helpers* of `multiprocessing` may stay: the processes
-of its pools and managers, its resource tracker and its fork server.
+The state of the process is restored after each call. The process is replaced if a call has left another process
+running, or too much memory in use. The *helpers* of `multiprocessing` may stay: the processes of its pools and
+managers, its resource tracker and its fork server.
 """
 
 from __future__ import annotations

@@ -34,12 +34,12 @@ def describe_loggers() -> dict[str, tuple[int, list[str]]]:
     described = {}
     for logger in _loggers():
         if logger.level or logger.handlers or logger is logging.root:
-            kinds = [_kind(handler) for handler in logger.handlers]
+            kinds = [_handler_fingerprint(handler) for handler in logger.handlers]
             described[logger.name] = (logger.level, kinds)
     return described
 
 
-def _kind(handler: logging.Handler) -> str:
+def _handler_fingerprint(handler: logging.Handler) -> str:
     """Return the class and the file of a handler, by which its twin in the other process is recognised."""
     return f"{type(handler).__name__} {getattr(handler, 'baseFilename', '')!a}"
 
@@ -65,7 +65,7 @@ class LogSender(logging.Handler):
             logger = logging.getLogger(name)
             if logger.level != level:
                 logger.setLevel(level)
-            logger.handlers = [handler for handler in logger.handlers if _kind(handler) not in kinds]
+            logger.handlers = [handler for handler in logger.handlers if _handler_fingerprint(handler) not in kinds]
             is_handled_apart = kinds and not logger.propagate  # its records never reach the root logger
             if logger is logging.root or is_handled_apart:
                 logger.addHandler(self)

@@ -1,8 +1,7 @@
 """The processes that run tools, as their runtime sees them: a pool of workers.
 
-A *worker* (`worker.py`) is one process, which a *backend* (`backends.py`) starts. It is *reserved* while a caller uses
-it, then *idle* until the next call, and at last *ending*. The calls *behind* are those that a worker was sent together
-with its running call, and has still to answer.
+A backend (`backends.py`) starts each worker process (`worker.py`). The process is reserved while a caller uses it, then
+idle until the next call, and at last ending.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class ToolPool:
             raise ValueError(f"a pool has at least one worker, not {workers}")
         self._size = workers
         self._settings = settings or TaskProcesses()
-        self._slots = asyncio.Semaphore(workers)
+        self._permits = asyncio.Semaphore(workers)
         self._idle: list[ToolWorker] = []  # the latest at the end
         self._reserved: set[ToolWorker] = set()
         self._backend: Backend | None = None
@@ -77,7 +76,7 @@ class ToolPool:
         `TimeoutError` is raised. Raises `ToolFailed` if the tool raises or its process dies, and `TypeError` for
         parameters that are not plain data. A cancelled tool has `CLEANUP_SEC` before it is killed.
         """
-        async with self._slots:
+        async with self._permits:
             return await self.run(
                 limits,
                 lambda worker: worker.call(reference, call, params, max_result_bytes=max_result_bytes, timeout=timeout),
@@ -125,7 +124,7 @@ class ToolPool:
         self._backend = None
 
         for worker in idle:
-            self._end(worker)
+            self._end_in_background(worker)
         ending = list(self._ending)
         ending += [asyncio.create_task(worker.stop()) for worker in reserved]
         if ending:
@@ -157,17 +156,17 @@ class ToolPool:
             worker.idle_since = worker.loop.time()
             self._idle.append(worker)
             if len(self._idle) > self._size:  # possible when workers have different limits
-                self._end(self._idle.pop(0))
+                self._end_in_background(self._idle.pop(0))
             self._sweep_later()
         else:
-            await asyncio.shield(self._end(worker))
+            await asyncio.shield(self._end_in_background(worker))
 
     def abandon(self, worker: ToolWorker) -> None:
         """End a reserved process as if the last of its calls `behind` had been cancelled."""
         worker.running = worker.behind[-1]
         worker.behind.clear()
         self._reserved.discard(worker)
-        self._end(worker)
+        self._end_in_background(worker)
 
     def _start(self, limits: ToolLimits) -> ToolWorker:
         """Start a process with `limits`, and the backend if this is the first. Raises `NotStarted`."""
@@ -192,10 +191,10 @@ class ToolPool:
         self._sweep = None
         limit = asyncio.get_running_loop().time() - IDLE_SEC
         while self._idle and self._idle[0].idle_since <= limit:
-            self._end(self._idle.pop(0))
+            self._end_in_background(self._idle.pop(0))
         self._sweep_later()
 
-    def _end(self, worker: ToolWorker) -> asyncio.Task[None]:
+    def _end_in_background(self, worker: ToolWorker) -> asyncio.Task[None]:
         """End `worker` in the background, in an asyncio task that `close` and `cleanups` can find."""
         task = asyncio.create_task(worker.end())
         self._ending[task] = None if worker.running is None else worker.running.task_id

@@ -1,7 +1,7 @@
-"""A *block* is what an agent has reported as keeping it from work; see `converge.app.report_blocked`. No I/O.
+"""What an agent has reported as keeping it from work; see `converge.app.report_blocked`. No I/O.
 
-A temporary block is "waiting" at first, and "stuck" once it has lasted. Only a stuck agent is a need. An *outage* is
-the block of an agent whose model calls fail.
+A temporary `Block` is "waiting" at first, and "stuck" once it has lasted. Only a stuck agent is a need. An agent whose
+model calls fail has an outage as its block.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ _log = logging.getLogger("converge.runtime.loop")  # the public name that users 
 
 
 class CrashRecord:
-    """The record `deliveries:<agent id>`, for one run of an agent on a transport that redelivers.
+    """The record `deliveries:<agent id>`, for an agent, from its start to its stop, on a transport that redelivers.
 
     It is written before the first message and deleted by the stop, so a start that finds it follows a crash. Only then
     is each delivery counted in it beforehand, for the messages that are old enough to have been the cause. The count is
@@ -39,7 +39,7 @@ class CrashRecord:
         self._started_ms: float | None = None  # only after a crash
 
     async def open(self) -> None:
-        """Read what the last run has left."""
+        """Read what the agent has left before this start."""
         if self._store is None:
             return
         self._is_open = True
@@ -54,7 +54,7 @@ class CrashRecord:
             await self._on_store(self._store.delete, self._key)
 
     def is_suspect(self, message: Message) -> bool:
-        """Return whether `message` may have killed the last run."""
+        """Return whether `message` may have killed the agent before this start."""
         return self._started_ms is not None and (message.timestamp <= self._started_ms or self.count(message) > 0)
 
     def must_record(self, messages: Sequence[Message]) -> bool:

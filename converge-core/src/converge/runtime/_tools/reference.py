@@ -45,22 +45,22 @@ class ToolReference:
         The tool has to be a global of a module (a function with `@tool`, an object), or an object without state whose
         class is a global and needs no arguments.
         """
-        found = _function(tool) or _global(tool) or _stateless(tool)
+        found = _locate_function(tool) or _locate_global(tool) or _locate_stateless_class(tool)
         if found is None:
             raise ToolNotImportable(
                 f"the tool {tool.name!r} cannot be found by another process: make it a global of a module, or of a "
                 "class that is one, takes no arguments and keeps no state; or give it isolation='thread'"
             )
         module, path, is_class = found
-        return cls(*_origin(module), path, is_class)
+        return cls(*_module_origin(module), path, is_class)
 
     @classmethod
     def of_function(cls, function: object) -> ToolReference:
         """Return the reference of a module-level function. Raises `ToolNotImportable` for any other."""
-        found = _function(function)
+        found = _locate_function(function)
         if found is None:
             raise ToolNotImportable(f"{function!r:.80} is not a global of its module, where another process finds it")
-        return cls(*_origin(found[0]), found[1], is_class=False)
+        return cls(*_module_origin(found[0]), found[1], is_class=False)
 
     def resolve(self) -> Tool:
         """Import and return the tool. Raises `ToolNotImportable`, or the import's own error."""
@@ -73,27 +73,27 @@ class ToolReference:
     def load(self) -> object:
         """Import and return the referenced object, or None if it is missing. Import errors propagate."""
         with importing_program():
-            value: object = self._imported()
+            value: object = self._import_module()
         for part in self.path.split("."):
             value = getattr(value, part, None)
         return value
 
-    def _imported(self) -> object:
+    def _import_module(self) -> object:
         if self.origin == "module":
             return importlib.import_module(self.module)
         return _load_main(self.origin == "main_module", self.module)
 
 
-def _function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a Tool with optional attributes
+def _locate_function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a Tool with optional attributes
     """Locate a decorated function by its qualified name."""
     module = getattr(tool, "__module__", None)
     path = getattr(tool, "__qualname__", None)
-    if isinstance(module, str) and isinstance(path, str) and _at(module, path) is tool:
+    if isinstance(module, str) and isinstance(path, str) and _look_up(module, path) is tool:
         return module, path, False
     return None
 
 
-def _global(tool: object) -> tuple[str, str, bool] | None:
+def _locate_global(tool: object) -> tuple[str, str, bool] | None:
     """Locate an object among the globals of its class's module."""
     module = type(tool).__module__
     names = vars(sys.modules.get(module, object())) if module in sys.modules else {}
@@ -103,24 +103,24 @@ def _global(tool: object) -> tuple[str, str, bool] | None:
     return None
 
 
-def _stateless(tool: object) -> tuple[str, str, bool] | None:
+def _locate_stateless_class(tool: object) -> tuple[str, str, bool] | None:
     kind = type(tool)
     state = getattr(tool, "__dict__", {}) or [
         name for base in kind.__mro__ for name in getattr(base, "__slots__", ()) if hasattr(tool, name)
     ]
-    if state or _at(kind.__module__, kind.__qualname__) is not kind:
+    if state or _look_up(kind.__module__, kind.__qualname__) is not kind:
         return None
     return kind.__module__, kind.__qualname__, True
 
 
-def _at(module: str, path: str) -> object:
+def _look_up(module: str, path: str) -> object:
     value: object = sys.modules.get(module)
     for part in path.split("."):
         value = getattr(value, part, None)
     return value
 
 
-def _origin(module: str) -> tuple[Literal["module", "main_module", "main_path"], str]:
+def _module_origin(module: str) -> tuple[Literal["module", "main_module", "main_path"], str]:
     if module not in ("__main__", _MAIN_NAME):
         return "module", module
     main = sys.modules[module]

@@ -1,7 +1,7 @@
 """The short tasks that a worker claims before it has a slot for them. No I/O; times are given.
 
 The worker wants as many tasks ahead as it has ended short jobs in its last `AHEAD_SEC` of work. A task that has waited
-too long for a slot is *overdue*, and is released.
+too long for a slot is released as overdue.
 
 Without these tasks, a worker with two slots pays for a commit every two tasks: see the plain functions in
 docs/reference/capacity.md.

@@ -24,7 +24,7 @@ async def warn_of_queue(parts: SourceParts, slots: Slots) -> None:
         while True:
             await asyncio.sleep(_LOOK_SEC)
             is_full = not slots.room and not parts.agent.context.is_draining
-            waiting = await parts.on_store(_waiting, parts, slots.sessions()) if is_full else set()
+            waiting = await parts.on_store(_startable_chat_ids, parts, slots.sessions()) if is_full else set()
             if not waiting:
                 return
             if waiting & seen:
@@ -42,8 +42,8 @@ async def warn_of_queue(parts: SourceParts, slots: Slots) -> None:
             seen = waiting
 
 
-def _waiting(parts: SourceParts, running_sessions: list[object]) -> set[str]:
-    """Return some chats that a free slot would start. The next turn of a running session has to wait anyway."""
+def _startable_chat_ids(parts: SourceParts, running_sessions: list[object]) -> set[str]:
+    """Return the ids of some chats that a free slot would start. A running session's next turn waits anyway."""
     assert parts.tasks is not None  # a worker that is offered tasks has them
     agent = parts.agent
     pools = None if parts.pools is None else parts.pools.get_pools_for_agent(agent.id)

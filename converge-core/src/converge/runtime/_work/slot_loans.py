@@ -1,8 +1,6 @@
 """The slots of jobs that await other tasks, and the tasks that may borrow them. No I/O.
 
-If every job of a worker awaited a subtask for the same worker, no slot would be left for those subtasks. So a waiting
-job *lends* its slot, and an awaited task *borrows* it. A task is *limited* if its capability has limits, such as a
-rate. `slots.py` defines slots and jobs.
+A task is *limited* if its capability has limits, such as a rate.
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ class TaskView:
         if self._page_at and now >= self._page_at:
             self._page_at = 0.0
             self._passed_while_busy = True
-            self._pass(pending)
+            self._advance_page(pending)
         tasks = [*held, *shown]
         while self._trials:
             task_ids = self._trials.pop(0)
@@ -192,11 +192,11 @@ class TaskView:
             if (self._place or self._is_full) and not self._page_at:
                 self._page_at = self._clock() + _BUSY_PAGE_SEC
             return
-        self._pass(tasks)
+        self._advance_page(tasks)
         if self._known is not None:
             self._known = () if self._place else self._signature(tasks)
 
-    def _pass(self, tasks: Iterable[Task]) -> None:
+    def _advance_page(self, tasks: Iterable[Task]) -> None:
         """Advance to the page after `tasks`, if there is one."""
         if self._place:
             self.passed = self._place
