@@ -1,8 +1,8 @@
 """`[alerts]`: telling people of each need, and of its end.
 
 - `receivers` are the webhook of the table and the functions of `App.on_need`.
-- `service` runs in each worker process, and `lease` chooses the one that acts.
-- `state` decides which notices a receiver is owed, and `sender` stores and sends them.
+- `service` runs in each worker process, and `leader_lease` chooses the one that acts.
+- `delivery_state` decides which notices a receiver is owed, and `sender` stores and sends them.
 - `needs` has the needs that follow from the table, and `trial_notice` is `converge alerts test`.
 
 A notice is no task: it has to arrive when the queue is paused or stuck. Hooks: records, a service, needs.

@@ -1,4 +1,4 @@
-"""Choosing the one process that does a job of `[alerts]`. It keeps its turn for as long as it renews it."""
+"""Choosing the one process that does a job of `[alerts]`. It keeps its lease for as long as it renews it."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from converge.core.errors import VersionConflict
 if TYPE_CHECKING:
     from converge.core.store import VersionedStore
 
-TURN: Final = "alert-turn:"
-_INTERVALS: Final = 3  # that a turn outlasts its last renewal
+LEASE_PREFIX: Final = "alert-turn:"
+_INTERVALS: Final = 3  # that a lease outlasts its last renewal
 
 
 @dataclass(frozen=True, kw_only=True)
 class LeaseRecord:
-    """Who has the turn `until` which Unix time, and what views need to know of its job."""
+    """Who has the lease `until` which Unix time, and what views need to know of its job."""
 
     holder: str = ""
     until: float = 0.0
@@ -28,7 +28,7 @@ class LeaseRecord:
 
     @classmethod
     def of(cls, stored: object) -> LeaseRecord:
-        """Parse a record. One that is missing or damaged is a free turn."""
+        """Parse a record. One that is missing or damaged is a free lease."""
         import msgspec  # a store without alerts does without it
 
         try:
@@ -42,12 +42,12 @@ class LeaderLease:
 
     def __init__(self, store: VersionedStore, name: str, interval_sec: float) -> None:
         self._store = store
-        self._key = TURN + name
+        self._key = LEASE_PREFIX + name
         self._seconds = _INTERVALS * interval_sec
         self._holder = uuid4().hex
 
     def take(self, *, money_per_hour: float | None = None, failing: str | None = None) -> bool:
-        """Take or renew the turn, and return False if another process has it."""
+        """Take or renew the lease, and return False if another process has it."""
         stored, version = self._store.get_versioned(self._key) or (None, 0)
         record = LeaseRecord.of(stored)
         now = time.time() - self._store.clock_error()

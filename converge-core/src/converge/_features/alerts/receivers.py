@@ -65,17 +65,17 @@ def receivers_of(config: Config, options: Options) -> list[Receiver]:
         receivers.append(Receiver("the webhook", digest(options.webhook.reveal()), partial(_post, options.webhook)))
     for program in config.changes_seen if isinstance(config, ProgramConfig) else ():
         for name, function in program._on_need.items():
-            deliver = partial(_call, function, program._hooks)
+            deliver = partial(_call_receiver, function, program._hooks)
             receivers.append(Receiver(f"the function {name}", digest(program._module, name), deliver))
     return receivers
 
 
 async def request(url: Secret, body: bytes | None = None) -> None:
     """POST `body`, or else GET. Raises `ConnectionError`, which does not quote the URL."""
-    await call_in_thread("converge-alerts", _request, url, body)
+    await call_in_thread("converge-alerts", _send_request, url, body)
 
 
-async def _call(function: Callee, hooks: TaskHooks, notice: Need) -> None:
+async def _call_receiver(function: Callee, hooks: TaskHooks, notice: Need) -> None:
     if hooks.due():
         await call_in_thread("converge-alerts", hooks.start)
     if function.is_async:
@@ -104,11 +104,11 @@ async def _post(url: Secret, notice: Need) -> None:
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
     """After a redirect, urllib would drop the notice, and report success."""
 
-    def redirect_request(self, *_request: object, **_named: object) -> None:
+    def redirect_request(self, *_send_request: object, **_named: object) -> None:
         return None
 
 
-def _request(url: Secret, body: bytes | None) -> None:
+def _send_request(url: Secret, body: bytes | None) -> None:
     headers = {"Content-Type": "application/json", "User-Agent": "converge"}
     prepared = urllib.request.Request(url.reveal(), body, headers)  # noqa: S310  # `Options` has checked its scheme
     try:

@@ -33,14 +33,14 @@ _THREAD: Final = "converge-alerts"
 _log = logging.getLogger("converge.alerts")
 
 
-class _Stored(NamedTuple):
+class _StoredState(NamedTuple):
     key: str
     state: DeliveryState
     version: int
 
 
 class Sender:
-    """Looks for needs on behalf of `receiver`, while this process has that turn. Use it on the event loop."""
+    """Looks for needs on behalf of `receiver`, while this process has that lease. Use it on the event loop."""
 
     def __init__(self, store: VersionedStore, receiver: Receiver, options: Options) -> None:
         self._store = store
@@ -54,7 +54,7 @@ class Sender:
 
     async def look(self) -> None:
         """Compare the needs with what was told, and send some of the notices that are owed. Store errors propagate."""
-        if not await self._renew_turn():
+        if not await self._renew_lease():
             return
         try:
             owed = await call_in_thread(_THREAD, self._store_notices)
@@ -64,13 +64,13 @@ class Sender:
         except VersionConflict:
             _log.info("another process has taken over the alerts for %s", self._receiver.name)
 
-    async def _renew_turn(self) -> bool:
+    async def _renew_lease(self) -> bool:
         failing = self._receiver.name if self._failures else None
         return await call_in_thread(_THREAD, lambda: self._lease.take(failing=failing))
 
     # -- deciding
 
-    def _store_notices(self) -> list[_Stored]:
+    def _store_notices(self) -> list[_StoredState]:
         """Update the records, and return those with unsent notices in the order in which to send them."""
         records = self._read_records()  # first: if another process has newer needs, each write is then a conflict
         self._view.refresh()
@@ -79,7 +79,7 @@ class Sender:
         needs = {key: need for key, need in needs.items() if need.kind != UNSENT}
         owed = []
         for key in dict.fromkeys([*needs, *records]):
-            stored = records.get(key) or _Stored(key, DeliveryState(), 0)
+            stored = records.get(key) or _StoredState(key, DeliveryState(), 0)
             state = stored.state.after_look(needs.get(key), now, self._options.settle_sec)
             is_stale = state.seen_at is None and now > state.decided_at + _GIVE_UP_SEC
             if is_stale and state.unsent:
@@ -95,43 +95,43 @@ class Sender:
     def _as_notice(self, need: Need) -> Need:
         return replace(need, link=self._options.url_of(need.link), task_ids=need.task_ids[:_MAX_TASK_IDS])
 
-    def _read_records(self) -> dict[str, _Stored]:
+    def _read_records(self) -> dict[str, _StoredState]:
         records = {}
         for key, value, version in read_some(self._store, self._store.list(self._prefix)):
             try:
-                records[key] = _Stored(key, DeliveryState.of(value), version)
+                records[key] = _StoredState(key, DeliveryState.of(value), version)
             except ValueError as error:
                 _log.warning("deleting the damaged record %s, so its notice may repeat: %s", key, error)
                 self._store.delete(key)
         return records
 
-    def _save(self, stored: _Stored, state: DeliveryState) -> _Stored:
+    def _save(self, stored: _StoredState, state: DeliveryState) -> _StoredState:
         version = stored.version
         if state.is_over:
             self._store.delete_unchanged({stored.key: version})
         elif state != stored.state:
             version = self._store.compare_and_set(stored.key, state.to_plain(), version)
-        return _Stored(stored.key, state, version)
+        return _StoredState(stored.key, state, version)
 
     # -- sending
 
-    async def _send_some(self, owed: list[_Stored]) -> None:
+    async def _send_some(self, owed: list[_StoredState]) -> None:
         failures = 0
         for stored in owed[:_NOTICES_PER_LOOK]:
             must_pause = failures == _FAILURES_PER_LOOK or time.monotonic() < self._quiet_until
-            if must_pause or not await self._renew_turn():
+            if must_pause or not await self._renew_lease():
                 return
             has_arrived = await self._send(stored.state.unsent[0])
             failures += not has_arrived
             await call_in_thread(_THREAD, self._save, stored, stored.state.after_sending(has_arrived=has_arrived))
 
     async def _send(self, notice: Need) -> bool:
-        """Return whether a notice has arrived. A slow receiver must not cost the turn, or it would get it twice."""
+        """Return whether a notice has arrived. A slow receiver must not cost the lease, or it would get it twice."""
         sending = asyncio.create_task(self._receiver.send(_with_so_far(notice)))
         try:
             await asyncio.wait([sending], timeout=self._options.interval_sec)
             while not sending.done():
-                await self._renew_turn()
+                await self._renew_lease()
                 await asyncio.wait([sending], timeout=self._options.interval_sec)
         finally:
             sending.cancel()
@@ -152,7 +152,7 @@ def _with_so_far(notice: Need) -> Need:
     return replace(notice, text=notice.text.replace(" failed: ", " failed so far: ", 1))
 
 
-def _urgency(stored: _Stored) -> tuple[int, bool, float]:
-    """Neither a notice that always fails nor a flood of approvals holds up the others."""
+def _urgency(stored: _StoredState) -> tuple[int, bool, float]:
+    """Return the sort key for sending, so that a failing notice or a flood of approvals holds up no other."""
     state = stored.state
     return state.failures, state.unsent[0].kind == "approval", state.decided_at

@@ -1,4 +1,4 @@
-"""The jobs of `[alerts]` in one process. Each has a turn of its own, since programs on one store may differ in them."""
+"""The jobs of `[alerts]` in one process. Each has its own lease, as programs on one store may differ in them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def serve(run: RunContext, options: Options) -> AsyncIterator[None]:
 
 
 async def _beat(lease: LeaderLease, url: Secret) -> None:
-    """Taking the turn is a write, so the heartbeat also stops when the store is down."""
+    """Taking the lease is a write, so the heartbeat also stops when the store is down."""
     if not await call_in_thread("converge-alerts", lease.take):
         return
     try:
