@@ -21,7 +21,7 @@ def describe_call(name: str, arguments: Plain, hidden: HiddenValues) -> str:
     if not isinstance(arguments, dict):
         return name
     shown = hidden.redact_inputs(plain_inputs(arguments))
-    listed = ", ".join(f"{parameter}={_shortened(value)}" for parameter, value in shown.items())
+    listed = ", ".join(f"{parameter}={_short_repr(value)}" for parameter, value in shown.items())
     return f"{name}({listed})"
 
 
@@ -32,6 +32,6 @@ def describe_subtask(task: Task, hidden: HiddenValues) -> str:
     return describe_call(name, request | task.inputs, hidden)
 
 
-def _shortened(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= _MAX_VALUE_CHARS else f"{text[: _MAX_VALUE_CHARS - 1]}…"

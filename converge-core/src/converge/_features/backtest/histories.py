@@ -71,7 +71,7 @@ class Histories:
                     raise Skipped("retries have changed the order of the earlier turns of its chat")
                 missing.append(journal)
                 journal = await asyncio.to_thread(self._saver_before, journal)
-            history = _EMPTY if journal is None else self._cached(journal)
+            history = _EMPTY if journal is None else self._read_from_cache(journal)
             while missing:
                 turn = await asyncio.to_thread(self._read_turn, missing[-1])
                 history = await self._rebuild(turn)
@@ -82,7 +82,7 @@ class Histories:
             raise
         return history
 
-    def _cached(self, journal: str) -> History:
+    def _read_from_cache(self, journal: str) -> History:
         self._cache.move_to_end(journal)
         history = self._cache[journal]
         if isinstance(history, str):

@@ -249,7 +249,7 @@ def _has_ended_by_itself(record: TaskRecord) -> bool:
     return bool(record.error_types) and not was_out_of_time  # only an error of its code has types
 
 
-class _Changes(JournalLog):
+class _JournalChanges(JournalLog):
     """Collects the changes in a journal in their order, without those of cleanups."""
 
     def __init__(self, store: Store, journal: str) -> None:
@@ -271,7 +271,7 @@ class _Changes(JournalLog):
 
 def _last_try(store: Store, journal: str, *, has_failed: bool) -> JournalLog:
     """Return a journal as it was when the body ended. After a failure, the stored one is prepared for a retry."""
-    log = _Changes(store, journal)
+    log = _JournalChanges(store, journal)
     log.read()
     if log.restarted:
         raise Skipped("it has restarted, which drops its journal")

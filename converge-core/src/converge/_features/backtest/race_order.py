@@ -44,20 +44,20 @@ class RaceOrder:
         replay.body.timers.on_timeout = lambda _timer: None  # a timeout that is due waits for `_fire`
         self._job = asyncio.create_task(self._serve(), context=Context())
 
-    async def wait_for_turn(self, call: PastCall | None, subtask: asyncio.Future[object] | None = None) -> None:
+    async def wait_until_next(self, call: PastCall | None, subtask: asyncio.Future[object] | None = None) -> None:
         """Return when the body may see the outcome of a call."""
         replay = self._replay
         has_rivals = replay.may_race or bool(replay.body.timers.pending)
         can_end = call is None or call.outcome is not None or call.kind == "sleep"
         if can_end and subtask is None and not has_rivals:
             return
-        turn = asyncio.get_running_loop().create_future()
-        self._waiters[turn] = _Waiter(call, subtask)
+        future = asyncio.get_running_loop().create_future()
+        self._waiters[future] = _Waiter(call, subtask)
         self._changed.set()
         try:
-            await replay.suspend(turn)
+            await replay.suspend(future)
         finally:
-            self._waiters.pop(turn, None)
+            self._waiters.pop(future, None)
 
     async def _serve(self) -> None:
         replay = self._replay
@@ -92,24 +92,26 @@ class RaceOrder:
         """End one wait or fire one timer, and return whether there was any."""
         if self._replay.is_closing or self._replay.main.done():
             return False
-        waiters = {turn: waiter for turn, waiter in self._waiters.items() if not turn.done()}
-        ended = {turn: waiter.call for turn, waiter in waiters.items() if waiter.call and waiter.call.outcome}
-        turn = min(ended, key=lambda turn: (ended[turn].seen, ended[turn].ended_at), default=None)
-        if self._fire_past_timer(before=[math.inf] if turn is None else ended[turn].seen):
+        waiters = {future: waiter for future, waiter in self._waiters.items() if not future.done()}
+        ended = {future: waiter.call for future, waiter in waiters.items() if waiter.call and waiter.call.outcome}
+        future = min(ended, key=lambda future: (ended[future].seen, ended[future].ended_at), default=None)
+        if self._fire_past_timer(before=[math.inf] if future is None else ended[future].seen):
             return True
-        if turn is not None:
-            if (subtask := waiters[turn].subtask) is not None:
+        if future is not None:
+            if (subtask := waiters[future].subtask) is not None:
                 await asyncio.wait([subtask])
-            _finish(turn)
+            _wake(future)
             return True
 
-        new_sleeps = [turn for turn, waiter in waiters.items() if waiter.call is None]
+        new_sleeps = [future for future, waiter in waiters.items() if waiter.call is None]
         if new_sleeps:
-            _finish(new_sleeps[0])
+            _wake(new_sleeps[0])
             return True
         if self._fire_next_timer(is_resting=is_resting):
             return True
-        return is_resting and self._end_unended({turn: waiter.call for turn, waiter in waiters.items() if waiter.call})
+        return is_resting and self._end_unended(
+            {future: waiter.call for future, waiter in waiters.items() if waiter.call}
+        )
 
     def _fire_past_timer(self, before: list[float]) -> bool:
         """Fire the timer that had fired next, if that was `before` a place in the past."""
@@ -142,9 +144,9 @@ class RaceOrder:
 
     def _end_unended(self, calls: dict[asyncio.Future[None], PastCall]) -> bool:
         """End a sleep that had never ended. If the body waits only for other such calls, report one."""
-        for turn, call in calls.items():
+        for future, call in calls.items():
             if call.kind == "sleep":
-                _finish(turn)
+                _wake(future)
                 return True
         if calls:
             self._on_stuck(next(iter(calls.values())))
@@ -154,6 +156,6 @@ class RaceOrder:
         self._replay.loop_events.fire(timer)
 
 
-def _finish(turn: asyncio.Future[None]) -> None:
-    if not turn.done():
-        turn.set_result(None)
+def _wake(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

@@ -1,4 +1,4 @@
-"""One new run of a finished task. It is the `Interceptor` of that run, and so decides which calls really take place.
+"""The rerun of a finished task. It is the `Interceptor` of the new task, and so decides which calls really take place.
 
 A call is performed only in `_perform_live`, as a model call, or as the bookkeeping of one of Converge's own agents.
 """
@@ -124,7 +124,7 @@ class Rerun:
             ended = past.task
         elif ended.error is not None:
             ended.error = ended.error.replace(copy.id, past.task.id)
-        self._conclude(past, ended)
+        self._add_final_findings(past, ended)
         return ended
 
     def intercept(self, replay: Replay) -> Rerun:
@@ -205,7 +205,7 @@ class Rerun:
         if call.kind == "task":
             return await self._answer_subtask(call)
         if purpose == "permit" and not self._is_live(call):
-            self._skip(f"the tool {call.name} runs outside of any step; {_advice(call.name)}")
+            self._skip(f"the tool {call.name} runs outside of any step; {_live_option_advice(call.name)}")
         if self._is_live(call) and self.trial.mode is Mode.COMPARE:
             return await self._perform_live(call, perform)
         if (match := self._match(call)) is not None:
@@ -218,7 +218,7 @@ class Rerun:
         self._shared.totals.seen_names.update(tools.functions, tools.hosted)
         for name in tools.hosted if self.trial.mode is Mode.COMPARE else ():
             if name not in self._live:
-                self._skip(f"its model has the tool {name}, which the vendor runs; {_advice(name)}")
+                self._skip(f"its model has the tool {name}, which the vendor runs; {_live_option_advice(name)}")
         self._models.reuse_reply(call, request_digest)
         if tools.hosted and self._grant_ending is not None:
             self._skip(f"its model is not asked, as the vendor could run {min(tools.hosted)}: {self._grant_ending}")
@@ -242,7 +242,7 @@ class Rerun:
             assert match is not None  # or `take_subtask` has stopped the trial
             return await self._recorded_outcome(call, match)
         if self._race is not None and match is not None:
-            await self._race.wait_for_turn(match, subtask)
+            await self._race.wait_until_next(match, subtask)
             self._matcher.note_end(match)
         if not subtask.done():
             with self._replay.working():
@@ -252,7 +252,7 @@ class Rerun:
 
     async def _recorded_outcome(self, call: Call, match: PastCall) -> Entry:
         if self._race is not None:
-            await self._race.wait_for_turn(match)
+            await self._race.wait_until_next(match)
             self._matcher.note_end(match)
         if match.outcome is None and call.kind != "sleep":
             self._skip(f"its call of {match.text} had not ended")
@@ -264,11 +264,11 @@ class Rerun:
         mode = self.trial.mode
         if call.kind == "sleep":
             if self._race is not None:
-                await self._race.wait_for_turn(None)
+                await self._race.wait_until_next(None)
             return {**_SLEPT}
         if request.purpose == "hook":
             if not self._is_live(call):
-                self._skip(f"{call.name} has no recorded answer for it; {_advice(call.name)}")
+                self._skip(f"{call.name} has no recorded answer for it; {_live_option_advice(call.name)}")
             return await self._perform_live(call, perform)
         if call.kind == "approval" and mode is not Mode.COMPARE:  # the call behind it still needs its own outcome
             return {"result": "backtest"}
@@ -394,7 +394,7 @@ class Rerun:
                 if call.purpose == "effect" and call.kind != "sleep" and not is_harmless:
                     yield call
 
-    def _conclude(self, past: PastTask, ended: Task) -> None:
+    def _add_final_findings(self, past: PastTask, ended: Task) -> None:
         """Add what only the end of a rerun shows."""
         trial = self.trial
         if self.attempts and uses_other_tasks(self._replay.writer.log):
@@ -428,5 +428,5 @@ class Rerun:
             raise asyncio.CancelledError
 
 
-def _advice(name: str) -> str:
+def _live_option_advice(name: str) -> str:
     return f"if that does no harm, add --live {name}"

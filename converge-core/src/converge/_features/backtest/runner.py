@@ -92,7 +92,7 @@ class Backtest:
         self._reader = PastReader(TaskManager(real), workers.rerun_names, hidden_names)
         self._shared = Shared(
             scratch=scratch,
-            histories=Histories(self._reader, self._rebuild),
+            histories=Histories(self._reader, self._rebuild_history),
             totals=self.totals,
             request_limit=asyncio.Semaphore(_AT_ONCE),
             live=live,
@@ -118,7 +118,7 @@ class Backtest:
         async def work() -> None:
             for group in groups:
                 for task in group:
-                    report(await self._try(task))
+                    report(await self._run_trial(task))
 
         workers = [asyncio.create_task(work()) for _ in range(_AT_ONCE)]
         try:
@@ -128,7 +128,7 @@ class Backtest:
                 worker.cancel()
             await asyncio.wait(workers)
 
-    async def _try(self, chosen: Chosen) -> Verdict:
+    async def _run_trial(self, chosen: Chosen) -> Verdict:
         try:
             past = await self._read(chosen)
         except Skipped as problem:
@@ -171,7 +171,7 @@ class Backtest:
             if (user := user_of(past.task.constraints.get(GRANTS))) is not None:
                 self._shared.scratch.tasks._grants.forget_totals(user)  # the trials of days would add up within seconds
 
-    async def _rebuild(self, turn: PastTask) -> History:
+    async def _rebuild_history(self, turn: PastTask) -> History:
         """Replay an earlier turn of a chat, and return the history that it has saved."""
         if not self._workers.rerun_names.issuperset(turn.task.required_capabilities):
             raise Skipped("this program lacks the agent of an earlier turn of its chat")

@@ -40,7 +40,7 @@ def by_ids(view: StoreView, starts: Sequence[str]) -> list[Chosen]:
         if len({first_id(task.id) for task in found}) > 1:
             raise ConfigError(start, "several tasks have an id that starts like this; give more of it")
         task = view.latest_retry(found[0].id) or found[0]
-        chosen[task.id] = _chosen(task)
+        chosen[task.id] = _to_chosen(task)
     return sorted(chosen.values())
 
 
@@ -63,7 +63,7 @@ def latest(view: StoreView, selector: Selector, names: Collection[str], limit: i
     chosen: set[Chosen] = set()
     for task in heapq.merge(*searches, key=lambda task: task.changed_at, reverse=True):
         if "cleans_up" not in task._record.constraints and not is_tried_with_parent(task):
-            chosen.add(_chosen(task))
+            chosen.add(_to_chosen(task))
         if len(chosen) == limit:
             break
     return sorted(chosen)
@@ -77,6 +77,6 @@ def by_session(tasks: list[Chosen]) -> list[list[Chosen]]:
     return [*groups.values()]
 
 
-def _chosen(task: TaskSummary) -> Chosen:
+def _to_chosen(task: TaskSummary) -> Chosen:
     name = ",".join(task._record.required_capabilities)
     return Chosen(task.changed_at, task.id, name, task.session)

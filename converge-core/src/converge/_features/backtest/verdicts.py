@@ -55,14 +55,14 @@ class Evaluator:
         arguments = question, before.result, after.result
         try:
             with calling(ToolCall("evaluator", "", os.urandom(16).hex(), budgets=self._budgets)):
-                objection = await self._call(arguments)
+                objection = await self._call_function(arguments)
         except Exception as error:  # noqa: BLE001  # it is the user's code
             return "skipped", [f"the evaluator has failed: {type(error).__name__}: {error}"]
         if isinstance(objection, bool):  # True could mean either
             return "skipped", [f"the evaluator has returned {objection}; return None to accept, or an objection"]
         return ("accepted", []) if objection is None else ("answer", [str(objection)])
 
-    async def _call(self, arguments: tuple[object, ...]) -> object:
+    async def _call_function(self, arguments: tuple[object, ...]) -> object:
         if inspect.iscoroutinefunction(self._function):
             return await self._function(*arguments)
         result = await asyncio.to_thread(self._function, *arguments)  # it may block until an agent has answered
@@ -70,7 +70,7 @@ class Evaluator:
 
 
 async def verdict_on(trial: Trial, before: Task, after: Task | None, evaluator: Evaluator | None) -> Verdict:
-    """Judge a trial that has ended. `after` is the new run of the task, unless the trial was stopped."""
+    """Judge a trial that has ended. `after` is the rerun of the task, unless the trial was stopped."""
     if trial.problem is not None and not trial.differences:
         return skipped(before, trial.problem, trial.hidden)
     notes = [*trial.remarks, *trial.differences]

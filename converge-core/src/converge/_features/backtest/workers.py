@@ -32,9 +32,7 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
 
 _HOOKS: Final = ("instructions", "check_question", "check_answer", "summarize")
-_CONCURRENCY: Final = (
-    10_000  # a rerun keeps its entry key while it waits for a subtask; requests have a limit of their own
-)
+_CONCURRENCY: Final = 10_000  # a rerun keeps its slot while it waits for a subtask; requests have a limit of their own
 
 
 class Workers:
