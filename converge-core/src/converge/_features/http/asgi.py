@@ -156,7 +156,7 @@ class AsgiGuard:
         try:
             if refusal := await self._read(receive, client, body):
                 return refusal
-            await self._app(scope, _replay(body, receive), send)
+            await self._app(scope, _receive_with_body(body, receive), send)
             return None
         finally:
             if is_get and connection in streams:
@@ -242,7 +242,7 @@ def _too_many(what: str) -> Response:
     return Response(f"this client has {what} in progress; try again later", 429, headers=(("Retry-After", "1"),))
 
 
-def _replay(body: bytearray, receive: _Receive) -> _Receive:
+def _receive_with_body(body: bytearray, receive: _Receive) -> _Receive:
     """Return `receive` as it was before `body` was read from it."""
     unread = [{"type": "http.request", "body": bytes(body)}]
 

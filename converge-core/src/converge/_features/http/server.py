@@ -51,7 +51,7 @@ class Response(NamedTuple):
     headers: tuple[tuple[str, str], ...] = ()
 
 
-class Request(NamedTuple):
+class HttpRequest(NamedTuple):
     """A request. `segments` are the decoded parts of the path after the handler's prefix; header names are lower case.
 
     The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
@@ -71,7 +71,7 @@ class Request(NamedTuple):
     repeated: frozenset[str] = frozenset()
 
 
-Handler: TypeAlias = "Callable[[Request], Awaitable[Response | None]]"
+Handler: TypeAlias = "Callable[[HttpRequest], Awaitable[Response | None]]"
 """Answers any method below a prefix; None ends a stream. It has to limit its requests in number and in time."""
 
 Route: TypeAlias = "Callable[[], Awaitable[Response]]"
@@ -157,7 +157,7 @@ class HttpServer:
         self._requests = Timeouts(MAX_CONNECTIONS)
         self._responses = Timeouts(MAX_CONNECTIONS)
         self._closing = Timeouts(MAX_CONNECTIONS)  # apart, so that idle clients do not displace a long response
-        self._route_slots = asyncio.Semaphore(MAX_CONNECTIONS)
+        self._route_permits = asyncio.Semaphore(MAX_CONNECTIONS)
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -201,7 +201,7 @@ class HttpServer:
         assert task is not None  # a connection is served in a task
         self._connections.add(task)
         try:
-            await self._answer(reader, writer)
+            await self._answer_connection(reader, writer)
         except OSError as error:  # also a timeout, or ENOTCONN when the client has left
             _log.debug("connection lost: %r", error)
         except asyncio.CancelledError:
@@ -210,15 +210,15 @@ class HttpServer:
             self._connections.discard(task)
             writer.transport.abort()  # what was to be sent is sent by now, or never will be
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _answer_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         import h11
 
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
-        response, head = await self._response(connection, reader, writer)
+        response, head = await self._build_response(connection, reader, writer)
         if response is not None:
             body = response.body.encode()
             headers = ("Content-Length", str(len(body))), *response.headers
-            data = _head(response.status, response.content_type, *headers) + (b"" if head else body)
+            data = _response_head(response.status, response.content_type, *headers) + (b"" if head else body)
             del response, body  # a slow client should hold one copy only
             async with self._responses.start(_peer_of(writer)):
                 await send_paced(writer, data, REQUEST_TIMEOUT_SEC)
@@ -227,7 +227,7 @@ class HttpServer:
             writer.write_eof()
             await _wait_closed(reader)  # closing first could lose the response
 
-    async def _response(
+    async def _build_response(
         self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Response | None, bool]:
         """Return the response, and whether to omit its body."""
@@ -235,15 +235,15 @@ class HttpServer:
 
         try:
             async with self._requests.start(_peer_of(writer)), minimum_rate(REQUEST_TIMEOUT_SEC) as count:
-                request = await _request(connection, reader, count)
+                request = await _read_request(connection, reader, count)
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
-            read_body = partial(_body, connection, reader, writer)
+            read_body = partial(_read_body, connection, reader, writer)
             return await self._dispatch(request, reader, writer, read_body), request.method == b"HEAD"
         except TimeoutError:
-            return _error(408), False
+            return _error_response(408), False
         except h11.RemoteProtocolError as error:
-            return _error(error.error_status_hint if error.error_status_hint in (413, 431) else 400), False
+            return _error_response(error.error_status_hint if error.error_status_hint in (413, 431) else 400), False
 
     async def _dispatch(
         self,
@@ -267,17 +267,17 @@ class HttpServer:
                 wait_closed = partial(_wait_closed, reader)
                 start = partial(_start_stream, writer)
                 return await handler(
-                    Request(method, segments, dict(pairs), headers, read_body, wait_closed, start, peer, repeated)
+                    HttpRequest(method, segments, dict(pairs), headers, read_body, wait_closed, start, peer, repeated)
                 )
         route = self._routes.get(path)
         if route is None:
             return Response(f"not found; try {', '.join(sorted(self._routes))}\n", 404)
         if method not in _ALLOWED:
-            return _error(405)._replace(headers=(("Allow", ", ".join(_ALLOWED)),))
-        if self._route_slots.locked():
-            return _error(503)
-        async with self._route_slots:
-            return await _routed(path, route)
+            return _error_response(405)._replace(headers=(("Allow", ", ".join(_ALLOWED)),))
+        if self._route_permits.locked():
+            return _error_response(503)
+        async with self._route_permits:
+            return await _call_route(path, route)
 
 
 def _peer_of(writer: asyncio.StreamWriter) -> str:
@@ -285,7 +285,7 @@ def _peer_of(writer: asyncio.StreamWriter) -> str:
     return "" if address is None else str(address[0])  # None: it has already left
 
 
-def _head(status: int, content_type: str, *headers: tuple[str, str]) -> bytes:
+def _response_head(status: int, content_type: str, *headers: tuple[str, str]) -> bytes:
     headers = ("Content-Type", content_type), *headers, ("Cache-Control", "no-store"), ("Connection", "close")
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers)
     return f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n{lines}\r\n".encode()
@@ -297,7 +297,7 @@ def _start_stream(writer: asyncio.StreamWriter, content_type: str) -> Callable[[
         await writer.drain()
 
     writer.transport.set_write_buffer_limits(0)  # or the end of a stream would be lost on a slow line
-    writer.write(_head(200, content_type, ("X-Accel-Buffering", "no")))  # or nginx holds the parts back
+    writer.write(_response_head(200, content_type, ("X-Accel-Buffering", "no")))  # or nginx holds the parts back
     return send
 
 
@@ -312,7 +312,7 @@ async def _wait_closed(reader: asyncio.StreamReader) -> None:
             pass
 
 
-async def _body(connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
+async def _read_body(connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
     import h11
 
     if connection.they_are_waiting_for_100_continue:
@@ -331,7 +331,7 @@ async def _body(connection: h11.Connection, reader: asyncio.StreamReader, writer
     raise h11.RemoteProtocolError("the body is too large", error_status_hint=413)
 
 
-async def _request(
+async def _read_request(
     connection: h11.Connection, reader: asyncio.StreamReader, count: Callable[[int], None]
 ) -> h11.Request | None:
     import h11
@@ -352,14 +352,14 @@ async def _request(
             return None
 
 
-async def _routed(path: str, route: Route) -> Response:
+async def _call_route(path: str, route: Route) -> Response:
     try:
         async with asyncio.timeout(_ANSWER_TIMEOUT_SEC):
             return await route()
     except Exception:  # noqa: BLE001  # the client gets a 500; the details go to the log
         _log.exception("answering %s failed", path)
-        return _error(500)
+        return _error_response(500)
 
 
-def _error(status: int) -> Response:
+def _error_response(status: int) -> Response:
     return Response(f"{HTTPStatus(status).phrase}\n", status)
