@@ -63,7 +63,7 @@ async def negotiate(
     seconds = seconds_of(timeout, "negotiate: timeout")
     if seconds <= 0:
         raise ValueError(f"negotiate: timeout must be above 0, not {timeout!r}")
-    seated = _seat(parties, kind, limits or {})
+    seated = _make_parties(parties, kind, limits or {})
     table: Table[T] = Table(about, parties=[party.name for party in seated])
     identity: dict[str, Plain] = {"about": about, "parties": [*table.parties]}
 
@@ -81,7 +81,7 @@ async def negotiate(
     return table
 
 
-def _seat(agents: Sequence[Asked], kind: type[T], limits: Mapping[str, Limit[T]]) -> list[Party[T]]:
+def _make_parties(agents: Sequence[Asked], kind: type[T], limits: Mapping[str, Limit[T]]) -> list[Party[T]]:
     names = [name_of(agent) for agent in agents]
     has_repeats = len({*names}) < len(names)
     if has_repeats or len(names) < _MIN_PARTIES:

@@ -156,13 +156,13 @@ class NegotiationSession:
         try:
             copy = bounded(content, MAX_CONTENT_BYTES, "the content")
         except ValueError as error:
-            raise self._refused(agent_id, "proposal", str(error)) from None
+            raise self._refusal_error(agent_id, "proposal", str(error)) from None
         if agent_id == self.proposal.agent_id and same(copy, self.proposal.content):
             return self
         self._check_not_bound(agent_id, "proposal")
         number = self.proposal.number + 1
         if self.max_rounds is not None and number > self.max_rounds:
-            raise self._refused(
+            raise self._refusal_error(
                 agent_id, "proposal", f"the limit of {self.max_rounds} proposals is reached; accept or reject"
             )
         kept = (self.proposals[0], *self.proposals[1:][-(MAX_HISTORY - 2) :])
@@ -175,7 +175,7 @@ class NegotiationSession:
         """
         self._check_answer(agent_id, "acceptance", number)
         if number is None and not self._is_only_one_for(agent_id):
-            raise self._refused(
+            raise self._refusal_error(
                 agent_id,
                 "acceptance",
                 "there were several proposals since its last move; give proposal_number, "
@@ -197,29 +197,29 @@ class NegotiationSession:
     def _check_move(self, agent_id: str, move: str) -> None:
         check_agent(agent_id)
         if agent_id not in self.participants:
-            raise self._refused(agent_id, move, "it is not a participant")
+            raise self._refusal_error(agent_id, move, "it is not a participant")
         if self.state is not NegotiationState.PROPOSED:
-            raise self._refused(agent_id, move, f"the negotiation has ended: {self.state.value}")
+            raise self._refusal_error(agent_id, move, f"the negotiation has ended: {self.state.value}")
 
     def _check_answer(self, agent_id: str, move: str, number: int | None) -> None:
         self._check_move(agent_id, move)
         if number is not None and number != self.proposal.number:
-            raise self._refused(
+            raise self._refusal_error(
                 agent_id, move, f"it is for proposal {number}, but the present one is number {self.proposal.number}"
             )
         if agent_id == self.proposal.agent_id:
-            raise self._refused(agent_id, move, "the present proposal is its own")
+            raise self._refusal_error(agent_id, move, "the present proposal is its own")
 
     def _check_not_bound(self, agent_id: str, move: str) -> None:
         if agent_id in self.accepted_by:
-            raise self._refused(agent_id, move, "it has accepted the present proposal and is bound to it")
+            raise self._refusal_error(agent_id, move, "it has accepted the present proposal and is bound to it")
 
     def _is_only_one_for(self, agent_id: str) -> bool:
         """Return whether the current proposal is the only one that the agent can have meant to accept."""
         own = [proposal.number for proposal in self.proposals if proposal.agent_id == agent_id]
         return self.proposal.number == max(own, default=0) + 1
 
-    def _refused(self, agent_id: str, move: str, reason: str) -> NegotiationRefused:
+    def _refusal_error(self, agent_id: str, move: str, reason: str) -> NegotiationRefused:
         return NegotiationRefused(
             f"the {move} of {agent_id!r} in negotiation {self.id!r} is refused: {reason}", self.id
         )
