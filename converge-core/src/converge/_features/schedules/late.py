@@ -1,7 +1,7 @@
 """The need for a schedule that has missed three of its times, because no worker runs it or a task holds it up.
 
-A store may have a stored schedule for each of many users. So only the *suspects* are read: those that are overdue, and
-those that an open task may hold up.
+A store may have a stored schedule for each of many users. So only those are read that may be late: those that are
+overdue, and those that an open task may hold up.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _GIVEN_UP_SEC: Final = 30 * 86_400.0  # a program that was deleted cannot say th
 _OLDEST_STORED: Final = 50  # that are read
 
 
-class _Session(NamedTuple):
+class _SessionKey(NamedTuple):
     """Sessions of one name are distinct for each function or agent."""
 
     capabilities: tuple[str, ...]
@@ -89,12 +89,12 @@ def _late_in_code(view: StoreView, schedule: CodeSchedule) -> Iterator[Need]:
 def _late_stored(view: StoreView) -> Iterator[Need]:
     """Their names are often those of users, so a need has only the function."""
     old_tasks = _old_open_tasks(view)
-    first_in_session: dict[_Session, str] = {}
+    first_in_session: dict[_SessionKey, str] = {}
     for task in old_tasks:
         if (session := _session_of(task.required_capabilities, task.constraints)) is not None:
             first_in_session.setdefault(session, task.id)
 
-    suspects = _suspects(view, old_tasks)
+    suspects = _possibly_late_schedules(view, old_tasks)
     view.tasks_by_id([record.last_task for record in suspects if record.last_task])  # in one read
     needs = []
     for record in suspects:
@@ -112,7 +112,7 @@ def _old_open_tasks(view: StoreView) -> list[TaskRecord]:
     return sorted(old_tasks, key=attrgetter("submitted_at"))
 
 
-def _suspects(view: StoreView, old_tasks: list[TaskRecord]) -> list[ScheduleRecord]:
+def _possibly_late_schedules(view: StoreView, old_tasks: list[TaskRecord]) -> list[ScheduleRecord]:
     """Return the stored schedules that may be late. `store check` reports the damaged ones."""
     oldest = view._tasks.lanes.read([NEXT_RUNS], _OLDEST_STORED)
     keys = {entry.key for entry in oldest if entry.rank < milliseconds(view.now - _GRACE_SEC)}
@@ -130,12 +130,14 @@ def _suspects(view: StoreView, old_tasks: list[TaskRecord]) -> list[ScheduleReco
     return [record for record in records if isinstance(record, ScheduleRecord) and not record.is_paused]
 
 
-def _holder_of(view: StoreView, record: ScheduleRecord, first_in_session: Mapping[_Session, str]) -> TaskSummary | None:
+def _holder_of(
+    view: StoreView, record: ScheduleRecord, first_in_session: Mapping[_SessionKey, str]
+) -> TaskSummary | None:
     """Return the task that holds up a stored schedule, if any."""
     last = view.task(record.last_task) if record.last_task else None
     if last is not None and holds_up(last._record, record.overlap):
         return last
-    # Each new time joins the first task of the session, or replaces the run that waits behind that task.
+    # Each new time joins the first task of the session, or replaces the task that waits behind the first.
     template = record.template
     session = _session_of(template.required_capabilities, template.constraints)
     if session is None or template.constraints.get(IF_BUSY) not in ("join", "replace"):
@@ -144,9 +146,9 @@ def _holder_of(view: StoreView, record: ScheduleRecord, first_in_session: Mappin
     return None if first_id is None else view.task(first_id)
 
 
-def _session_of(capabilities: list[str], constraints: Mapping[str, object]) -> _Session | None:
+def _session_of(capabilities: list[str], constraints: Mapping[str, object]) -> _SessionKey | None:
     name = constraints.get("session")
-    return _Session(tuple(capabilities), name) if isinstance(name, str) else None
+    return _SessionKey(tuple(capabilities), name) if isinstance(name, str) else None
 
 
 def _need_of_stored(function: str, since: float, holder: TaskSummary | None) -> Need:

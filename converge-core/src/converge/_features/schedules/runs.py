@@ -43,7 +43,7 @@ _RETRY_SEC = 600.0  # of a schedule that this process could not run
 _log = logging.getLogger("converge.app._schedule")
 
 
-class _Run(NamedTuple):
+class _DueTask(NamedTuple):
     """The task for a time, with its schedule as it was read, and as it is after that time."""
 
     found: Found
@@ -124,7 +124,7 @@ class DueSchedules:
         last_tasks = self._read_tasks([found.record.last_task for found in schedules if found.record.last_task])
         endings = endings_of([found.record.grants for found in schedules], self._store)
         writes: list[Write] = []
-        runs: list[_Run] = []
+        due_tasks: list[_DueTask] = []
         skips: list[_Skip] = []
         for found, ending in zip(schedules, endings, strict=True):
             record = found.record
@@ -139,8 +139,8 @@ class DueSchedules:
                 skips.append(_Skip(record, last.id))
                 writes.append(found.write(evolve(record, next_at=following)))
             else:
-                runs.append(_Run(found, evolve(record, next_at=following), record.task_at(latest)))
-        moves, joins = self._submit(runs)
+                due_tasks.append(_DueTask(found, evolve(record, next_at=following), record.task_at(latest)))
+        moves, joins = self._submit(due_tasks)
         writes += moves
         if writes:
             versions = self._store.compare_and_set_many(writes)
@@ -153,24 +153,24 @@ class DueSchedules:
             latest, _ = _times_around(schedule.times, now)
             self._skips.note_skip(schedule.function, schedule.times.local(latest), task_id, now)
 
-    def _submit(self, runs: list[_Run]) -> tuple[list[Write], list[_Skip]]:
+    def _submit(self, due_tasks: list[_DueTask]) -> tuple[list[Write], list[_Skip]]:
         """Submit the tasks. Return the writes that move their schedules on, and the times that have joined a task."""
         # The last look before the commit, for a pause or a deletion that has come meanwhile.
-        current = {*self._store.versions_of([run.schedule.key for run in runs]).values()}
-        runs = [run for run in runs if run.found.version in current]
-        results = submit_runs(self._tasks, [run.task for run in runs])
+        current = {*self._store.versions_of([due.schedule.key for due in due_tasks]).values()}
+        due_tasks = [due for due in due_tasks if due.found.version in current]
+        results = submit_runs(self._tasks, [due.task for due in due_tasks])
         writes = []
         joins = []
-        for run, result in zip(runs, results, strict=True):
-            if result == run.task.id:
-                writes.append(run.found.write(evolve(run.schedule, last_task=run.task.id)))
+        for due, result in zip(due_tasks, results, strict=True):
+            if result == due.task.id:
+                writes.append(due.found.write(evolve(due.schedule, last_task=due.task.id)))
             elif isinstance(result, str):
-                writes.append(run.found.write(run.schedule))
-                joins.append(_Skip(run.schedule, result))
+                writes.append(due.found.write(due.schedule))
+                joins.append(_Skip(due.schedule, result))
             elif not isinstance(result, ValueError | TypeError):  # the store is down, and all are tried again
                 raise result
             else:
-                self._put_off(run.schedule.key, run.found.version, result)
+                self._put_off(due.schedule.key, due.found.version, result)
         return writes, joins
 
     def _read_tasks(self, task_ids: list[str]) -> dict[str, TaskRecord]:
