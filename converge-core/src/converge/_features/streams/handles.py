@@ -33,14 +33,14 @@ _UNCLAIMED_SEC = 5.0
 _CHECK_SEC = 1.0  # how often a reader without news looks whether anybody will run the task
 
 
-async def _nothing() -> None:
+async def _do_nothing() -> None:
     pass
 
 
 class _Done:
     """The result of a call that has had its effect, so that awaiting it is optional."""
 
-    def __init__(self, then: Callable[[], Awaitable[None]] = _nothing) -> None:
+    def __init__(self, then: Callable[[], Awaitable[None]] = _do_nothing) -> None:
         self._then = then
 
     def __await__(self) -> Generator[Any, None, None]:

@@ -24,7 +24,7 @@ _IDLE_CHECK_SEC: Final = 1.0  # a reader that has got items soon comes back, and
 _log = logging.getLogger(__name__)
 
 
-class Listener:
+class WriteListener:
     """Calls `on_write` with `STREAM` or `PREFIX` after a page or a task may have been written. Use it from one loop.
 
     It closes once it has been idle for a second or two. Refer to it weakly: the event loop holds it, and so releases

@@ -2,7 +2,8 @@
 
 An agent that hands its task over stores a `handoff` extra, and the specialist writes only to a stream of its own. A
 reader goes through that stream to its end, and then returns. The order so depends on the stored pages alone, and each
-read gives an item the same position and turn number.
+read gives an item the same position and the same number of its round, which is one reply of a model. Items call that
+number "turn".
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _OF_AN_AGENT: Final = (*_OF_A_REPLY, "tool_call", "tool_result")
 
 
 @dataclass
-class Source:
+class StreamSource:
     """The stream of one task: the one that was asked for, or that of a specialist."""
 
     task_id: str
@@ -32,8 +33,8 @@ class Source:
     """Whether its task had ended at the last read."""
     shows_text: bool = True
     """False if an agent before it checks the answer, and streams the checked text itself."""
-    turn_offset: int = 0
-    handed_in_turn: int = 0
+    round_offset: int = 0
+    handed_in_round: int = 0
     repeats_answer: bool = False
     """Whether its remaining text only repeats its specialist's, for readers of 0.4, which do not merge."""
     unread: deque[tuple[Any, bool]] = field(default_factory=deque)
@@ -44,17 +45,17 @@ class Merger:
     """Numbers the items of a task and of the specialists to which it is handed over."""
 
     def __init__(self, task_id: str, *, shows_all: bool, shows_results: bool) -> None:
-        self.root = Source(task_id)
+        self.root = StreamSource(task_id)
         self.source = self.root
         """The stream whose next page is needed."""
         self.is_plain = not (shows_all or shows_results)
         """Whether the items so far are the stored ones, at their stored positions."""
         self._shows_all = shows_all
         self._shows_results = shows_results
-        self._callers: list[Source] = []
+        self._callers: list[StreamSource] = []
         self._position = 0
-        self._last_turn = 0
-        self._has_text = False  # in the latest turn
+        self._last_round = 0
+        self._has_text = False  # in the latest round
         self._results: dict[str, Plain] = {}  # by the id of the call, until its `tool_result` comes
 
     def add(self, pages: list[Page]) -> Numbered:
@@ -74,7 +75,7 @@ class Merger:
     def leave_specialist(self, *, has_answered: bool) -> Numbered:
         """Go back to the caller of `source`, whose pages have all been added. Return the items that waited."""
         caller = self.source = self._callers.pop()
-        caller.turn_offset = self._last_turn - caller.handed_in_turn
+        caller.round_offset = self._last_round - caller.handed_in_round
         caller.repeats_answer = has_answered and self._has_text
         return self._take_unread()
 
@@ -100,12 +101,12 @@ class Merger:
 
     def _enter_specialist(self, handoff: dict[str, Any]) -> None:
         caller = self.source
-        caller.handed_in_turn = handoff["turn"]
-        self._last_turn = max(self._last_turn, caller.handed_in_turn + caller.turn_offset)
+        caller.handed_in_round = handoff["turn"]
+        self._last_round = max(self._last_round, caller.handed_in_round + caller.round_offset)
         self._has_text = False
         self._callers.append(caller)
         shows_text = caller.shows_text and handoff["shows_text"]
-        self.source = Source(handoff["task"], shows_text=shows_text, turn_offset=self._last_turn)
+        self.source = StreamSource(handoff["task"], shows_text=shows_text, round_offset=self._last_round)
 
     def _take_item(self, item: Any) -> list[Plain]:  # noqa: ANN401  # whatever the task has emitted
         if not self._is_shown(item.get("type") if isinstance(item, dict) else None):
@@ -113,11 +114,11 @@ class Merger:
         match item:
             case {"type": "text"}:
                 self._has_text = True
-            case {"type": "turn", "turn": int(own_turn)}:
-                turn = own_turn + self.source.turn_offset
-                self._last_turn = max(self._last_turn, turn)
+            case {"type": "turn", "turn": int(own_round)}:
+                round_number = own_round + self.source.round_offset
+                self._last_round = max(self._last_round, round_number)
                 self._has_text = False
-                return [item | {"turn": turn}]
+                return [item | {"turn": round_number}]
             case {"type": "tool_result", "id": str(call_id)} if call_id in self._results:
                 return [item | {"result": self._results.pop(call_id)}]
         return [item]

@@ -14,7 +14,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
-from converge._features.streams.listener import Listener
+from converge._features.streams.listener import WriteListener
 from converge.core._batcher import in_halves
 from converge.core._store.notices import NOTIFIED_INTERVAL_SEC
 from converge.core._store.task_layout import PREFIX, STREAM
@@ -59,7 +59,7 @@ class Reader(Protocol):
     def _source_id(self) -> str: ...
 
 
-class _Wait(NamedTuple):
+class _ReaderWait(NamedTuple):
     answer: asyncio.Future[Items | None]
     until: float
     progress: tuple[TaskState, int] | None
@@ -70,12 +70,12 @@ def wake_readers(tasks: TaskManager, task_id: str) -> None:
 
     Without notices, the gain is the first token of `try_chat` in benchmarks/chat_race.py.
     """
-    poll = tasks._in_use.get((Poll, asyncio.get_running_loop()))
-    if isinstance(poll, Poll):
+    poll = tasks._in_use.get((StreamPoller, asyncio.get_running_loop()))
+    if isinstance(poll, StreamPoller):
         poll.note_own_page(task_id)
 
 
-class Poll:
+class StreamPoller:
     """Reads for all who wait on one event loop, and wakes only those who have news."""
 
     def __init__(self, tasks: TaskManager, read_together: Callable[[list[Any]], list[Result]]) -> None:
@@ -85,11 +85,11 @@ class Poll:
         self.call: Callable[..., Awaitable[Any]] = (
             partial(call_in_thread, "converge-stream") if tasks.blocking else call_directly
         )
-        self._waits: dict[Reader, _Wait] = {}
+        self._waits: dict[Reader, _ReaderWait] = {}
         self._due: dict[Reader, float] = {}  # when to read for each of them, without hints
         self._changed = asyncio.Event()  # a reader or a hint has come
         self._job: asyncio.Task[None] | None = None
-        self._listener: Callable[[], Listener | None] = lambda: None  # a weak reference
+        self._listener: Callable[[], WriteListener | None] = lambda: None  # a weak reference
         self._hints = no_hints()
         self._polled_at = -math.inf
         self._hinted_poll_at = -math.inf  # the earliest; a busy store has hints all the time
@@ -97,7 +97,7 @@ class Poll:
     def add(self, reader: Reader, timeout: float) -> asyncio.Future[Items | None]:
         """Return the reader's next items; none after `timeout` seconds, or when its progress has changed."""
         now = self.loop.time()
-        wait = self._waits[reader] = _Wait(self.loop.create_future(), now + timeout, reader.progress)
+        wait = self._waits[reader] = _ReaderWait(self.loop.create_future(), now + timeout, reader.progress)
         self._due[reader] = now + reader._pause_sec
         self._changed.set()
         if timeout > 0:
@@ -129,7 +129,7 @@ class Poll:
             return
         listener = self._listener()
         if listener is None or listener.is_closed:
-            self._listener = weakref.ref(Listener(store, self._note_hint, lambda: bool(self._waits)))
+            self._listener = weakref.ref(WriteListener(store, self._note_hint, lambda: bool(self._waits)))
 
     @property
     def _has_few_readers(self) -> bool:
