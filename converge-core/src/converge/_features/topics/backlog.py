@@ -45,7 +45,7 @@ async def _adopt(context: AgentContext, subscription: Subscription, origin: str)
         }
         await on_store(tasks.submit_many, [subscription.task(event_id, event) for event_id, event in events.items()])
 
-    is_running: dict[str, bool] = await on_store(_replicas, tasks, subscription.name, origin)
+    is_running: dict[str, bool] = await on_store(_replica_liveness, tasks, subscription.name, origin)
     for key in is_running:
         if not is_running[key]:
             await transport.forget(key)
@@ -53,7 +53,7 @@ async def _adopt(context: AgentContext, subscription: Subscription, origin: str)
     return any(is_running.values())
 
 
-def _replicas(tasks: TaskManager, name: str, origin: str) -> dict[str, bool]:
+def _replica_liveness(tasks: TaskManager, name: str, origin: str) -> dict[str, bool]:
     """Return the keys that have run the subscriber, and whether each still does."""
     if (record := Names(tasks.store).find([name]).get(name)) is None:
         return {}

@@ -38,7 +38,7 @@ _log = logging.getLogger("converge.app._topics")
 class Publication:
     """Delivers the event in the unsigned `message`, for `agent`. `read_subscriptions` may block on the store.
 
-    With `is_step`, a run before a crash may have stored the tasks already, and it waits for a transport that is down.
+    With `is_step`, a try before a crash may have stored the tasks already, and it waits for a transport that is down.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Publication:
         if self._tasks:
             await self._send_after_tasks(message)
         else:
-            async with self._limited(asyncio.timeout(None), None):
+            async with self._extend_during_outage(asyncio.timeout(None), None):
                 await self._send(message)
 
     # -- the message
@@ -87,7 +87,7 @@ class Publication:
         except Exception:
             if self._is_step:
                 stored = await self._outlast_outage(self._find_stored)
-                if stored:  # by the run before a crash, so it is too late to refuse the event
+                if stored:  # by the try before a crash, so it is too late to refuse the event
                     return self._message
             raise
         # A traced message names the span of its send, so it is signed again there.
@@ -97,7 +97,7 @@ class Publication:
         """Send the message, and raise nothing but a cancellation."""
         timeout = asyncio.timeout(_SEND_TIMEOUT_SEC)
         try:
-            async with self._limited(timeout, _SEND_TIMEOUT_SEC):
+            async with self._extend_during_outage(timeout, _SEND_TIMEOUT_SEC):
                 await self._send(message)
         except asyncio.CancelledError:
             self._report_unsent("publish was cancelled")
@@ -105,8 +105,10 @@ class Publication:
         except Exception as error:  # noqa: BLE001  # the tasks are stored
             self._report_unsent(f"timed out after {_SEND_TIMEOUT_SEC:g} s" if timeout.expired() else describe(error))
 
-    def _limited(self, limit: asyncio.Timeout, seconds: float | None) -> AbstractAsyncContextManager[object]:
-        """Return `limit`. In a step, an outage is logged as it begins, and does not count."""
+    def _extend_during_outage(
+        self, limit: asyncio.Timeout, seconds: float | None
+    ) -> AbstractAsyncContextManager[object]:
+        """Return the timeout `limit`. In a step, an outage is logged as it begins, and extends the timeout."""
         return limit if self._outage is None else self._outage.extending(limit, seconds)
 
     async def _send(self, message: Message) -> None:
