@@ -66,7 +66,7 @@ async def _read() -> dict[str, str]:
     if call.user is None:
         return {}
     sys.audit("converge.recall", call.task_id)  # a backtest listens, as its store does not have the facts
-    facts: dict[str, str] = await _access("recall", call.user)
+    facts: dict[str, str] = await _access_store("recall", call.user)
     return facts
 
 
@@ -80,7 +80,7 @@ async def _write(about: str, fact: str | None) -> str:
     if attempt_state() != "running":  # a thread that outlives a cancel must not undo `converge forget`
         raise RuntimeError("not stored: the task has ended")
     once_key = call._next_key("remember", [about, fact])
-    await _access("remember", call.user, about.strip().casefold(), fact, once_key)
+    await _access_store("remember", call.user, about.strip().casefold(), fact, once_key)
     return "stored" if fact else "deleted"
 
 
@@ -101,7 +101,7 @@ def _call_in_task() -> ToolCall:
         raise RuntimeError(_NO_TASK) from None
 
 
-async def _access(name: str, *arguments: Plain) -> Any:  # noqa: ANN401  # what that access returns
+async def _access_store(name: str, *arguments: Plain) -> Any:  # noqa: ANN401  # what that access returns
     job = current_job.get()
     if isinstance(job, RemoteJob):  # a task process reaches the store through its runtime
         return await asyncio.to_thread(job.request, name, *arguments)
