@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 __all__ = ["TaskTools", "server_of"]
 
-_MODULES = {"TaskTools": "_task_tools", "server_of": "_serving"}
+_MODULES = {"TaskTools": "_task_tools", "server_of": "_registry_server"}
 
 
 def __getattr__(name: str) -> object:
