@@ -29,7 +29,7 @@ def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: b
     for program in dict.fromkeys(programs):
         known |= program._registered
     if name not in known and may_be_gone:
-        return _elsewhere(name, [], None)
+        return _submit_only_agent(name, [], None)
     if name not in known:
         hint = did_you_mean(name, known) or f" The agents are {', '.join(known)}."
         raise ConfigError(asker.place, f"there is no agent named {name!r}.{hint}")
@@ -38,7 +38,7 @@ def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: b
         return found
     if name not in found.capabilities:
         raise ConfigError(found.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
-    return _elsewhere(name, found.pools, found.options.get("hidden"))
+    return _submit_only_agent(name, found.pools, found.options.get("hidden"))
 
 
 def agent_by_name(name: str, app: App | None = None) -> AppAgent:
@@ -54,7 +54,7 @@ def agent_by_name(name: str, app: App | None = None) -> AppAgent:
     return PluginAgent(Client(refuse) if app is None else app._client, name, name, {})
 
 
-def _elsewhere(name: str, pools: list[str], hidden: object) -> PluginAgent:
+def _submit_only_agent(name: str, pools: list[str], hidden: object) -> PluginAgent:
     """Return an agent only to submit tasks to. Its client names no store, so it uses that of the calling job."""
     agent = PluginAgent(Client(MemoryStore), name, name, {"pools": pools})
     agent._declare({}, hidden)

@@ -1,8 +1,8 @@
 """The replay of a durable task that the calling code belongs to.
 
-A durable task resumes by running its function, the *body*, again from the start. In such a *replay*, each call that
-the task's *journal* has recorded returns its old outcome in place of running. So `submit`, `ask` and the like look here
-whether a body calls them. The protocols keep `converge.app` from importing the feature that does the recording.
+In a replay, each call that the journal has recorded returns its old outcome in place of running. So `submit`, `ask` and
+the like look here whether the body of a workflow calls them. The protocols keep `converge.app` from importing the
+feature that does the recording.
 """
 
 from __future__ import annotations

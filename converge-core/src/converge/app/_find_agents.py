@@ -40,13 +40,13 @@ async def find_agents(client: Client, capability: str | None, topic: str | None)
 
     async def find() -> Plain:
         context = (await client.caller.located_agent()).context
-        return await context.run(_found, context, capability, topic)
+        return await context.run(_read_found_agents, context, capability, topic)
 
     rows: Any = await recorded("find agents", [capability, topic], find)
     return [FoundAgent(**row) for row in rows]
 
 
-def _found(context: AgentContext, capability: str | None, topic: str | None) -> Plain:
+def _read_found_agents(context: AgentContext, capability: str | None, topic: str | None) -> Plain:
     """Return the fields of each `FoundAgent`, as plain data that a journal can record. Blocks on the store."""
     from converge._features.topics.subscriptions import subscriptions_in  # few programs look for agents
     from converge.network.discovery import DiscoveryQuery

@@ -31,21 +31,25 @@ _log = logging.getLogger("converge.app._hiding")
 
 async def begin_hiding(attempt: Attempt) -> None:
     """Keep the hidden inputs of a task, and of the tasks above it, out of what `attempt` logs."""
-    known = _known(attempt.context)
+    known = _known_hidden_inputs(attempt.context)
     hidden_now.set(None)  # a slot runs one job after the other
     # A schedule leaves its name in the `evaluator` of its tasks.
     is_scheduled = attempt.held.evaluator.startswith("schedule ")
-    is_handed_over = is_scheduled or _above(attempt.held) is not None
+    is_handed_over = is_scheduled or _origin_task_id(attempt.held) is not None
     if attempt.agent.id in known.names or is_handed_over:
         task = attempt.task
         # A tool may have set the schedule, in a task that is long gone.
-        inherited = _suspects(task, known) if is_scheduled else await _inherited(attempt.context, task, known)
+        inherited = (
+            _possibly_hidden_values(task, known)
+            if is_scheduled
+            else await _read_inherited_values(attempt.context, task, known)
+        )
         _hide(known, task, known.own_values(task).plus(inherited))
 
 
 def hide_own_inputs(context: AgentContext, task: Task) -> None:
     """Keep the hidden inputs of `task` out of the lines about its decisions. For a task that has no job."""
-    known = _known(context)
+    known = _known_hidden_inputs(context)
     if values := known.own_values(task):
         known.note(task, values, has_job=False)
         filter_own_loggers()
@@ -56,13 +60,13 @@ async def hide_in_failure(attempt: Attempt, error: Exception) -> None:
     context = attempt.context
     if context.tasks is None or isinstance(error, Retry):
         return
-    known = _known(context)
+    known = _known_hidden_inputs(context)
     values = known.of(attempt.task_id)
     if isinstance(error, TaskFailed):  # its reason quotes that of the subtask
         values = values.plus(known.of(error.task_id))
-    is_subtask = _above(attempt.held) is not None
+    is_subtask = _origin_task_id(attempt.held) is not None
     if is_subtask and not values and _is_shared(context):  # the agent above it may be of another app
-        values = await _inherited(context, attempt.task, await _discovered(context))
+        values = await _read_inherited_values(context, attempt.task, await _discover_hidden_inputs(context))
     if values:
         _hide(known, attempt.task, values)
 
@@ -71,10 +75,10 @@ async def hidden_in_question(context: AgentContext | None, question: Message) ->
     """Return the hidden values that the sender of `question` may have put into it."""
     if context is None or context.tasks is None:
         return HiddenValues()
-    known = _known(context)
+    known = _known_hidden_inputs(context)
     names = known.names.get(question.sender, frozenset())
     if not names and _is_shared(context):
-        elsewhere = await _discovered(context)
+        elsewhere = await _discover_hidden_inputs(context)
         names = elsewhere.names.get(question.sender, frozenset())
     values = HiddenValues.among(question.payload, names)
     arguments = repr(question.payload)
@@ -86,12 +90,12 @@ async def hidden_in_question(context: AgentContext | None, question: Message) ->
     return values
 
 
-def _known(context: AgentContext) -> HiddenInputs:
+def _known_hidden_inputs(context: AgentContext) -> HiddenInputs:
     assert context.tasks is not None  # there is a task, or the caller has checked
     return context.tasks._terms.hidden
 
 
-def _above(task: Task | TaskRecord) -> str | None:
+def _origin_task_id(task: Task | TaskRecord) -> str | None:
     """Return the id of the task from which `task` has its arguments: the one that it cleans up, or its parent."""
     if "cleans_up" in task.constraints:
         return str(task.constraints["cleans_up"])
@@ -111,12 +115,12 @@ def _hide(known: HiddenInputs, task: Task, values: HiddenValues) -> None:
         filter_own_loggers()
 
 
-async def _inherited(context: AgentContext, task: Task, known: HiddenInputs) -> HiddenValues:
+async def _read_inherited_values(context: AgentContext, task: Task, known: HiddenInputs) -> HiddenValues:
     """Return the hidden values of the tasks above `task`. Only those that have not begun here are read."""
     assert context.tasks is not None  # there is a task
     values = HiddenValues()
     read: list[str] = []
-    parent_id = _above(task) if known.names else None
+    parent_id = _origin_task_id(task) if known.names else None
     while parent_id is not None and parent_id not in read and not known.has_none(parent_id):
         if noted := known.of(parent_id):
             return values.plus(noted)
@@ -124,24 +128,24 @@ async def _inherited(context: AgentContext, task: Task, known: HiddenInputs) -> 
             parent = await context.node.caller(context.tasks)(context.tasks.get_task, parent_id)
         except Exception as error:  # noqa: BLE001  # the store may be down, which must not fail the task
             _log.debug("cannot read the parent of task %s: %s", task.id, error)
-            return values.plus(_suspects(task, known))
+            return values.plus(_possibly_hidden_values(task, known))
         if parent is None:
-            return values.plus(_suspects(task, known))
+            return values.plus(_possibly_hidden_values(task, known))
         read.append(parent_id)
         values = values.plus(known.own_values(parent))
-        parent_id = _above(parent)
+        parent_id = _origin_task_id(parent)
     if read and not values:
         known.note_none(read[0])  # so that the other subtasks of this parent need no read
     return values
 
 
-def _suspects(task: Task, known: HiddenInputs) -> HiddenValues:
+def _possibly_hidden_values(task: Task, known: HiddenInputs) -> HiddenValues:
     """Return the inputs of `task` that any agent hides. For a task whose origin cannot be read."""
     hidden_anywhere = frozenset[str]().union(*known.names.values())
     return HiddenValues.among(task.inputs, hidden_anywhere)
 
 
-async def _discovered(context: AgentContext) -> HiddenInputs:
+async def _discover_hidden_inputs(context: AgentContext) -> HiddenInputs:
     """Return which inputs the running agents of all processes hide."""
     found = HiddenInputs()
     try:

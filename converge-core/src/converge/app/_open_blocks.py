@@ -1,7 +1,7 @@
 """Opening an app in event loops, with or without its workers.
 
-A *block* is one `async with app:` or `async with app.workers():`. Blocks may nest or overlap, as the requests of a web
-server do. So the blocks of one loop share a *run*: the agents that the first block starts, and the last one stops.
+The blocks `async with app:` and `async with app.workers():` may nest or overlap, as the requests of a web server do. So
+the blocks of one loop share an `_AppRun`: the first block starts its agents, and the last one stops them.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
 
 
-class _Run:
+class _AppRun:
     """Holds `agents` open in an asyncio task of its own, since the block that began first need not end last."""
 
-    def __init__(self, agents: AbstractAsyncContextManager[Agent], after: _Run | None) -> None:
+    def __init__(self, agents: AbstractAsyncContextManager[Agent], after: _AppRun | None) -> None:
         self.blocks = 0
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
         self._stop = asyncio.Event()
@@ -48,7 +48,7 @@ class _Run:
         elif self._job.cancel():
             await asyncio.wait({self._job})
 
-    async def _hold(self, agents: AbstractAsyncContextManager[Agent], after: _Run | None) -> None:
+    async def _hold(self, agents: AbstractAsyncContextManager[Agent], after: _AppRun | None) -> None:
         """Start the agents once the run `after` has ended, and keep them running until `stop`."""
         if after is not None:  # it is stopping, and may still hold keys and ports
             await asyncio.wait({after._job})
@@ -58,12 +58,12 @@ class _Run:
             await self._stop.wait()
 
 
-class _RunKey(NamedTuple):
+class _AppRunKey(NamedTuple):
     loop: asyncio.AbstractEventLoop
     has_workers: bool
 
 
-class _Block(NamedTuple):
+class _OpenBlock(NamedTuple):
     """An open `async with app:`, and the asyncio task that began it."""
 
     task: object
@@ -79,8 +79,8 @@ class Opening:
     def __init__(self, program: Program, client: Client) -> None:
         self._program = program
         self._client = client
-        self._runs: dict[_RunKey, _Run] = {}
-        self._entered: dict[asyncio.AbstractEventLoop, list[_Block]] = {}
+        self._runs: dict[_AppRunKey, _AppRun] = {}
+        self._entered: dict[asyncio.AbstractEventLoop, list[_OpenBlock]] = {}
         self._worker_blocks: set[object] = set()
 
     async def enter(self) -> None:
@@ -88,7 +88,7 @@ class Opening:
         context = self.running(works=False)
         await context.__aenter__()
         blocks = self._entered.setdefault(asyncio.get_running_loop(), [])
-        blocks.append(_Block(asyncio.current_task(), context))
+        blocks.append(_OpenBlock(asyncio.current_task(), context))
 
     async def leave(self) -> None:
         """End the innermost `async with app:` of this asyncio task. A shutdown handler ends the oldest of its loop."""
@@ -129,11 +129,11 @@ class Opening:
             yield
             return
 
-        key = _RunKey(loop, has_workers=works or self._needs_workers(loop))
+        key = _AppRunKey(loop, has_workers=works or self._needs_workers(loop))
         run = self._runs.get(key)
         if run is None or not run.blocks:  # a run without blocks is stopping
             agents = self._agents(works=key.has_workers, ended=ended, request=request)
-            run = _Run(agents, after=run)
+            run = _AppRun(agents, after=run)
             self._runs[key] = run
         run.blocks += 1
         block = object()
@@ -152,14 +152,14 @@ class Opening:
 
     def _needs_workers(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Return whether `async with app:` joins the workers of this loop, or has to start some."""
-        run = self._runs.get(_RunKey(loop, has_workers=True))
+        run = self._runs.get(_AppRunKey(loop, has_workers=True))
         if run is not None and run.blocks:
             return True
         # No other process can work on a store in memory. A caller that is a job shows that workers run already.
         lacks_workers = not self._client.app_store.is_shared and not self._worker_blocks
         return lacks_workers and self._client.caller.job_agent() is None
 
-    async def _release(self, key: _RunKey, run: _Run) -> None:
+    async def _release(self, key: _AppRunKey, run: _AppRun) -> None:
         """End a block. The last one stops the run; any other only finishes its own writes."""
         run.blocks -= 1
         if run.blocks:

@@ -26,7 +26,7 @@ class UnsentAnswer:
         """Return what to send, now that `answer` has failed with `error`; None to give up."""
         if (outage := self._outage) is not None:
             outage.poll()
-            # An outage may have ended unseen, while the other answers of the turn were sent.
+            # An outage may have ended unseen, while the other answers of the iteration were sent.
             if outage.is_recent or not self._was_retried:
                 self._was_retried = True
                 await asyncio.sleep(POLL_SEC)

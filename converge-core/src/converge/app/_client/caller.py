@@ -1,8 +1,8 @@
 """Who is calling: the job or agent that the calling code acts for, and whose store that job has.
 
-A *job* is a piece of an agent's work, such as an attempt at a task. Code in a job acts as the job's agent, and submits
-to that agent's store. But a job may call a function of another app, which names a store of its own. So the two stores
-are compared once, and until then the job is *unlocated*. Code outside any job acts as the app's own agent.
+Code in a job, such as an attempt at a task, acts as the job's agent, and submits to that agent's store. But a job may
+call a function of another app, which names a store of its own. So the two stores are compared once, and until then the
+job is unlocated. Code outside any job acts as the app's own agent.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """How a running task waits at the release gate. Work that has begun must not fail because a deploy is under way.
 
-The *gate* (`coordination/_gate.py`) refuses to store a task with a gated feature while a process of 0.4 runs, since
-that process would get the task wrong. Code outside a task gets that refusal as an error.
+`coordination/_gate.py` refuses to store a task with a gated feature while a process of 0.4 runs, since that process
+would get the task wrong. Code outside a task gets that refusal as an error.
 """
 
 from __future__ import annotations

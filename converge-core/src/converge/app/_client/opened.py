@@ -1,7 +1,6 @@
 """What an app has open in this process: its runs and its store.
 
-A *run* is the set of agents that one event loop has started for the app. Each run has an agent of the app's own, which
-sends what the program asks, and a run may have workers too.
+Each app run has an agent of the app's own, which sends what the program asks. An app run may have workers too.
 """
 
 from __future__ import annotations
