@@ -192,7 +192,7 @@ async def test_one_that_cannot_start_is_named_and_the_others_go_on(app, caplog):
 
 
 async def test_a_start_that_waits_for_a_vote_does_not_hold_it_up(monkeypatch):
-    monkeypatch.setattr(_updater, "_TURN_SEC", 0.05)
+    monkeypatch.setattr(_updater, "_HOLD_LOCK_SEC", 0.05)
     app, seen = App(), asyncio.Queue()
     board = app.pool("board", governance="democratic")
     board.add(app.add("ann", Customer))

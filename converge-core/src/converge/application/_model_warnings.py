@@ -16,7 +16,7 @@ _log = logging.getLogger("converge.application.application")  # the public name 
 _ANY: Final = "*"
 
 
-class _Model(NamedTuple):
+class _ModelFacts(NamedTuple):
     """What an agent with a model says about it, through the private methods of `LLMAgent` and the adapters."""
 
     schemas: Mapping[str, Any]
@@ -25,7 +25,7 @@ class _Model(NamedTuple):
     """By the name of each agent that the model can ask, or `*` for any: whether that one may have a model too."""
 
     @classmethod
-    def of(cls, agent: Agent) -> _Model:
+    def of(cls, agent: Agent) -> _ModelFacts:
         return cls(getattr(agent, "_tool_schemas", dict)(), getattr(agent, "_asked_agents", dict)())
 
 
@@ -54,7 +54,7 @@ def _choices(first: str, hidden: str, agents: Mapping[str, Agent]) -> Iterator[s
     waiting = [first]
     while waiting:
         name = waiting.pop(0)
-        model = _Model.of(agents[name])
+        model = _ModelFacts.of(agents[name])
         for tool, schema in model.schemas.items():
             if _has_property(schema, hidden):
                 yield f"{start} {_choice(paths[name], hidden, tool, agents[name])}"

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _GATHER_SEC = 0.01  # so that `pool.add(app.add(…))` starts a member at once, also when another thread calls it
 _STANDBY_SEC = 0.5
-_TURN_SEC = 5.0  # a slower start goes on beside the later ones: its `on_start` may be waiting for them
+_HOLD_LOCK_SEC = 5.0  # a slower start goes on beside the later ones: its `on_start` may be waiting for them
 _log = logging.getLogger("converge.application._replacing")  # users configure the logger by this name
 
 
@@ -43,10 +43,10 @@ class Updater:
         self._is_shared = builder.tasks.store.shared
         self._pools = [*config.pools]  # with the settings that were applied
         self._due: set[Change] = set()
-        self._turn = asyncio.Lock()
+        self._one_at_a_time = asyncio.Lock()
 
     def begin(self, change: Change, applied: Future[None]) -> None:
-        """Apply `change` in the background. `applied` is done when its turn is over, whatever the outcome."""
+        """Apply `change` in the background. `applied` is done once later changes may begin, whatever the outcome."""
         if self._application._is_stopping:  # another thread has made it just before the stop
             applied.set_result(None)
             return
@@ -55,19 +55,19 @@ class Updater:
             if is_old and (runtime := self._application.runtimes.get(member.name)) is not None:
                 runtime._drain()  # at once, so that it does not get the next task
         self._due.add(change)
-        self._start_job(self._take_turn(change)).add_done_callback(lambda _: applied.set_result(None))
+        self._start_job(self._apply_in_order(change)).add_done_callback(lambda _: applied.set_result(None))
 
     def _start_job(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         self._application._updates.add(job := asyncio.create_task(work, name="converge-update"))
         job.add_done_callback(self._application._updates.discard)
         return job
 
-    async def _take_turn(self, change: Change) -> None:
+    async def _apply_in_order(self, change: Change) -> None:
         await asyncio.sleep(_GATHER_SEC)
-        async with self._turn:
-            if change in self._due:  # else an earlier turn has seen it
+        async with self._one_at_a_time:
+            if change in self._due:  # else an earlier call has applied it
                 self._due.remove(change)
-                await asyncio.wait({self._start_job(self._apply(change))}, timeout=_TURN_SEC)
+                await asyncio.wait({self._start_job(self._apply(change))}, timeout=_HOLD_LOCK_SEC)
 
     async def _apply(self, change: Change) -> None:
         await self._application._has_started.wait()

@@ -339,25 +339,25 @@ def _feature_tables(file: Path, data: _Table) -> dict[str, _Table]:
 
 
 def _config(file: Path, data: _Table, *, has_all_agents: bool = True) -> Config:
-    run: RunConfig = _structured(file, RunConfig, data.get("run", {}), "[run]")
+    run: RunConfig = _structure_table(file, RunConfig, data.get("run", {}), "[run]")
     agents = {agent.name: agent for agent in _agents(file, data, run.processes)}
     for name in run.only:
         if name not in agents and (has_all_agents or run.app is None):
             text = f"no agent is named {name!r}; the agents are {', '.join(agents)}.{did_you_mean(name, agents)}"
             raise ConfigError(f"{file.name} [run] only", text)
     here = run.only or agents
-    plugins: PluginsConfig = _structured(file, PluginsConfig, data.get("plugins", {}), "[plugins]")
+    plugins: PluginsConfig = _structure_table(file, PluginsConfig, data.get("plugins", {}), "[plugins]")
     return Config(
         file=file,
         store=_driver(file, data, "store", "memory"),
         transport=_driver(file, data, "transport", "local") if "transport" in data else None,
         run=run,
         plugins=plugins,
-        http=_structured(file, HttpConfig, data.get("http", {}), "[http]"),
-        log=_structured(file, LogConfig, data.get("log", {}), "[log]"),
+        http=_structure_table(file, HttpConfig, data.get("http", {}), "[http]"),
+        log=_structure_table(file, LogConfig, data.get("log", {}), "[log]"),
         retention=_retention(file, data["retention"], plugins) if "retention" in data else None,
-        approvals=_structured(file, ApprovalsConfig, data.get("approvals", {}), "[approvals]"),
-        limits=_structured(file, Limits, data.get("limits", {}), "[limits]"),
+        approvals=_structure_table(file, ApprovalsConfig, data.get("approvals", {}), "[approvals]"),
+        limits=_structure_table(file, Limits, data.get("limits", {}), "[limits]"),
         pools=_pools(file, data),
         agents=[agent for name, agent in agents.items() if name in here],
         agents_elsewhere=[agent for name, agent in agents.items() if name not in here],
@@ -372,7 +372,7 @@ def _retention(file: Path, table: object, plugins: PluginsConfig) -> Retention:
         manager = default_manager().copy()
         manager.disable(plugins.disabled, source=f"{file.name} [plugins] disabled")
         kind = _retention_with(record_kinds(manager))
-    retention: Retention = _structured(file, kind, table, "[retention]")
+    retention: Retention = _structure_table(file, kind, table, "[retention]")
     return retention
 
 
@@ -393,7 +393,7 @@ def _driver(file: Path, data: _Table, key: str, default: str) -> dict[str, objec
 def _pools(file: Path, data: _Table) -> list[PoolConfig]:
     pools: dict[str, PoolConfig] = {}
     for index, entry in enumerate(_entries(file, data, "pools")):
-        pool: PoolConfig = _structured(file, PoolConfig, entry, f"[[pools]] {index}")
+        pool: PoolConfig = _structure_table(file, PoolConfig, entry, f"[[pools]] {index}")
         if pools.setdefault(pool.id, pool) is not pool:
             raise ConfigError(
                 f"{file.name} [[pools]] {index}", f"another entry has the id {pool.id!r}; choose a different one"
@@ -442,11 +442,11 @@ def _agent(file: Path, data: _Table, entry: _Table, place: str) -> AgentConfig:
     fields.setdefault("name", driver.rpartition(":")[2].lower())
     if isinstance(own := fields.get("approvals"), dict):  # `{ needs = 2 }` must not switch the rules off
         common = data.get("approvals", {})
-        _structured(file, ApprovalsConfig, common, "[approvals]")  # so that an error names the right table
+        _structure_table(file, ApprovalsConfig, common, "[approvals]")  # so that an error names the right table
         fields["approvals"] = common | own
     inline = {key: value for key, value in entry.items() if key not in _AGENT_KEYS}
     table: _Table = {**fields, "driver": driver, "kind": kind, "options": {**options, **inline}, "place": place}
-    agent: AgentConfig = _structured(file, AgentConfig, table, place.removeprefix(file.name).strip())
+    agent: AgentConfig = _structure_table(file, AgentConfig, table, place.removeprefix(file.name).strip())
     if not agent.name or set(agent.name) & set("/\\\0"):
         raise ConfigError(f"{place} name", f"{agent.name!r} cannot be part of a file name")
     return agent
@@ -459,7 +459,7 @@ def _is_import_name(value: object) -> bool:
     return bool(colon) and name.isidentifier() and all(part.isidentifier() for part in module.split("."))
 
 
-def _structured(file: Path, kind: type, table: object, place: str) -> Any:  # noqa: ANN401  # an instance of `kind`
+def _structure_table(file: Path, kind: type, table: object, place: str) -> Any:  # noqa: ANN401  # an instance of `kind`
     if not isinstance(table, dict):
         raise ConfigError(f"{file.name} {place}", "it must be a table")
     try:

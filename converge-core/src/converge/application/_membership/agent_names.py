@@ -96,7 +96,7 @@ class Naming:
 
     def enrol(self, runtimes: Iterable[tuple[Member, AgentRuntime]]) -> dict[str, str]:
         """Enrol the keys of agents that are about to start here. Return the seat of each key."""
-        named = [self._named(member, runtime) for member, runtime in runtimes]
+        named = [self._assign_name(member, runtime) for member, runtime in runtimes]
         self.here |= {each.name: each for each in named}
         records = self._enrol(named)
         return {each.key: records[each.name].seat for each in named}
@@ -175,7 +175,7 @@ class Naming:
         self._records = {name: each for name, each in self._records.items() if name not in stopped}
         self.names.stop(stopped, self._node_id, alone=members is not None)
 
-    def _named(self, member: Member, runtime: AgentRuntime) -> Named:
+    def _assign_name(self, member: Member, runtime: AgentRuntime) -> Named:
         agent = runtime.agent
         name = self._name_for(member)
         entry = member.config

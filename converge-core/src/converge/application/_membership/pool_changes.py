@@ -78,7 +78,7 @@ class PoolChanges:
             stored = self._stored[pool.id] = self._pools._records.get(pool.id)
             is_own = stored.changed_on is None or not _differences(wanted, stored.settings, self._token_of(pool.id))
             self._own[pool.id] = stored if is_own else evolve(wanted, changed_on=self._node_id)
-            self._keep(stored)
+            self._keep_if_current(stored)
 
     def look(self, members: Sequence[Member], *, may_restore: bool) -> None:
         """Log the settings that others have changed, and restore those of runs that have all ended."""
@@ -90,7 +90,7 @@ class PoolChanges:
                 elif changes := self._changes(before, stored):
                     _log.warning("another run has changed pool %r: %s", stored.id, changes)
         for stored in [*self._stored.values()]:
-            if self._keep(stored) or not may_restore or self._given_up.get(stored.id) is stored:
+            if self._keep_if_current(stored) or not may_restore or self._given_up.get(stored.id) is stored:
                 continue
             if not self._is_running(stored):
                 self._restore(stored, [member for member in members if stored.id in member.config.pools])
@@ -111,7 +111,7 @@ class PoolChanges:
     def report_omitted(self) -> None:
         """Name the members that nothing here declares or runs, since votes and auctions wait for them."""
         for pool in self._config.pools:
-            declared = self._declared(pool.id)
+            declared = self._declared_names(pool.id)
             seats = Seats(self._pools.store, self._pools._records.get(pool.id)).all.values()
             omitted = [
                 seat
@@ -126,7 +126,7 @@ class PoolChanges:
                 )
                 _log.warning(text, pool.id, ", ".join(names))
 
-    def _declared(self, pool_id: str, *, with_machines: bool = True) -> set[str]:
+    def _declared_names(self, pool_id: str, *, with_machines: bool = True) -> set[str]:
         names = set()
         for entry in (*self._config.agents, *self._config.agents_elsewhere):
             if pool_id in entry.pools and (with_machines or entry.identity != "machine"):
@@ -147,7 +147,7 @@ class PoolChanges:
                 raise ConfigError(member.config.place, text)
         others = [text for text in model.extra_options() if text not in named and text not in stored.members]
         if texts := [text for text in (*named, *others) if not is_fingerprint(text)]:
-            declared = self._declared(stored.id, with_machines=False)
+            declared = self._declared_names(stored.id, with_machines=False)
             seats = Seats(self._pools.store, stored)
             known = sorted(declared | {shorten_ids(seat.shown) for seat in seats.all.values()})
             for text in texts:
@@ -181,10 +181,10 @@ class PoolChanges:
                 raise ConfigError(place, f"{problem}; correct the setting, or apply it with {command}")
             return f"pool {pool!r} keeps its {what}, since this run has none of its members; run {command}"
         new = self._pools._records.change(pool, lambda record: record.with_settings(changes, self._node_id))
-        details = f"({self._changes(stored, new)}){self._unlisted(new)}"
+        details = f"({self._changes(stored, new)}){self._unlisted_members_remark(new)}"
         return f"pool {pool!r} has a new {what}; open ballots keep their rules {details}"
 
-    def _keep(self, stored: PoolRecord) -> bool:
+    def _keep_if_current(self, stored: PoolRecord) -> bool:
         """Return whether the pool has the settings of this run or of a command, and note this run in it."""
         if stored.changed_on is None or self._node_id in stored.declared_on:
             return True
@@ -193,7 +193,7 @@ class PoolChanges:
         if _differences(self._own[stored.id], stored.settings, self._token_of(stored.id)):
             self._differing[stored.id] = stored
             return False
-        running = self._running()
+        running = self._running_node_ids()
 
         def keep(record: PoolRecord) -> PoolRecord:
             kept_by = sorted(running.intersection(record.kept_by) | {self._node_id})
@@ -239,9 +239,9 @@ class PoolChanges:
 
     def _is_running(self, stored: PoolRecord) -> bool:
         """Return whether a run that has brought the pool's settings is still going."""
-        return not self._running().isdisjoint(stored.declared_on)
+        return not self._running_node_ids().isdisjoint(stored.declared_on)
 
-    def _running(self) -> set[str]:
+    def _running_node_ids(self) -> set[str]:
         return {node for node, seconds in self._naming.nodes._last_heard().items() if seconds < SILENT_SEC}
 
     def _is_admitted(self, stored: PoolRecord, members: Sequence[Member], token: str | None) -> bool:
@@ -253,7 +253,7 @@ class PoolChanges:
             keys = [Key("a run without members", None, "")]
         return any(key.id in stored.members or self._pools._admits(stored, key, token) for key in keys)
 
-    def _unlisted(self, pool: PoolRecord) -> str:
+    def _unlisted_members_remark(self, pool: PoolRecord) -> str:
         """Return a remark about the members that the pool's allow list does not have."""
         if not isinstance(self._pools._policies.of(pool).admission_policy, WhitelistAdmission):
             return ""
