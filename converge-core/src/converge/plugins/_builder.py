@@ -62,14 +62,14 @@ def prepare(
     from_options = getattr(driver, "from_options", None)
     if callable(from_options) and options is not None:
         parameters = _parameters(from_options)
-        named = _accepted(parameters, context) | old_arguments(from_options, parameters or (), context)
+        named = _accepted_context(parameters, context) | old_arguments(from_options, parameters or (), context)
         _check_required(kind, name, parameters, named, positional=1)
         return Call(from_options, (options,), named)
     make = cast("Callable[..., object]", driver)
     parameters = _parameters(make)
     given = {} if options is None else _arguments(options)
     _check_taken(kind, name, parameters, given)
-    offered = {key: value for key, value in _accepted(parameters, context).items() if key not in table}
+    offered = {key: value for key, value in _accepted_context(parameters, context).items() if key not in table}
     offered |= old_arguments(make, parameters or (), context)
     _check_required(kind, name, parameters, given | offered)
     return Call(make, (), given | offered)
@@ -87,13 +87,13 @@ def options_of(obj: object, describe: Callable[[object, str], dict[str, object] 
         if isinstance(value, Secret):
             options[key] = {"env": value.env} if value.env else None
         elif key in kinds and value is not None and not isinstance(value, str | Mapping):
-            options[key] = _described(value, kinds[key], describe)
+            options[key] = _tables_of(value, kinds[key], describe)
         if options[key] is None and value is not None:
             return None
     return options
 
 
-def _described(value: object, kind: str, describe: Callable[[object, str], dict[str, object] | None]) -> object:
+def _tables_of(value: object, kind: str, describe: Callable[[object, str], dict[str, object] | None]) -> object:
     """Return the table of one plugin, or those of a list of them, or None if one of them has none."""
     if not isinstance(value, list | tuple):
         return describe(value, kind)
@@ -127,7 +127,7 @@ def takes(driver: object, name: str, *, by_name: bool = False) -> bool:
     if make is None:
         make = driver
     parameters = _parameters(make) if callable(make) else None
-    return parameters is not None and (_takes(parameters, name) or (not by_name and _takes_any(parameters)))
+    return parameters is not None and (_takes_keyword(parameters, name) or (not by_name and _takes_any(parameters)))
 
 
 def _plugin_kinds(options_class: object) -> dict[str, str]:
@@ -176,19 +176,19 @@ def _parameters(make: Callable[..., object]) -> _Parameters | None:
         return None
 
 
-def _accepted(parameters: _Parameters | None, context: Mapping[str, object]) -> dict[str, object]:
+def _accepted_context(parameters: _Parameters | None, context: Mapping[str, object]) -> dict[str, object]:
     if parameters is None:
         return {}
     if _takes_any(parameters):
         return dict(context)
-    return {key: value for key, value in context.items() if _takes(parameters, key)}
+    return {key: value for key, value in context.items() if _takes_keyword(parameters, key)}
 
 
 def _takes_any(parameters: _Parameters) -> bool:
     return any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values())
 
 
-def _takes(parameters: _Parameters, key: str) -> bool:
+def _takes_keyword(parameters: _Parameters, key: str) -> bool:
     by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
     return key in parameters and parameters[key].kind in by_name
 
@@ -196,7 +196,7 @@ def _takes(parameters: _Parameters, key: str) -> bool:
 def _check_taken(kind: str, name: str, parameters: _Parameters | None, given: Mapping[str, object]) -> None:
     if parameters is None or _takes_any(parameters):
         return
-    surplus = [key for key in given if not _takes(parameters, key)]
+    surplus = [key for key in given if not _takes_keyword(parameters, key)]
     if surplus:
         raise PluginBroken(kind, name, reason=f"its constructor does not take its own options {', '.join(surplus)}")
 

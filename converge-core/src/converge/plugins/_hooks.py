@@ -173,14 +173,14 @@ class Hooks:
                 raise TypeError(f"{plugin!r}: {hook!r} is not a hook.{did_you_mean(hook, known)}")
             if options.get("hookwrapper"):
                 raise TypeError(f"{plugin!r}: {hook!r} is an old-style wrapper; mark it with hookimpl(wrapper=True)")
-            guarded = _guarded_wrapper if options.get("wrapper") else _guarded
-            failed = functools.partial(self._failed, label)
+            guarded = _guarded_wrapper if options.get("wrapper") else _guard_method
+            failed = functools.partial(self._record_failure, label)
             setattr(guard, attribute, guarded(getattr(plugin, attribute), failed))
         if not vars(guard):
             raise TypeError(f"{plugin!r} implements no hook; mark methods such as {known[0]}(name) with hookimpl")
         return guard
 
-    def _failed(self, label: str, hook: str, error: BaseException | None) -> None:
+    def _record_failure(self, label: str, hook: str, error: BaseException | None) -> None:
         self.failures[label] += 1
         _log.warning("%s of the registered plugin object %r failed and is skipped", hook, label, exc_info=error)
 
@@ -192,7 +192,7 @@ def _for_kind(find: Callable[[Kind, str], object | None], kind: Kind) -> Callabl
     return find_one
 
 
-def _guarded(method: Callable[..., object], failed: _Failed) -> Callable[..., object]:
+def _guard_method(method: Callable[..., object], failed: _Failed) -> Callable[..., object]:
     @functools.wraps(method)
     def guarded(*args: object) -> object:
         try:

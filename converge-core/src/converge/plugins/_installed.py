@@ -125,14 +125,14 @@ class Installed:
 
     def all(self) -> list[PluginInfo]:
         """Return every plugin, sorted by kind, name and distribution."""
-        found = [plugin for plugins in self._current().values() for plugin in plugins]
+        found = [plugin for plugins in self._current_plugins().values() for plugin in plugins]
         return sorted(found, key=lambda plugin: (KINDS.index(plugin.kind), plugin.name, plugin.distribution))
 
     def named(self, kind: Kind, name: str) -> tuple[PluginInfo, ...]:
         """Return the plugins that have this kind and name: usually one or none."""
-        return self._current().get((kind, name), ())
+        return self._current_plugins().get((kind, name), ())
 
-    def _current(self) -> dict[tuple[Kind, str], tuple[PluginInfo, ...]]:
+    def _current_plugins(self) -> dict[tuple[Kind, str], tuple[PluginInfo, ...]]:
         with self._lock:
             folders = _list_folders(self._folders or {})
             if self._folders is None or _metadata_of(folders) != _metadata_of(self._folders):
@@ -271,7 +271,7 @@ class Disabled:
 
 def _parse(entry: str, source: str) -> _Entry:
     if not isinstance(entry, str):
-        raise _malformed(source, f"{entry!r} is not a str")
+        raise _malformed_error(source, f"{entry!r} is not a str")
     left, colon, right = entry.strip().partition(":")
     name, at, distribution = right.rpartition("@") if "@" in right else (right, "", "")
     if not colon:
@@ -279,13 +279,13 @@ def _parse(entry: str, source: str) -> _Entry:
     try:
         kind = as_kind(left) if colon else ""
     except ValueError as error:
-        raise _malformed(source, f"{entry!r}: {error}") from None
+        raise _malformed_error(source, f"{entry!r}: {error}") from None
     if (colon and not name) or ((at or not colon) and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", distribution)):
-        raise _malformed(source, f"{entry!r} is not DISTRIBUTION, KIND:NAME or KIND:NAME@DISTRIBUTION")
+        raise _malformed_error(source, f"{entry!r} is not DISTRIBUTION, KIND:NAME or KIND:NAME@DISTRIBUTION")
     return _Entry(kind, name, _normalized(distribution), f"{source} ({entry.strip()})")
 
 
-def _malformed(source: str, text: str) -> PluginOptionsError:
+def _malformed_error(source: str, text: str) -> PluginOptionsError:
     return PluginOptionsError("", "", problems=[("", text)], where=source)
 
 
@@ -302,7 +302,7 @@ def load(plugin: PluginInfo) -> object:
     """
     target = _target_of(plugin)
     if target is None:
-        raise _broken(plugin, f"its target {plugin.target!r} is not of the form module:attribute")
+        raise _broken_error(plugin, f"its target {plugin.target!r} is not of the form module:attribute")
     module_name, attributes = target
     try:
         module = importlib.import_module(module_name)
@@ -311,9 +311,9 @@ def load(plugin: PluginInfo) -> object:
     except (KeyboardInterrupt, PluginIncompatible):
         raise
     except BaseException as error:  # whatever the import raises, it is this plugin that is broken
-        raise _broken(plugin, _reason(error)) from error
+        raise _broken_error(plugin, _reason(error)) from error
     if driver is None:
-        raise _broken(plugin, "its target is None")
+        raise _broken_error(plugin, "its target is None")
     return driver
 
 
@@ -342,7 +342,7 @@ def _target_of(plugin: PluginInfo) -> tuple[str, list[str]] | None:
     return (match[1], match[2].split(".")) if match else None
 
 
-def _broken(plugin: PluginInfo, reason: str) -> PluginError:
+def _broken_error(plugin: PluginInfo, reason: str) -> PluginError:
     return PluginBroken(
         plugin.kind,
         plugin.name,

@@ -97,7 +97,7 @@ class PluginManager:
             raise TypeError(f"the name of a plugin must be a str, not {type(name).__name__}")
         driver = self._hooks().find(kind, name)
         if driver is None:
-            raise self._unknown(kind, name)
+            raise self._unknown_plugin_error(kind, name)
         check_api(driver, kind, name)
         return driver
 
@@ -240,13 +240,13 @@ class PluginManager:
         return self._hooks_made
 
     def _find_installed(self, kind: Kind, name: str) -> object | None:
-        enabled = self._enabled(kind, name)
+        enabled = self._enabled_plugins(kind, name)
         if len(enabled) > 1:
             candidates = [(plugin.distribution, plugin.version, plugin.target) for plugin in enabled]
             raise PluginAmbiguous(kind, name, candidates=candidates)
         return load(enabled[0]) if enabled else None
 
-    def _enabled(self, kind: Kind, name: str) -> tuple[PluginInfo, ...]:
+    def _enabled_plugins(self, kind: Kind, name: str) -> tuple[PluginInfo, ...]:
         return tuple(plugin for plugin in self._installed.named(kind, name) if self._why_disabled(plugin) is None)
 
     def _why_disabled(self, plugin: PluginInfo) -> str | None:
@@ -259,7 +259,7 @@ class PluginManager:
     def _with_state(self, plugin: PluginInfo) -> PluginInfo:
         return attrs.evolve(plugin, disabled=self._why_disabled(plugin))
 
-    def _unknown(self, kind: Kind, name: str) -> PluginError:
+    def _unknown_plugin_error(self, kind: Kind, name: str) -> PluginError:
         for plugin in self._installed.named(kind, name):
             reason = self._why_disabled(plugin)
             if reason:
@@ -277,7 +277,7 @@ class PluginManager:
             if of_kind == kind and any(driver is each for each in own) and self._is_found(kind, name, driver):
                 yield name
         for plugin in self._installed.all():
-            if plugin.kind == kind and len(self._enabled(kind, plugin.name)) == 1:
+            if plugin.kind == kind and len(self._enabled_plugins(kind, plugin.name)) == 1:
                 driver = loaded(plugin)
                 if (
                     driver is not None
