@@ -38,7 +38,7 @@ class RandomCrashes(Crash):
         self.rng = rng
         self.count = 0
 
-    def _strikes(self, attempt, where, *place):
+    def _should_crash_at(self, attempt, where, *place):
         key = attempt.task.id, where, *place
         strikes = key not in self._seen and attempt.task.attempt < 8 and self.rng.random() < 0.1
         self._seen.add(key)

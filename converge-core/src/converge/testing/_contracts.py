@@ -226,7 +226,7 @@ class TrustContract(PolicyContract):
             )
 
 
-class _Run:
+class _RunningAgent:
     """An agent in a real runtime, and what has happened to it."""
 
     def __init__(self, agent: Agent, patience: float, hooks: object = None) -> None:
@@ -258,14 +258,14 @@ class _Run:
         async with LocalTransport(stranger.fingerprint, self._registry) as transport:
             for payload in _PAYLOADS:
                 await transport.send(Message(recipient=self.agent.id, payload=payload).sign(stranger))
-            await self._until(lambda: len(self.shown) >= len(_PAYLOADS), "handle its messages")
+            await self._wait_until(lambda: len(self.shown) >= len(_PAYLOADS), "handle its messages")
 
     async def complete(self, task: Task) -> object:
         task_id = self.tasks.submit(copy.deepcopy(task))
-        await self._until(lambda: task_id in self.results, f"report a result for {task}")
+        await self._wait_until(lambda: task_id in self.results, f"report a result for {task}")
         return self.results[task_id]
 
-    async def _until(self, condition: Callable[[], bool], what: str) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], what: str) -> None:
         now = asyncio.get_running_loop().time
         deadline = now() + self._patience
         while not condition() and not self.errors:
@@ -326,7 +326,7 @@ class HooksContract(PluginContract):
 
     def test_it_takes_every_event_of_two_agents_and_changes_nothing(self, subject: object) -> None:
         async def work() -> None:
-            run = _Run(_Worker(Identity.generate()), self.patience, subject)
+            run = _RunningAgent(_Worker(Identity.generate()), self.patience, subject)
             agent = run.agent
             notify = run.lifecycle.notify
             async with run.runtime:
@@ -347,7 +347,7 @@ class HooksContract(PluginContract):
         asyncio.run(both())
 
     def test_it_takes_a_start_that_fails(self, subject: object) -> None:
-        run = _Run(_FailsToStart(Identity.generate()), self.patience, subject)
+        run = _RunningAgent(_FailsToStart(Identity.generate()), self.patience, subject)
         with pytest.raises(ConnectionError):
             asyncio.run(run.runtime.start())
         assert not run.lifecycle.failures, "a hook raised or timed out; see the captured log"
@@ -372,7 +372,7 @@ class AgentContract(PluginContract):
     def test_it_takes_unexpected_messages_and_completes_the_examples_again_after_a_stop(self, subject: Agent) -> None:
         async def work() -> None:
             for _ in range(2):
-                run = _Run(subject, self.patience)
+                run = _RunningAgent(subject, self.patience)
                 async with run.runtime:
                     await run.send_messages()
                     for task, result in self.examples:
