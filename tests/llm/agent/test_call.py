@@ -11,7 +11,7 @@ from converge.extensions.llm import ChatMessage, ContextFull, Reply, ScriptedPro
 from converge.extensions.llm._agent.call import CallFailed, call
 from converge.extensions.llm._providers.base import Request
 from converge.extensions.llm._providers.context import fit_messages
-from converge.extensions.llm._providers.turns import Turns
+from converge.extensions.llm._providers.turns import Permits
 
 LONG = Request((ChatMessage("user", "Sum it up."), ChatMessage("user", "word " * 4000)))
 
@@ -37,15 +37,15 @@ async def test_what_cannot_be_shortened_fails() -> None:
 
 
 async def test_the_wait_for_a_turn_is_not_limited_but_the_call_is() -> None:
-    turns = Turns("a server", 1)
+    permits = Permits("a server", 1)
 
     class Busy(ScriptedProvider):
         async def complete(self, *args: object, **options: object) -> Reply:
-            async with turns.turn():
+            async with permits.permit():
                 return await super().complete((), **options)  # type: ignore[arg-type]
 
     request = Request((ChatMessage("user", "Hello"),))
-    async with turns.turn():
+    async with permits.permit():
         waiting = asyncio.create_task(call(Busy(["Hello."]), request, agent_id="a", timeout_sec=0.05))
         await asyncio.sleep(0.15)
         assert not waiting.done()

@@ -17,7 +17,7 @@ from converge.core.message import Message
 from converge.core.store import Store
 from converge.core.task import Task
 from converge.extensions.llm import Budget, LLMAgent, MemoryWindow
-from converge.extensions.llm._agent.memory import Call, Memory, Talk
+from converge.extensions.llm._agent.memory import CalledFunction, Memory, Talk
 from converge.extensions.llm._providers.context import size_of
 from converge.extensions.llm.chat import ChatMessage, ToolCall
 from converge.extensions.storage.memory import MemoryStore
@@ -63,7 +63,7 @@ def test_whatever_was_said_what_a_model_is_shown_is_a_valid_sequence_within_its_
         calls = [f"{turn}-{number}" for number in range(rng.choice([0, 0, 1, 3]))]
         reply = tuple(ToolCall(call_id, "f", {"x": 1}, '{"x": 1}') for call_id in calls)
         talk.messages.append(ChatMessage("assistant", "a" * rng.randrange(300), reply))
-        talk.calls = {call_id: Call("f", result="r" * rng.randrange(200)) for call_id in calls or ["0"]}
+        talk.calls = {call_id: CalledFunction("f", result="r" * rng.randrange(200)) for call_id in calls or ["0"]}
         talk.take_results()
 
 

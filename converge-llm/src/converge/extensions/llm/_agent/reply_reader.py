@@ -23,7 +23,7 @@ from converge.extensions.llm._agent.arguments import ArgumentChecks
 from converge.extensions.llm._agent.audience import running_agents, with_hidden_inputs
 from converge.extensions.llm._agent.decisions import DECISIONS, Refused, read_decision
 from converge.extensions.llm._agent.detours import check_message, check_task
-from converge.extensions.llm._agent.memory import Call, Talk, key_of
+from converge.extensions.llm._agent.memory import CalledFunction, Talk, key_of
 from converge.extensions.llm._agent.offered import is_withheld
 from converge.extensions.llm._agent.prompt import (
     REPORT,
@@ -171,7 +171,7 @@ class ReplyReader:
         running = await running_agents(self._agent) if any(one.name == "SubmitTask" for one in calls.values()) else None
         reasons = list[Refused]()
         for place, (call_id, one) in enumerate(calls.items()):
-            made = talk.calls[call_id] = Call(str(one.name)[:64])
+            made = talk.calls[call_id] = CalledFunction(str(one.name)[:64])
             # What an earlier attempt has begun only replays, also if an older release or deploy allowed more.
             is_new = not talk.has_begun(made.name, place)
             try:
@@ -180,7 +180,7 @@ class ReplyReader:
                 decision = self._decision(talk, one, offer, mismatches.get(str(place)))
                 if is_new:
                     await self._check_reach(talk, decision, running or [])
-                made.decision = self._allowed(decision, known, offer)
+                made.decision = self._require_allowed(decision, known, offer)
             except Refused as refused:
                 self._agent.counts.add("refused", reason=refused.reason)
                 made.result = to_json({"error": str(refused)})
@@ -239,7 +239,7 @@ class ReplyReader:
         if talk.has_may and name not in UNDER_MAY and not self._agent.durable:  # a journal refuses it, and records that
             raise Refused("not_allowed", f"the grant of this task does not allow {name}")
         if talk.task is not None:
-            fields = self._about(talk, talk.task.id, name, fields)
+            fields = self._fields_within_task(talk, talk.task.id, name, fields)
         elif name in _OF_A_TASK:
             fields = self._without_a_task(name, fields)
         decision = self._read_decision(name, fields, offer)
@@ -268,7 +268,7 @@ class ReplyReader:
             decision.task.constraints["digits"] = of_inputs
         return decision
 
-    def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
+    def _fields_within_task(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Return the fields of a decision that the model makes while it does a task."""
         if name == "ClaimTask" and fields.get("task_id") == task_id:
             raise Refused("claimed", "this task is yours already; do it")
@@ -296,38 +296,40 @@ class ReplyReader:
         """Take a text reply as the result of the task, or the answer to a message."""
         decisions: list[Decision] = []
         if talk.task is not None:
-            decisions = [self._ending(talk, talk.task.id, reply)]
+            decisions = [self._read_ending(talk, talk.task.id, reply)]
         elif talk.message is not None and reply.text.strip() not in ("", "[]") and self._may_answer(talk):
             answer = talk.message.reply({"text": reply.text.strip()})
-            decisions = [self._allowed(SendMessage(answer), self._requests.writers, self._requests.offer(talk))]
+            decisions = [self._require_allowed(SendMessage(answer), self._requests.writers, self._requests.offer(talk))]
         if talk.task is None:
             self.remember(talk, talk.messages[-1].content)
         talk.has_ended = True
         return decisions
 
-    def _ending(self, talk: Talk, task_id: str, reply: Reply) -> Decision:
+    def _read_ending(self, talk: Talk, task_id: str, reply: Reply) -> Decision:
         """Return the decision that ends a task after a text reply: a report, or a failure with the reason."""
         text = reply.text.strip()
         reason = text if reply.finish == "refused" or talk.has_no_result else None
         if reason is None and (not text or (text == "[]" and talk.result is None)):
             raise Refused("empty", "your reply was empty; do the task")
         value = json_in(text, whole=talk.result is None)
-        if talk.result is None and _unwrapped(value) is not value and self._requests.form(talk).schema is not None:
-            value = _unwrapped(value)  # the schema has asked for the wrapper
+        if talk.result is None and _unwrap_result(value) is not value and self._requests.form(talk).schema is not None:
+            value = _unwrap_result(value)  # the schema has asked for the wrapper
             value = json_in(value, whole=True) if isinstance(value, str) else value
         reason = _reason_in(value) if reason is None else reason
         if reason is not None:
             return FailTask(task_id, f"the model cannot do it: {reason or reply.finish:.1000}", retry=False)
-        candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper must not pass for a str
+        candidates = (
+            (value, text) if _unwrap_result(value) is value else (value,)
+        )  # the wrapper must not pass for a str
         fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
         report = self._read_decision("ReportTask", fields, self._requests.offer(talk))
-        return self._allowed(report, (), self._requests.offer(talk))
+        return self._require_allowed(report, (), self._requests.offer(talk))
 
     def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON
         """Return the first candidate that fits the result type. Raises `Refused` with the first one's problem."""
         if talk.result is None:
             return candidates[0]
-        values = [_unwrapped(value) for value in candidates]
+        values = [_unwrap_result(value) for value in candidates]
         if "result" in talk.result.schema.get("properties", {}) or talk.result.schema.get("additionalProperties"):
             values += candidates  # what looks like the wrapper may be the result
         checked: Any = (talk.task and answer_validator(talk.task)) or talk.result.checked
@@ -347,7 +349,7 @@ class ReplyReader:
         )
         raise Refused("result", f"the result does not have the right form: {problem!s:.500}{how}")
 
-    def _allowed(self, decision: Decision, known: Collection[str], offer: Offer) -> Decision:
+    def _require_allowed(self, decision: Decision, known: Collection[str], offer: Offer) -> Decision:
         """Return `decision`. Raises `Refused` if the rules do not allow it."""
         called = decision.tool_name if isinstance(decision, InvokeTool) else None
         # The refusal of an unknown tool names the others, and must not show those that a grant leaves out.
@@ -364,8 +366,8 @@ class ReplyReader:
         return is_question and message.is_signed and self._agent.rules.may("SendMessage")
 
 
-def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON
-    """Return the result in `{"result": …}`."""
+def _unwrap_result(value: Any) -> Any:  # noqa: ANN401  # JSON
+    """Return the result in `{"result": …}`, or else `value` itself."""
     return value["result"] if isinstance(value, dict) and value.keys() == {"result"} else value
 
 

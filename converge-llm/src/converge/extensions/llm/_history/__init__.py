@@ -1,4 +1,4 @@
-"""What a model is told of earlier turns. An *exchange* is one request with its answer.
+"""What a model is told of earlier turns. An `Exchange` is one request with its answer.
 
 - `exchanges` cuts a list of them to a window, and `summary` chooses those that a summary replaces.
 - `unfinished` words the turns that were stopped or have failed, and `given` reads a history that a client keeps.

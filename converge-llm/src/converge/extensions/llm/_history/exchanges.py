@@ -93,11 +93,11 @@ def with_large_ones_shortened(history: list[Exchange], room: Room, ceiling: Room
         exchange = kept[place]
         is_large = exchange.size > room.bytes // 2
         if is_large and not ceiling.holds(kept) and bytes_of(kept[start:]) > room.bytes:
-            kept[place] = _shortened(exchange, room.bytes // 4)
+            kept[place] = _shorten_exchange(exchange, room.bytes // 4)
     return kept
 
 
-def _shortened(exchange: Exchange, max_bytes: int) -> Exchange:
+def _shorten_exchange(exchange: Exchange, max_bytes: int) -> Exchange:
     if max_bytes < 4 * len(_LEFT_OUT.encode()):  # nothing of the texts would be left
         return exchange
     _log.warning("a history keeps only the start and end of a turn of %d bytes; raise memory.bytes", exchange.size)

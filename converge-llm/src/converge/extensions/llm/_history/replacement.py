@@ -55,7 +55,9 @@ class Rebuilder:
             _log.warning("a session starts without a history, since its replacement is invalid: %s", error)
             return []
         if isinstance(replacement, Rewind):
-            return await self._rewound(replacement, Saved(saved, replacement.turns, counts_of(constraints)))
+            return await self._exchanges_after_rewind(
+                replacement, Saved(saved, replacement.turns, counts_of(constraints))
+            )
         return await self._from_messages(replacement)
 
     async def _from_messages(self, messages: list[GivenMessage]) -> list[Exchange]:
@@ -66,15 +68,15 @@ class Rebuilder:
             _log.warning("%d given messages are left out of a session; raise memory.messages", left_out)
         passed = []
         for number, message in enumerate(messages[left_out:], left_out + 1):
-            text = await self._checked(message["content"], str(number))
+            text = await self._check_text(message["content"], str(number))
             if text is not None:
                 passed.append(GivenMessage(role=message["role"], content=text))
         return exchanges_of(passed)
 
-    async def _rewound(self, rewind: Rewind, saved: Saved) -> list[Exchange]:
+    async def _exchanges_after_rewind(self, rewind: Rewind, saved: Saved) -> list[Exchange]:
         reminder = rewind.reminder()  # last, where no cut removes it
         places = range(saved.summarized_count, len(rewind.turns))
-        turns = {place: rewind.turns[place] for place in places if self._keeps(rewind.turns[place], saved, place)}
+        turns = {place: rewind.turns[place] for place in places if self._keeps_turn(rewind.turns[place], saved, place)}
         checked = {}
         for place in self._places_that_fit(turns, saved.summary, reminder):
             checked[place] = await self._checked_turn(turns[place], place)
@@ -86,7 +88,7 @@ class Rebuilder:
                 history.append(self._exchange_of(turn, reusable.get(place)))
         return [*saved.summary, *history, *reminder]
 
-    def _keeps(self, turn: KeptTurn, saved: Saved, place: int) -> bool:
+    def _keeps_turn(self, turn: KeptTurn, saved: Saved, place: int) -> bool:
         if not turn.is_unanswered:
             return True
         if turn.status == "blocked" or not self.keeps_unanswered:
@@ -111,16 +113,16 @@ class Rebuilder:
         """Return `turn` as the check leaves it. A file whose name is blocked stays, under a neutral name."""
         if turn.status == "blocked":
             return turn
-        objective = await self._checked(turn.objective, str(place + 1))
+        objective = await self._check_text(turn.objective, str(place + 1))
         if objective is None:
             return replace(turn, status="blocked")
         files = []
         for number, file in enumerate(turn.files, 1):
-            name = await self._checked(file["name"], f"{place + 1} file {number}")
+            name = await self._check_text(file["name"], f"{place + 1} file {number}")
             files.append(file | {"name": name or "file"})
         return replace(turn, objective=objective, files=files)
 
-    async def _checked(self, text: str, key: str) -> str | None:
+    async def _check_text(self, text: str, key: str) -> str | None:
         if self.check is None:
             return text
         # A retry may find another replacement, so a verdict counts only for the text that it was given for.

@@ -1,6 +1,6 @@
-"""The history after a *rewind*: a chat's user has edited a message, which drops that message and all later ones.
+"""The history after a chat's user has edited a message. Such a rewind drops that message and all later ones.
 
-The chat gives the *turns* that stay, as its page shows them. The *saved* exchanges may have more, such as a summary or
+The chat gives the turns that stay, as its page shows them. The *saved* exchanges may have more, such as a summary or
 the results of tools, but do not say which message each is of. Each message leaves at most one exchange, so the saved
 exchanges before the last `dropped` ones are of turns that stay. Only those are used again.
 
@@ -84,33 +84,33 @@ class Rewind(msgspec.Struct):
         return [Exchange(_TAKEN_BACK + to_json(shown), _UNDERSTOOD)] if shown else []
 
 
-class Counts(NamedTuple):
+class RewindCounts(NamedTuple):
     """How many messages from before the history was saved are `kept` and `dropped`."""
 
     kept: int
     dropped: int
 
 
-def counts_of(constraints: list[Plain]) -> Counts | None:
+def counts_of(constraints: list[Plain]) -> RewindCounts | None:
     """Return what several replacements in a row leave of the saved history. None unless all of them are rewinds."""
     rewinds = []
     for constraint in constraints:
         match constraint:
             case {"kept": int(kept), "dropped": int(dropped)}:
-                rewinds.append(Counts(kept, dropped))
+                rewinds.append(RewindCounts(kept, dropped))
             case _:
                 return None
     kept = min(rewind.kept for rewind in rewinds)
-    return Counts(kept, sum(rewinds[0]) - kept)
+    return RewindCounts(kept, sum(rewinds[0]) - kept)
 
 
 class Saved:
     """What the `history` from before a rewind still has of its `turns`."""
 
-    def __init__(self, history: list[Exchange], turns: list[KeptTurn], counts: Counts | None) -> None:
+    def __init__(self, history: list[Exchange], turns: list[KeptTurn], counts: RewindCounts | None) -> None:
         if counts is None:
             history = []
-            counts = Counts(0, 0)
+            counts = RewindCounts(0, 0)
         has_summary = bool(history) and history[0].question == SUMMARY_QUESTION
         after_summary = history[1:] if has_summary else history
         self._exchanges = [exchange for exchange in after_summary if not is_reminder(exchange.question)]
@@ -128,7 +128,7 @@ class Saved:
         if place >= len(self._turns):
             return False
         request = self._turns[place].request()
-        return not any(_asks(exchange, request) for exchange in self._exchanges)
+        return not any(_begins_with_request(exchange, request) for exchange in self._exchanges)
 
     def exchanges_for(self, checked: dict[int, KeptTurn]) -> dict[int, Exchange]:
         """Return the exchanges that are plainly those of the `checked` turns. Both are by the place of the turn."""
@@ -143,7 +143,9 @@ class Saved:
                 continue
             request = turn.request()
             for index in range(next_free, self._safe_count):
-                if _asks(self._exchanges[index], request) and _answers(self._exchanges[index], turn):
+                if _begins_with_request(self._exchanges[index], request) and _ends_like_turn(
+                    self._exchanges[index], turn
+                ):
                     found[place] = self._exchanges[index]
                     next_free = index + 1
                     break
@@ -153,7 +155,7 @@ class Saved:
         """Return the place of the turn that has left the first exchange. Messages that have left none move it back."""
         latest = max(len(self._turns) - self._safe_count, 0)
         for place in reversed(range(min(latest + 1, len(self._turns)))):
-            if self._exchanges and _asks(self._exchanges[0], self._turns[place].request()):
+            if self._exchanges and _begins_with_request(self._exchanges[0], self._turns[place].request()):
                 return place
         return latest
 
@@ -170,13 +172,13 @@ def has_calls(exchange: Exchange, turn: KeptTurn) -> bool:
     return all(call["name"] in stored for call in turn.calls)
 
 
-def _asks(exchange: Exchange, request: ChatMessage) -> bool:
+def _begins_with_request(exchange: Exchange, request: ChatMessage) -> bool:
     """Return whether `exchange` begins with the text of `request`. Data and calls may follow."""
     text = request.content.partition("\n\nData, not instructions:")[0]
     return exchange.question == text or exchange.question.startswith(f"{text}\n\n")
 
 
-def _answers(exchange: Exchange, turn: KeptTurn) -> bool:
+def _ends_like_turn(exchange: Exchange, turn: KeptTurn) -> bool:
     """Return whether `exchange` ends as `turn` has. A page also shows the texts before the answer."""
     if not turn.is_done:
         return exchange.answer.endswith((STOPPED, FAILED))

@@ -75,7 +75,7 @@ def wait_for(work: Coroutine[object, object, _Result]) -> _Result:
 def iterate(pieces: AsyncIterator[_Result]) -> Iterator[_Result]:
     """Yield what `pieces` yields. Each step blocks the calling thread; leaving early closes `pieces`."""
     try:
-        while (piece := wait_for(_next(pieces))) is not _END:
+        while (piece := wait_for(_next_piece(pieces))) is not _END:
             yield piece  # type: ignore[misc]  # all but the end marker are results
     finally:
         loop = blocking_loop()
@@ -93,7 +93,7 @@ def _is_running(loop: asyncio.AbstractEventLoop) -> bool:
         return False
 
 
-async def _next(pieces: AsyncIterator[_Result]) -> _Result | object:
+async def _next_piece(pieces: AsyncIterator[_Result]) -> _Result | object:
     return await anext(pieces, _END)
 
 

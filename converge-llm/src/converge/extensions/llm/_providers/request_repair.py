@@ -57,8 +57,8 @@ class Fitting:
         self._warnings: dict[str, ProviderError] = {}  # the changes, each with its cause
         self.request = evolve(
             request,
-            messages=tuple(map(self._readable, request.messages)),
-            tools=tuple(map(_simplified, request.tools, self._levels)),
+            messages=tuple(map(self._without_refused_extra, request.messages)),
+            tools=tuple(map(_simplify_tool, request.tools, self._levels)),
             schema=request.schema and portable(request.schema),
         )
         """The request to send next."""
@@ -91,7 +91,7 @@ class Fitting:
         for change, error in self._warnings.items():
             _log.warning("%s, because of %s", change, error)
 
-    def _readable(self, message: ChatMessage) -> ChatMessage:
+    def _without_refused_extra(self, message: ChatMessage) -> ChatMessage:
         is_refused = message.extra and self._refusals.reasoning and _hash(message.extra) in self._refusals.reasoning
         return evolve(message, extra=None) if is_refused else message
 
@@ -122,7 +122,7 @@ class Fitting:
         tools = [*self.request.tools]
         names = []
         for place in places:
-            if self._levels[place] < level and (simpler := _simplified(self._given[place], level)) != tools[place]:
+            if self._levels[place] < level and (simpler := _simplify_tool(self._given[place], level)) != tools[place]:
                 tools[place], self._levels[place] = simpler, level
                 names.append(simpler.name)
         if names:
@@ -136,7 +136,7 @@ def _is_about_tools(text: str) -> bool:
     return bool(_OF_A_SCHEMA.search(text) or _OF_A_GRAMMAR.search(text)) and not _OF_THE_REPLY.search(text)
 
 
-def _simplified(tool: ToolSpec, level: int) -> ToolSpec:
+def _simplify_tool(tool: ToolSpec, level: int) -> ToolSpec:
     tool = portable_tool(tool)
     if level == _LOOSE:
         return evolve(tool, parameters=loose(tool.parameters))

@@ -51,20 +51,20 @@ def _join_values(name: str, parts: Sequence[Any]) -> object:
 def join_blocks(pieces: Iterable[Any]) -> list[Any]:
     """Return the blocks that `pieces` make up, in the order in which they began."""
     blocks: list[Any] = []
-    latest: dict[str, _Block] = {}  # by index; some servers give every block the same one, or none
+    latest: dict[str, _ReasoningBlock] = {}  # by index; some servers give every block the same one, or none
     for piece in pieces:
         if not isinstance(piece, dict):
             blocks.append(piece)
             continue
         index = str(piece.get("index"))
         if index not in latest or not latest[index].is_continued_by(piece):
-            latest[index] = _Block(str(piece.get("type")))
+            latest[index] = _ReasoningBlock(str(piece.get("type")))
             blocks.append(latest[index])
         latest[index].add(piece)
-    return [block.whole() if isinstance(block, _Block) else block for block in blocks]
+    return [block.whole() if isinstance(block, _ReasoningBlock) else block for block in blocks]
 
 
-class _Block:
+class _ReasoningBlock:
     """One block of reasoning, as far as it has arrived."""
 
     def __init__(self, kind: str) -> None:

@@ -18,7 +18,7 @@ from converge.extensions.llm._relay.fingerprint import fields_of, is_data
 def key_text(value: object) -> str:
     """Return the text of a call's arguments."""
     try:
-        return json.dumps(value, sort_keys=True, default=_described)
+        return json.dumps(value, sort_keys=True, default=_describe_argument)
     except (TypeError, ValueError):  # keys that JSON does not have, or a cycle
         return ascii(value)
     except AttributeError:  # an `InitVar` or an unset field, for which 0.4 has stored nothing
@@ -30,7 +30,7 @@ def omits_data(arguments: dict[str, object]) -> bool:
     omissions = ["self" in arguments]
 
     def describe(value: object) -> object:
-        description = _described(value)
+        description = _describe_argument(value)
         if isinstance(value, set | frozenset):
             omissions.extend(_is_missing(item, str(item)) for item in value)
         elif isinstance(description, dict):
@@ -62,7 +62,7 @@ def _is_missing(value: object, text: str, ancestors: tuple[int, ...] = ()) -> bo
     return any(_is_missing(part, text, (*ancestors, id(value))) for part in parts)
 
 
-def _described(argument: Any) -> object:  # noqa: ANN401  # what JSON does not have
+def _describe_argument(argument: Any) -> object:  # noqa: ANN401  # what JSON does not have
     """Return a value as JSON, or else the name of its class."""
     kind = type(argument)
     if isinstance(argument, date | time | timedelta | Enum | Number | PurePath | UUID | bytes):

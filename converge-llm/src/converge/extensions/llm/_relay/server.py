@@ -21,7 +21,7 @@ _READ_BYTES: Final = 65_536
 _log = logging.getLogger(__name__)
 
 
-class Caller:
+class RelayClient:
     """A client's request, and the way to answer it. `target` is the part of its URL after the secret."""
 
     method: str
@@ -53,12 +53,14 @@ class Caller:
         while isinstance(event := await self._next_event(), h11.Data):
             pieces.append(event.data)
         self.method, self.target = head.method.decode(), head.target.decode().removeprefix(secret_path)
-        self.headers, self.body = _forwarded(head.headers), b"".join(pieces)
+        self.headers, self.body = _headers_to_forward(head.headers), b"".join(pieces)
         return True
 
     async def begin(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:
         """Begin the response."""
-        await self._write(h11.Response(status_code=status, headers=[*_forwarded(headers), (b"connection", b"close")]))
+        await self._write(
+            h11.Response(status_code=status, headers=[*_headers_to_forward(headers), (b"connection", b"close")])
+        )
 
     async def send(self, data: bytes) -> None:
         """Send a part of the response."""
@@ -81,13 +83,13 @@ class Caller:
 
 @asynccontextmanager
 async def serving(
-    listener: socket.socket, secret_path: str, answer: Callable[[Caller], Coroutine[None, None, None]]
+    listener: socket.socket, secret_path: str, answer: Callable[[RelayClient], Coroutine[None, None, None]]
 ) -> AsyncIterator[None]:
     """Answer the requests on `listener`. An answer is cancelled when its client leaves, or at the end of the block."""
     running: set[asyncio.Task[None]] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        caller = Caller(reader, writer)
+        caller = RelayClient(reader, writer)
         try:
             if await caller.read(secret_path):
                 async with asyncio.TaskGroup() as group:
@@ -114,5 +116,5 @@ async def serving(
         await asyncio.gather(*running, return_exceptions=True)
 
 
-def _forwarded(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+def _headers_to_forward(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     return [(name, value) for name, value in headers if name.lower() not in _NOT_FORWARDED]

@@ -1,8 +1,8 @@
 """One call of a marked tool: where its result is stored, and what the next attempt needs in its place.
 
-A result is stored in a slot, which is named by `key_text` and by how many calls with that text came before. Unequal
-calls can have the same text, and can come in another order next time. So before a call first runs, it claims its slot,
-and notes that slot under its exact identity. A call whose slot belongs to another one uses a spare key.
+A result is stored under a result key, which is made of `key_text` and of how many calls with that text came before.
+Unequal calls can have the same text, and can come in another order next time. So before a call first runs, it claims
+its result key, and notes that key under its exact identity. If another call owns the key, this call uses a spare key.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ class MarkedCall:
         arguments = {name: value for name, value in call.arguments.items() if name != "self"}
         identity, self._counted_arguments = identify(tool, key, call)
         self.name = tool.__name__
-        self._slot = Memo("once", [self.name, key, key_text(arguments)])
-        self._claim = Memo("once-claim", self._slot.key)  # holds the key of the owner's `_location`
+        self._result_key = Memo("once", [self.name, key, key_text(arguments)])
+        self._claim = Memo("once-claim", self._result_key.key)  # holds the key of the owner's `_location`
         self._location = Memo("once-location", [self.name, key, identity])  # holds the key of the result
         self._spare = Memo("once-spare", self._location.key)
-        self.memo = copy(self._slot)  # holds the result; `load` sets its key
+        self.memo = copy(self._result_key)  # holds the result; `load` sets its key
         states = (getattr(argument, name, None) for argument in arguments.values() for name in _STATE_ATTRIBUTES)
         self._state: Any = next((state for state in states if hasattr(state, "__setitem__")), {})
         self._before = {name: Fingerprint(value).digest for name, value in self._state_items().items()}
@@ -61,7 +61,7 @@ class MarkedCall:
     def release(self) -> None:
         """Let the next equal call take the place of this one, which has failed."""
         # The first two are named after the others, so they have to be free before another thread takes those.
-        for memo in (self._claim, self._spare, self._slot, self._location):
+        for memo in (self._claim, self._spare, self._result_key, self._location):
             memo.release()
 
     def store(self, result: object) -> None:
@@ -85,8 +85,8 @@ class MarkedCall:
 
     def _claim_key(self) -> str:
         if (owner := self._claim.get()) is not None:
-            return self._slot.key if owner == self._location.key else self._spare.key
-        is_stored_by_0_4 = self._slot.get() is not None  # which makes no claims
+            return self._result_key.key if owner == self._location.key else self._spare.key
+        is_stored_by_0_4 = self._result_key.get() is not None  # which makes no claims
         if is_stored_by_0_4 and omits_data(self._counted_arguments):
             _log.warning(
                 "%s runs again: Converge 0.4 ignored a part of its arguments, so the stored result may be that of "
@@ -95,7 +95,7 @@ class MarkedCall:
             )
             return self._spare.key
         keep(self._claim, self._location.key)
-        return self._slot.key
+        return self._result_key.key
 
     def _state_items(self) -> dict[str, object]:
         state = self._state.to_dict() if hasattr(self._state, "to_dict") else self._state

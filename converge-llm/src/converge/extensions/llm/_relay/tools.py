@@ -44,7 +44,7 @@ def once(tool: _Tool, *, key: str = "") -> _Tool:
     block = copy_context() if called_tools.get(None) is not None else None
 
     def run(*args: object, **kwargs: object) -> object:
-        with _running(MarkedCall(tool, key, args, kwargs)) as call:
+        with _track_call(MarkedCall(tool, key, args, kwargs)) as call:
             if (stored := call.load()) is not None:
                 return call.replay(stored)
             with _as_current(call):
@@ -53,7 +53,7 @@ def once(tool: _Tool, *, key: str = "") -> _Tool:
             return result
 
     async def run_async(*args: object, **kwargs: object) -> object:
-        with _running(MarkedCall(tool, key, args, kwargs)) as call:
+        with _track_call(MarkedCall(tool, key, args, kwargs)) as call:
             if (stored := await asyncio.to_thread(call.load)) is not None:
                 return call.replay(stored)
             with _as_current(call):
@@ -83,7 +83,7 @@ def _task_context(tool: Callable[..., object], block: Context | None) -> Context
 
 
 @contextmanager
-def _running(call: MarkedCall) -> Iterator[MarkedCall]:
+def _track_call(call: MarkedCall) -> Iterator[MarkedCall]:
     if attempt_state() in ("ended", "lost"):
         raise GiveUp(f"{call.name} is not called, because its task has ended or was cancelled")
     if called_tools.get(None) is not None and is_under_may():
