@@ -250,7 +250,7 @@ def test_an_answer_whose_task_was_deleted_before_it_was_saved_says_so(page, shop
 @pytest.mark.parametrize("erased", ["session", "user"])
 def test_forget_erases_the_transcript_for_good(page, shop, monkeypatch, erased):
     tasks = shop.app.tasks
-    end = _turn.Turn._end
+    end = _turn.ChatTurn._end
 
     def end_and_forget(turn):
         """Erase the thread just before its answer is saved."""
@@ -266,7 +266,7 @@ def test_forget_erases_the_transcript_for_good(page, shop, monkeypatch, erased):
     notes = notes_of(shop, first_id, "eve")
     names = ["chat", f"chat files {first_id}"]
     assert all(map(notes.get, names))
-    monkeypatch.setattr(_turn.Turn, "_end", end_and_forget)
+    monkeypatch.setattr(_turn.ChatTurn, "_end", end_and_forget)
     page.say("Hello")
     assert page.history() == []
     assert [*map(notes.get, names)] == [None, None]

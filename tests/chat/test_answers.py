@@ -12,7 +12,7 @@ from converge.chat._answer import Answer
 from converge.chat._changes import ClientCopy
 from converge.chat._openai.output import CompletionWriter
 from converge.chat._question import Question
-from converge.chat._thread import Exchange
+from converge.chat._thread import ThreadExchange
 from tests.chat.pages import assemble, shown
 
 TURN = {"type": "turn", "turn": 1}
@@ -28,7 +28,7 @@ def ai_sdk(turn):
 
 def ag_ui(turn):
     run = RunAgentInput(thread_id="t", run_id="r", messages=[])
-    return RunWriter(run, [Exchange("m", Question("Hello", []), turn.answer)], turn)
+    return RunWriter(run, [ThreadExchange("m", Question("Hello", []), turn.answer)], turn)
 
 
 def written(make_writer, items, result="Hi."):

@@ -350,7 +350,7 @@ def test_the_last_disconnect_cancels_the_run(bank, client):
 
 
 def test_a_retry_finishes_a_cancel_that_has_failed(bank, client, monkeypatch, caplog):
-    fail_once(monkeypatch, routes.Turn, "stop")
+    fail_once(monkeypatch, routes.ChatTurn, "stop")
     with client.connected("pay think", 0):
         wait_until(lambda: bank.thinking)
     wait_until(lambda: "could not cancel" in caplog.text)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from converge.chat._answer import Answer, Call, Step
+    from converge.chat._answer import Answer, AnswerCall, AnswerStep
 
 
 @dataclass
@@ -42,24 +42,24 @@ class NewCall:
     """The step with this index calls a tool."""
 
     index: int
-    call: Call
+    call: AnswerCall
 
 
 @dataclass
-class Outcome:
+class CallOutcome:
     """A call has ended. It ends a second time if it is retried, or if it is a handoff whose specialist fails."""
 
-    call: Call
+    call: AnswerCall
     is_correction: bool
 
 
-Change: TypeAlias = NewStep | Reset | Text | NewCall | Outcome
+Change: TypeAlias = NewStep | Reset | Text | NewCall | CallOutcome
 
 
 class ClientCopy:
     """What one client has of an answer: at first the texts of `steps`, and the calls in `statuses`, by their ids."""
 
-    def __init__(self, steps: Sequence[Step] = (), statuses: dict[str, str] | None = None) -> None:
+    def __init__(self, steps: Sequence[AnswerStep] = (), statuses: dict[str, str] | None = None) -> None:
         self._index = len(steps) - 1  # of its last step
         self._text = steps[-1].text if steps else ""  # of that step
         self._statuses = statuses or {}
@@ -77,9 +77,9 @@ class ClientCopy:
                 known = self._statuses.get(call.id, call.status)
                 if call.status not in (known, "open"):
                     self._statuses[call.id] = call.status
-                    yield Outcome(call, is_correction=known != "open")
+                    yield CallOutcome(call, is_correction=known != "open")
 
-    def _update_last(self, step: Step) -> Iterator[Change]:
+    def _update_last(self, step: AnswerStep) -> Iterator[Change]:
         text = step.text
         if not text.startswith(self._text):
             self._text = ""

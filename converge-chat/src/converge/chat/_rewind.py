@@ -11,7 +11,7 @@ from converge.chat._answer import calls_to_keep
 from converge.chat._question import FILES_INPUT
 
 if TYPE_CHECKING:
-    from converge.chat._answer import Answer, Call
+    from converge.chat._answer import Answer, AnswerCall
     from converge.chat._question import Question
 
 
@@ -36,7 +36,7 @@ def _describe_turn(question: Question, answer: Answer) -> dict[str, Any]:
     }
 
 
-def _describe_call(call: Call) -> dict[str, Any]:
+def _describe_call(call: AnswerCall) -> dict[str, Any]:
     """Return a call as a journal would have marked it."""
     status = call.status
     if status == "unfinished":

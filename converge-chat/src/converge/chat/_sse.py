@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from starlette.types import Receive, Scope, Send
 
-    from converge.chat._turn import Turn
+    from converge.chat._turn import ChatTurn
 
 DONE: Final = "data: [DONE]\n\n"
 _KEEP_ALIVE: Final = ": keep-alive\n\n"
@@ -50,7 +50,9 @@ class EventWriter(Protocol):
 class EventStream(StreamingResponse):
     """The response that follows a turn. However it ends, it calls `on_close`; the task itself goes on."""
 
-    def __init__(self, turn: Turn, writer: EventWriter, on_close: Callable[[], Awaitable[None]] | None = None) -> None:
+    def __init__(
+        self, turn: ChatTurn, writer: EventWriter, on_close: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         self._events = _events(turn, writer)
         self._on_close = on_close
         headers = {"x-accel-buffering": "no"}  # or nginx holds the tokens back
@@ -66,7 +68,7 @@ class EventStream(StreamingResponse):
                 await self._on_close()
 
 
-async def _events(turn: Turn, writer: EventWriter) -> AsyncGenerator[str, None]:
+async def _events(turn: ChatTurn, writer: EventWriter) -> AsyncGenerator[str, None]:
     yield writer.start()
     has_sent_notice = False
     try:

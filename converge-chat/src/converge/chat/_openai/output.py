@@ -11,7 +11,7 @@ from converge.chat._refusal import FAILURE_TEXT, Refusal
 from converge.chat._sse import DONE, as_events
 
 if TYPE_CHECKING:
-    from converge.chat._turn import Turn
+    from converge.chat._turn import ChatTurn
 
 _RESTART_NOTICE: Final = "\n\n(The answer was interrupted, and starts again.)"  # a chunk cannot take text back
 # Clients repeat a request after a 5xx or a 409, and that would run the turn's tools again.
@@ -30,7 +30,7 @@ class CompletionWriter:
 
     asks_user = False
 
-    def __init__(self, turn: Turn, model: str) -> None:
+    def __init__(self, turn: ChatTurn, model: str) -> None:
         self._turn = turn
         self._answer = turn.answer
         self._head = {"id": turn.answer.id, "created": int(time.time()), "model": model}

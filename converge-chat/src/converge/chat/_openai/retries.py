@@ -1,12 +1,12 @@
-"""Finds the run that a client's own retry belongs to, in any web process.
+"""Finds the task that a client's own retry belongs to, in any web process.
 
 OpenAI's SDKs repeat a broken request without an `Idempotency-Key`, and count their tries in a header. So each of their
-requests is noted as a *run*: the digest of its body, and a random key for its task. The note is written first, so a
-retry either finds that task or creates it, wherever the first request has broken off.
+requests is kept in a note, as a `_NotedRequest`: the digest of its body, and a random key for its task. The note is
+written first, so a retry either finds that task or creates it, wherever the first request has broken off.
 
-The *followers* of a run are the requests that wait for its answer. When the last one disconnects, the run is marked as
-*abandoned*, and then its task is cancelled. A retry joins by a write to the same note, so it either keeps the run alive
-or sees the mark.
+The *followers* of a noted request are the tries that wait for its answer. When the last one disconnects, the request is
+marked as *abandoned*, and then its task is cancelled. A retry joins by a write to the same note, so it either keeps the
+task alive or sees the mark.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _MAY_HAVE_ACTED: Final = (
 )
 
 
-class _Run(BaseModel):
+class _NotedRequest(BaseModel):
     body: str
     """The digest of the request."""
     key: str
@@ -56,7 +56,7 @@ class _Run(BaseModel):
     is_abandoned: bool = False
 
 
-_RUNS: Final = TypeAdapter(list[_Run])
+_RUNS: Final = TypeAdapter(list[_NotedRequest])
 
 
 def counts_a_retry(header: str) -> bool:
@@ -73,22 +73,22 @@ class Follower:
         self._body = body
         self._is_retry = is_retry
         self._id = uuid4().hex[:12]
-        self._key: str | None = None  # of its run, after `begin`
+        self._key: str | None = None  # of its noted request, after `begin`
         self._note = f"runs {body[0]}"  # several notes, since one user may be a service with many requests at once
 
     def begin(self, submit: Callable[[str], object]) -> str:
-        """Join or begin a run, and return the id of its task, which `submit` stores under the key that it gets.
+        """Join or add a noted request, and return the id of its task, which `submit` stores under the key that it gets.
 
         Raises `Refusal` for a retry that could run a tool for the second time.
         """
-        runs = self._change_runs(self._join_or_add if self._is_retry else self._add)
-        run = next(run for run in runs if self._id in run.followers)
-        self._key = run.key
-        task_id = self._task_id(run)
+        requests = self._change_note(self._join_or_add if self._is_retry else self._add)
+        noted = next(noted for noted in requests if self._id in noted.followers)
+        self._key = noted.key
+        task_id = self._task_id(noted)
         if self._is_retry and self._is_stored(task_id):
             return task_id
         try:
-            submit(run.key)
+            submit(noted.key)
         except Refusal as refusal:
             # In a conflict, another follower has just stored the task, with other inputs from the login.
             if refusal.status is not HTTPStatus.CONFLICT:
@@ -96,13 +96,13 @@ class Follower:
         return task_id
 
     def leave(self) -> None:
-        """Stop following the run, which goes on for a retry."""
-        self._change_runs(partial(self._remove_follower, abandons=False))
+        """Stop following the request, which goes on for a retry."""
+        self._change_note(partial(self._remove_follower, abandons=False))
 
     def abandon(self) -> bool:
-        """Stop following the run, and return whether its task has to be cancelled, because no follower is left."""
-        runs = self._change_runs(partial(self._remove_follower, abandons=True))
-        return not any(run.followers for run in runs if run.key == self._key)
+        """Stop following the request, and return whether its task has to be cancelled, because no follower is left."""
+        requests = self._change_note(partial(self._remove_follower, abandons=True))
+        return not any(noted.followers for noted in requests if noted.key == self._key)
 
     @cached_property
     def _notes(self) -> SessionNotes:
@@ -111,29 +111,29 @@ class Follower:
         session = f"completions-{digest(agent, self._user_id)}"
         return SessionNotes(self._settings.app.tasks, agent, session, self._user_id)
 
-    def _change_runs(self, change: Callable[[list[_Run]], None]) -> list[_Run]:
-        """Let `change` edit the runs, oldest first, and return them as stored. After a race, it is called again."""
+    def _change_note(self, change: Callable[[list[_NotedRequest]], None]) -> list[_NotedRequest]:
+        """Let `change` edit the requests, oldest first, and return them as stored. A race calls it again."""
 
         def changed(stored: Plain) -> Plain:
-            runs = _decode(stored)
-            change(runs)
-            if runs == _decode(stored):  # or an erased note would come back
+            requests = _decode(stored)
+            change(requests)
+            if requests == _decode(stored):  # or an erased note would come back
                 return stored
-            return _RUNS.dump_json(runs, exclude_defaults=True)
+            return _RUNS.dump_json(requests, exclude_defaults=True)
 
         return _decode(self._notes.update(self._note, changed))
 
-    def _add(self, runs: list[_Run]) -> None:
-        self._drop_expired(runs)
-        runs.append(_Run(body=self._body, key=uuid4().hex, noted_at=time.time(), followers=[self._id]))
-        if len(runs) > _MAX_RUNS:
-            runs.remove(_least_needed(runs))
+    def _add(self, requests: list[_NotedRequest]) -> None:
+        self._drop_expired(requests)
+        requests.append(_NotedRequest(body=self._body, key=uuid4().hex, noted_at=time.time(), followers=[self._id]))
+        if len(requests) > _MAX_RUNS:
+            requests.remove(_least_needed(requests))
 
-    def _join_or_add(self, runs: list[_Run]) -> None:
-        self._drop_expired(runs)
-        latest = next((run for run in reversed(runs) if run.body == self._body), None)
+    def _join_or_add(self, requests: list[_NotedRequest]) -> None:
+        self._drop_expired(requests)
+        latest = next((noted for noted in reversed(requests) if noted.body == self._body), None)
         if latest is None:
-            self._add(runs)
+            self._add(requests)
             return
         task_id = self._task_id(latest)
         if not self._is_stored(task_id):  # its request has broken off before the submission, and follows nothing
@@ -144,16 +144,16 @@ class Follower:
         if not is_cancelled:
             latest.followers = [*latest.followers, self._id][-_MAX_FOLLOWERS:]
         elif rule_out_tools(self._settings.app.tasks, task_id):
-            self._add(runs)
+            self._add(requests)
         else:
             raise Refusal(_MAY_HAVE_ACTED, NOT_RETRIED)
 
-    def _remove_follower(self, runs: list[_Run], *, abandons: bool) -> None:
-        for run in runs:
-            if run.key == self._key:
-                run.followers = [follower for follower in run.followers if follower != self._id]
-                if abandons and not run.followers:
-                    run.is_abandoned = True
+    def _remove_follower(self, requests: list[_NotedRequest], *, abandons: bool) -> None:
+        for noted in requests:
+            if noted.key == self._key:
+                noted.followers = [follower for follower in noted.followers if follower != self._id]
+                if abandons and not noted.followers:
+                    noted.is_abandoned = True
 
     def _finish_cancel(self, task_id: str) -> bool:
         """Cancel an abandoned task, as its follower may not have yet. Return False if it has ended in another way."""
@@ -162,28 +162,28 @@ class Follower:
         last_event = tasks.history(task_id)[-1]
         return last_event.reason == f"cancelled: {DISCONNECTED}"
 
-    def _drop_expired(self, runs: list[_Run]) -> None:
-        """Keep the runs that are open, or that have begun or ended within the time for a retry."""
+    def _drop_expired(self, requests: list[_NotedRequest]) -> None:
+        """Keep the requests that are open, or that have begun or ended within the time for a retry."""
         limit = time.time() - _JOIN_SEC
-        old_ids = [self._task_id(run) for run in runs if run.noted_at < limit]
+        old_ids = [self._task_id(noted) for noted in requests if noted.noted_at < limit]
         if old_ids:
             old_tasks = StoreView(self._settings.app.tasks.store).tasks_by_id(old_ids)
             kept_ids = {task.id for task in old_tasks if task.is_open or task.changed_at >= limit}
-            runs[:] = [run for run in runs if run.noted_at >= limit or self._task_id(run) in kept_ids]
+            requests[:] = [noted for noted in requests if noted.noted_at >= limit or self._task_id(noted) in kept_ids]
 
     def _is_stored(self, task_id: str) -> bool:
         return self._settings.app.tasks.get_task(task_id) is not None
 
-    def _task_id(self, run: _Run) -> str:
+    def _task_id(self, noted: _NotedRequest) -> str:
         """Return the id that `options(key=…)` gives the task. A retry needs it without a submission of its own."""
-        return Task(idempotency_key=f"{self._settings.agent.name}:{run.key}").id
+        return Task(idempotency_key=f"{self._settings.agent.name}:{noted.key}").id
 
 
-def _least_needed(runs: list[_Run]) -> _Run:
-    """Return the oldest run whose retries would join a later one, or else the oldest of all."""
-    latest = {run.body: run for run in runs}
-    return next((run for run in runs if latest[run.body] is not run), runs[0])
+def _least_needed(requests: list[_NotedRequest]) -> _NotedRequest:
+    """Return the oldest request whose retries would join a later one, or else the oldest of all."""
+    latest = {noted.body: noted for noted in requests}
+    return next((noted for noted in requests if latest[noted.body] is not noted), requests[0])
 
 
-def _decode(stored: Plain) -> list[_Run]:
+def _decode(stored: Plain) -> list[_NotedRequest]:
     return _RUNS.validate_json(stored) if isinstance(stored, bytes) else []

@@ -18,7 +18,7 @@ from converge.chat._openai.retries import DISCONNECTED, RETRY_HEADER, Follower, 
 from converge.chat._question import digest
 from converge.chat._refusal import Refusal
 from converge.chat._sse import EventStream
-from converge.chat._turn import Turn, submit
+from converge.chat._turn import ChatTurn, submit
 from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class OpenAiRoutes:
 
     def _begin(
         self, body: CompletionRequest, user: ChatUser, key: str | None, retry_count: str | None
-    ) -> tuple[Turn, Follower | None]:
+    ) -> tuple[ChatTurn, Follower | None]:
         """Return the turn of a request, and its follower if the client retries without a key."""
         if body.model != self._model:
             raise Refusal(f"$.model: {body.model!r:.80} not found; use {self._model!r}", HTTPStatus.NOT_FOUND)
@@ -98,7 +98,7 @@ class OpenAiRoutes:
         else:
             follower = Follower(settings, user.id, body.digest(), is_retry=counts_a_retry(retry_count))
             answer = Answer(id=follower.begin(submit_with_key))
-        return Turn(settings, user, answer), follower
+        return ChatTurn(settings, user, answer), follower
 
 
 async def _refuse_responses(request: Request, _user: ChatUser) -> Response:
@@ -107,7 +107,7 @@ async def _refuse_responses(request: Request, _user: ChatUser) -> Response:
     raise Refusal(problem, HTTPStatus.NOT_FOUND)
 
 
-async def _follow_while_connected(turn: Turn, request: Request) -> None:
+async def _follow_while_connected(turn: ChatTurn, request: Request) -> None:
     async def follow() -> None:
         async for _ in turn.follow():
             pass
@@ -125,7 +125,7 @@ async def _follow_while_connected(turn: Turn, request: Request) -> None:
             wait.cancel()
 
 
-def _close(turn: Turn, follower: Follower | None, *, has_key: bool, expects_retry: bool = False) -> None:
+def _close(turn: ChatTurn, follower: Follower | None, *, has_key: bool, expects_retry: bool = False) -> None:
     """Cancel a task whose answer nobody can get. A disconnect is also how these clients say Stop. It blocks.
 
     `expects_retry` says that the server has broken off the request, and not the client.
