@@ -22,7 +22,7 @@ from converge.application import named_store
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity
 from converge.core.task import Task
-from converge.guests._connection import Connection, Invitation
+from converge.guests._connection import HostConnection, Invitation
 from converge.guests._invitations import invite
 from converge.guests._messages import Join, Poll
 from converge.guests._tokens import Signer
@@ -52,7 +52,7 @@ def render(tasks: TaskManager, size: int) -> None:
 
 async def slowest_heartbeat(invitation: Invitation, work: asyncio.Future[None]) -> float:
     """Poll until `work` is done. Each poll has new offers, so it is written, and an ask to drop, so it takes 0.1 s."""
-    connection = Connection(invitation, Signer(Identity.generate()))
+    connection = HostConnection(invitation, Signer(Identity.generate()))
     sender = invitation.host, invitation.name
     process = secrets.token_hex(16)
     slowest = 0.0

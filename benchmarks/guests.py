@@ -24,7 +24,7 @@ from converge.application import named_store
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity
 from converge.core.task import Task
-from converge.guests._connection import Connection, Invitation
+from converge.guests._connection import HostConnection, Invitation
 from converge.guests._invitations import invite
 from converge.guests._messages import Answer, Ask, Join, Poll
 from converge.guests._tokens import Opened, Signer, open_token
@@ -51,7 +51,7 @@ def running(folder: str, *arguments: str) -> Iterator[psutil.Process]:
 
 
 async def be_guest(invitation: Invitation) -> None:
-    connection, process = Connection(invitation, Signer(Identity.generate())), secrets.token_hex(16)
+    connection, process = HostConnection(invitation, Signer(Identity.generate())), secrets.token_hex(16)
     sender, holding = (invitation.host, invitation.name), set[str]()
 
     async def answer(ask: Opened) -> None:

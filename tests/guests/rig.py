@@ -11,7 +11,7 @@ import httpx2
 from converge.application.config import Config
 from converge.core.identity import Identity
 from converge.guests import _gateway_process, _invitations
-from converge.guests._connection import Connection, Invitation
+from converge.guests._connection import HostConnection, Invitation
 from converge.guests._jobs import Jobs
 from converge.guests._messages import Answer, Ask, Join, Poll
 from converge.guests._tokens import Signer, open_token
@@ -75,7 +75,7 @@ class Host:
         """Run `app` as a guest during the block, and yield the asyncio task that does so."""
         folder = self.folder / invitation.name
         signer = signer or Signer.of_file(folder / "key.pem", create=True)
-        connection = Connection(invitation._replace(url=self.urls[gateway] + _invitations.PATH), signer)
+        connection = HostConnection(invitation._replace(url=self.urls[gateway] + _invitations.PATH), signer)
         running = asyncio.create_task(Visit(connection, Jobs(app, **options), folder).run(lambda _: None))
         try:
             yield running

@@ -18,7 +18,7 @@ from converge.core.errors import StoreUnavailable
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.guests import _connection, _invitations, guest
-from converge.guests._connection import Connection
+from converge.guests._connection import HostConnection
 from converge.guests._records import ASK
 from converge.guests._tokens import GuestError
 from tests.guests.labs import Lab, events, expire, lab_at, on_both_stores, short_pauses, short_silence  # noqa: F401  # fixtures
@@ -59,7 +59,7 @@ async def test_a_repeated_request_gets_the_same_ask_or_seal_and_a_different_answ
 
 
 async def test_a_guest_that_loses_every_other_response_does_a_task_once(host, monkeypatch):
-    send, is_lost = Connection._send, {}
+    send, is_lost = HostConnection._send, {}
 
     async def lossy(self, kind, *request):
         response = await send(self, kind, *request)
@@ -68,7 +68,7 @@ async def test_a_guest_that_loses_every_other_response_does_a_task_once(host, mo
             raise httpx2.ReadError("lost")
         return response
 
-    monkeypatch.setattr(Connection, "_send", lossy)
+    monkeypatch.setattr(HostConnection, "_send", lossy)
     async with lab_at(host) as (app, lab):
         handle = guest("lab", app).submit("ocr", pages=2)
         assert [item async for _, item in handle.stream()] == [{"page": 0}, {"page": 1}]

@@ -14,7 +14,7 @@ from converge.app import App, TaskFailed
 from converge.coordination.retention import Sweeper
 from converge.core.errors import StoreError
 from converge.guests import _connection, _gateway, _invitations, guest
-from converge.guests._connection import Connection
+from converge.guests._connection import HostConnection
 from converge.guests._large import PIECE_BYTES, piece_count
 from converge.guests._messages import Large
 from converge.guests._tokens import GuestError, payload_of
@@ -123,7 +123,7 @@ async def test_the_flag_goes_through_the_release_gate(host):
 async def test_a_transfer_resumes_after_a_lost_response_and_after_restarts(host, app, monkeypatch):
     moved = []
     stalled = asyncio.Queue()
-    send = Connection._send
+    send = HostConnection._send
 
     async def unreliable(connection, kind, token, piece):
         response = await send(connection, kind, token, piece)
@@ -138,7 +138,7 @@ async def test_a_transfer_resumes_after_a_lost_response_and_after_restarts(host,
                 await asyncio.Future()
         return response
 
-    monkeypatch.setattr(Connection, "_send", unreliable)
+    monkeypatch.setattr(HostConnection, "_send", unreliable)
     invitation = host.invite("farm", max_bytes=5 * MB)
     store = f"sqlite:{host.folder / 'farm.db'}"
     handle = await guest("farm", app).submit("echo", value=IMAGE).stored()
@@ -156,14 +156,14 @@ async def test_a_transfer_resumes_after_a_lost_response_and_after_restarts(host,
 
 
 async def test_a_guest_waits_longer_for_a_line_that_has_timed_out(host, app, monkeypatch):
-    exchange = Connection._exchange
+    exchange = HostConnection._exchange
 
     async def at_the_minimum_rate(connection, url, content, limits):
         if len(content) / 1_000 > min(limits.read, limits.write):
             raise httpx2.ReadTimeout("")
         return await exchange(connection, url, content, limits)
 
-    monkeypatch.setattr(Connection, "_exchange", at_the_minimum_rate)
+    monkeypatch.setattr(HostConnection, "_exchange", at_the_minimum_rate)
     monkeypatch.setattr(_connection, "_FIRST_PAUSE_SEC", 0.0)
     async with host.visit(farm(), host.invite("farm", max_bytes=MB)), asyncio.timeout(20):
         assert await guest("farm", app).ask("echo", value="x", times=MB) == "x" * MB

@@ -2,7 +2,8 @@
 
 On the host, a `_stand_in` claims tasks for one guest, and writes an ask for each into the store (`_asks`). Any
 `_gateway` signs and delivers the asks, and stores the answers. They share nothing but `_records`, which each process
-follows with a `_watch`. `_gateway_process` runs a gateway with its stand-ins, and `_invitations` admits and revokes guests.
+follows with a `_watch`. `_gateway_process` runs a gateway with its stand-ins, and `_invitations` admits and revokes
+guests.
 
 On the guest's side, `_visit` talks to the host over a `_connection`, and `_jobs` gives each ask to an unchanged app.
 

@@ -77,7 +77,7 @@ def _host_key(named: NamedStore, given: Path | None) -> Path:
 
 
 @contextmanager
-def _opened(
+def _open_store_and_key(
     store: str | None, key_file: Path | None = None, *, read_only: bool = False
 ) -> Iterator[tuple[Store, Path]]:
     named = named_store(store)
@@ -195,7 +195,7 @@ def invite(
     """Print an invitation for NAME. Whoever uses it first is the guest, so send it like a password."""
     from converge.guests import _invitations
 
-    with _opened(store) as (opened, _):
+    with _open_store_and_key(store) as (opened, _):
         scope: dict[str, Any] = {"may": may, "does": does, "slots": slots, "rate": rate}
         scope |= {"max_bytes": max_bytes, "valid_sec": valid, "stay_sec": expires}
         click.echo(_invitations.invite(opened, name, **scope, replaces=replaces, warn=_warn))
@@ -220,7 +220,7 @@ def renew(name: str, may: tuple[Kind, ...], does: tuple[str, ...], store: str | 
 
     if does:
         others["does"] = () if does == ("",) else does
-    with _opened(store) as (opened, _):
+    with _open_store_and_key(store) as (opened, _):
         summary = _invitations.renew(opened, name, may=may or None, **others)
     click.echo(printable(f"Renewed {name} {summary}."))
 
@@ -233,7 +233,7 @@ def revoke(name: str, reason: str | None, store: str | None) -> None:
     """End the access of the guest NAME. Its tasks go back, and its receipts stay."""
     from converge.guests import _invitations
 
-    with _opened(store) as (opened, _):
+    with _open_store_and_key(store) as (opened, _):
         _invitations.revoke(opened, name, reason)
         click.echo(f"Revoked {name}.")
         for pool in _invitations.pools_of(opened, name):
@@ -248,7 +248,7 @@ def list_guests(as_json: bool, store: str | None) -> None:
     """List the guests, and who has invited and revoked them."""
     from converge.guests import _invitations
 
-    with _opened(store, read_only=True) as (opened, _):
+    with _open_store_and_key(store, read_only=True) as (opened, _):
         rows = _invitations.describe(opened) if as_json else _invitations.overview(opened)
     if as_json:
         click.echo(json.dumps(rows, indent=2))
@@ -272,7 +272,7 @@ def rotate(lost: bool, key_file: Path | None, store: str | None) -> None:
     from converge.guests import _invitations, _keys
     from converge.guests._records import Records
 
-    with _opened(store, key_file) as (opened, file):
+    with _open_store_and_key(store, key_file) as (opened, file):
         host = _keys.rotate(Records(opened), file, is_lost=lost)
         Operator(opened).record("rotate", f"the host's key to {host[:16]}")
         for guest in _invitations.describe(opened) if lost else ():
@@ -295,7 +295,7 @@ def join(
     The host can run what the guest offers with any inputs. CONVERGE_GUEST_KEY can hold the text of its key file.
     """
     from converge.application import import_app
-    from converge.guests._connection import Connection, Invitation
+    from converge.guests._connection import HostConnection, Invitation
     from converge.guests._guest_key import take_key_from_environment
     from converge.guests._jobs import Jobs
     from converge.guests._tokens import GuestError, Signer
@@ -327,7 +327,7 @@ def join(
         for warning in warnings:
             _warn(warning)
 
-    connection = Connection(invited, signer)
+    connection = HostConnection(invited, signer)
     visit = Visit(connection, jobs, folder)
 
     async def main() -> None:
@@ -348,7 +348,7 @@ def receipt(about: str, key_file: Path | None, store: str | None) -> None:
     from converge.guests._export import export
     from converge.guests._tokens import payload_of
 
-    with _opened(store, key_file, read_only=True) as (opened, file):
+    with _open_store_and_key(store, key_file, read_only=True) as (opened, file):
         click.echo(payload_of(export(opened, file, about)))
 
 

@@ -18,7 +18,7 @@ from converge.guests import _requests
 from converge.guests._keys import current_signer
 from converge.guests._large import PIECE_BYTES
 from converge.guests._limits import STRANGER_RATE, STRANGERS, Limits
-from converge.guests._messages import Answer, Get, Join, Poll, Progress, Put, Request
+from converge.guests._messages import Answer, Get, GuestRequest, Join, Poll, Progress, Put
 from converge.guests._room import capacity_of
 from converge.guests._tokens import MAX_REQUEST_VALUES, GuestError, Signer, parse, signed_payload
 from converge.guests._watch import Watch, wait_for
@@ -34,7 +34,7 @@ POLL_SEC = 12.0
 FRESH_SEC = 10.0
 """How far the time in a request may be from the host's."""
 _DROP_SEC = 0.1  # a drop waits so long for an ask to go with it
-_SHAPES: dict[str, type[Request]] = {
+_SHAPES: dict[str, type[GuestRequest]] = {
     "join": Join,
     "poll": Poll,
     "progress": Progress,
@@ -114,7 +114,7 @@ class Gateway:
             # A guest that has joined through a gateway of 0.4 learns of the upgrade here.
             return news | {"can": _CAN}
 
-    def _parse(self, kind: str, payload: bytes, began_at: float) -> Request:
+    def _parse(self, kind: str, payload: bytes, began_at: float) -> GuestRequest:
         """Return what a request says, if it is for this host and not old."""
         if has_too_many_values(payload, MAX_REQUEST_VALUES):
             raise GuestError(f"the {kind} has more than {MAX_REQUEST_VALUES:,} values", 413)

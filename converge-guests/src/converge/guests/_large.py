@@ -54,7 +54,7 @@ class Split(Generic[_M]):
         content = json_of(rest).encode()
         if len(content) <= LARGE_BYTES and not has_too_many_values(content, _MAX_INLINE_VALUES):
             return rest
-        self._take([name], "json", content)
+        self._set_aside([name], "json", content)
         return {} if name == "inputs" else None
 
     def _take_leaves(self, path: list[str | int], value: object) -> object:
@@ -67,15 +67,15 @@ class Split(Generic[_M]):
         content = value.encode() if isinstance(value, str) else value
         if len(content) <= LARGE_BYTES or not self._has_room_for(path):
             return value
-        self._take(path, "text" if isinstance(value, str) else "bytes", content)
+        self._set_aside(path, "text" if isinstance(value, str) else "bytes", content)
         return None
 
     def _has_room_for(self, path: list[str | int]) -> bool:
         return len(self._large) < self._max_leaves and len(ascii(path)) <= _MAX_PATH_CHARS
 
-    def _take(self, path: list[str | int], form: Form, content: bytes) -> None:
+    def _set_aside(self, path: list[str | int], form: Form, content: bytes) -> None:
         place = 0 if form == "json" else len(self._large)  # a field comes before the values that go into it
-        self._large.insert(place, _named(path, form, content))
+        self._large.insert(place, _name_by_digest(path, form, content))
         self._contents.insert(place, content)
 
 
@@ -96,7 +96,7 @@ def joined(said: _M, pieces: Iterable[bytes], *, max_values: int | None = None, 
     """
     fields: Any = copied(_fields_of(said))
     for large, content in _contents(said.large or [], iter(pieces), omits_bytes):
-        _put_back(fields, large, _decoded(large, content, max_values))
+        _put_back(fields, large, _decode_content(large, content, max_values))
     return replace(said, **fields, large=UNSET)
 
 
@@ -111,12 +111,12 @@ def _digests_under(path: list[str | int], value: object) -> Iterator[Large]:
         for step, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _digests_under([*path, step], item)
     elif isinstance(value, str):
-        yield _named(path, "text", value.encode())
+        yield _name_by_digest(path, "text", value.encode())
     elif isinstance(value, bytes):
-        yield _named(path, "bytes", value)
+        yield _name_by_digest(path, "bytes", value)
 
 
-def _named(path: list[str | int], form: Form, content: bytes) -> Large:
+def _name_by_digest(path: list[str | int], form: Form, content: bytes) -> Large:
     return Large(path, form, hashlib.sha256(content).hexdigest(), len(content))
 
 
@@ -147,7 +147,7 @@ def _contents(named: list[Large], pieces: Iterator[bytes], omits_bytes: bool) ->
         yield large, buffer.getvalue()
 
 
-def _decoded(large: Large, content: bytes, max_values: int | None) -> object:
+def _decode_content(large: Large, content: bytes, max_values: int | None) -> object:
     if large.form == "bytes":
         return content
     if large.form == "json":

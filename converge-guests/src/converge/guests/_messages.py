@@ -40,14 +40,14 @@ LargeValues = Annotated[list[Large], Meta(min_length=1, max_length=MAX_LARGE_VAL
 # -- from the guest
 
 
-class Request(Struct, forbid_unknown_fields=True, omit_defaults=True):
+class GuestRequest(Struct, forbid_unknown_fields=True, omit_defaults=True):
     """`host` is the id in the invitation, so that no other host can use the request."""
 
     host: Digest
     name: Name
 
 
-class Join(Request):
+class Join(GuestRequest):
     """Each start of a guest joins, with a new random `process`. It replaces the process before it."""
 
     at: float
@@ -55,7 +55,7 @@ class Join(Request):
     code: Text
 
 
-class Poll(Request):
+class Poll(GuestRequest):
     """`offers` are the guest's functions and agents, and `holding` the asks that it works on."""
 
     at: float
@@ -67,7 +67,7 @@ class Poll(Request):
     pieces: bool = False  # it can get large values in pieces
 
 
-class Progress(Request):
+class Progress(GuestRequest):
     """`items` follow the first `after` items of the ask `id`."""
 
     at: float
@@ -76,7 +76,7 @@ class Progress(Request):
     items: list[Any]
 
 
-class Answer(Request):
+class Answer(GuestRequest):
     """Either a `value` or an `error`. It has no time, so the same answer is the same token, also after a restart."""
 
     id: Id
@@ -98,7 +98,7 @@ class Answer(Request):
                 raise ValueError('only the first large value can be JSON, and its path is ["value"]')
 
 
-class Get(Request):
+class Get(GuestRequest):
     """Asks for a piece of the large values of the ask `id`."""
 
     at: float
@@ -106,7 +106,7 @@ class Get(Request):
     index: Count
 
 
-class Put(Request):
+class Put(GuestRequest):
     """Comes with a piece of the `size` bytes beside an answer. Without a piece, it asks which one is needed next.
 
     It has no time, since a piece may be on its way for minutes.

@@ -64,14 +64,16 @@ def _problem(schema: dict[str, Any], value: Any, *, of_function: bool) -> str | 
     import jsonschema  # takes a tenth of a second
     import referencing
 
-    kind = _stricter(jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator), of_function)
+    kind = _stricter_validator(
+        jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator), of_function
+    )
     validator = kind(schema, registry=referencing.Registry())  # an empty one, so that no reference is fetched
     error = next(validator.iter_errors(_as_json(value)), None)
     return None if error is None else f"at {error.json_path:.100}, {error.message:.300}"
 
 
 @cache
-def _stricter(kind: Any, of_function: bool) -> Any:  # noqa: ANN401  # a class of validators
+def _stricter_validator(kind: Any, of_function: bool) -> Any:  # noqa: ANN401  # a class of validators
     """Also refuse what JSON Schema allows, and the caller could not convert: "soon" for a date, or bytes for a text."""
     import jsonschema  # as above
 

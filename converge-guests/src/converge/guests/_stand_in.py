@@ -150,7 +150,7 @@ class StandIn(Member):
     async def _result_of(self, task: Task) -> Any:  # noqa: ANN401  # plain data
         function = next((name for name in task.required_capabilities if not self._is_own_name(name)), None)
         key, ask = await self._take_over(task) or await self._open(task, function)
-        with self._awaiting(ask):
+        with self._mark_as_awaited(ask):
             try:
                 value = await self._answer_to(key, ask)
             except Retry:
@@ -215,7 +215,7 @@ class StandIn(Member):
                 return self._asks.put_within(ask, guest.slots, limit)
             return self._asks.put(ask, slots)
 
-        with self._awaiting(ask):
+        with self._mark_as_awaited(ask):
             if (written := await self._on_store(put)) is None:  # another stand-in has taken the last slot
                 await self._on_store(Pieces(self._watch.records, ask.receipt).discard)
                 raise Retry(_RETRY_SEC)
@@ -293,7 +293,7 @@ class StandIn(Member):
             ask.is_answered = receipt is not None and receipt.tokens is not None
             return self._asks.put(ask, [self._asks.prefix + ask_id])
 
-        with self._awaiting(ask):
+        with self._mark_as_awaited(ask):
             written = await self._on_store(put)
             if written is None:
                 raise self._no_answer()
@@ -303,7 +303,7 @@ class StandIn(Member):
     # -- waiting for the guest
 
     @contextmanager
-    def _awaiting(self, ask: OpenAsk) -> Iterator[None]:
+    def _mark_as_awaited(self, ask: OpenAsk) -> Iterator[None]:
         self._awaited.add(ask.id)
         try:
             yield

@@ -68,14 +68,14 @@ class Supplier:
         if not rest.failures:
             return math.inf
         # The best worker of a function never rests, so neither does the last one.
-        if all(self._rest_of(other, function).failures >= rest.failures for other in self._others([function])):
+        if all(self._rest_of(other, function).failures >= rest.failures for other in self._other_suppliers([function])):
             return math.inf
         return 0 if time.time() < rest.until else 1
 
     def should_leave(self, task: Task, function: str) -> bool:
         """Return whether the task has failed before, and another worker is more likely to succeed."""
         self.read_host_workers()
-        others = self._others(task.required_capabilities, gone_sec=_RETURN_SEC)
+        others = self._other_suppliers(task.required_capabilities, gone_sec=_RETURN_SEC)
         failures = self._failures_at(task, [self._name, *others])
         doubts = {
             worker: self._rest_of(worker, function).failures + _SAME_TASK_WEIGHT * count
@@ -90,8 +90,8 @@ class Supplier:
         `asked_at` is None if the task could not be sent. Then its retry goes elsewhere, and the guest does not rest.
         """
         self.read_host_workers()
-        has_others = bool(self._others(task.required_capabilities))
-        others = self._failures_at(task, self._others(task.required_capabilities, gone_sec=_RETURN_SEC))
+        has_others = bool(self._other_suppliers(task.required_capabilities))
+        others = self._failures_at(task, self._other_suppliers(task.required_capabilities, gone_sec=_RETURN_SEC))
         if not others:
             return False
         failed = FailedAttempts(sorted({*self._attempts(task, self._name), attempt}))
@@ -135,7 +135,7 @@ class Supplier:
     def _rest_of(self, worker: str, function: str) -> Rest:
         return self._watch.rests.get(worker, {}).get(rest_key(worker, function)) or Rest(function)
 
-    def _others(self, required: Collection[str], *, gone_sec: float = -math.inf) -> list[str]:
+    def _other_suppliers(self, required: Collection[str], *, gone_sec: float = -math.inf) -> list[str]:
         """Return the other workers with these capabilities, busy or not, and the guests seen within `gone_sec`."""
         needed = {*required}
         others = [agent.id for agent in self._host_workers if needed.issubset(agent.capabilities)]

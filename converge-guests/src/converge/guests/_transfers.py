@@ -20,7 +20,7 @@ from converge.guests._tokens import MAX_REQUEST_BYTES, GuestError, digest, paylo
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from converge.guests._connection import Connection
+    from converge.guests._connection import HostConnection
 
 _ABANDONED_SEC = 86_400.0
 _OLD_GATEWAY = "for large values, the host needs Converge 0.5 or later, and --max-bytes in the invitation"
@@ -29,7 +29,7 @@ _OLD_GATEWAY = "for large values, the host needs Converge 0.5 or later, and --ma
 class Transfers:
     """The transfers of the guest's `process`. Unfinished downloads are files in `folder`. Use it on one event loop."""
 
-    def __init__(self, connection: Connection, process: str, folder: Path) -> None:
+    def __init__(self, connection: HostConnection, process: str, folder: Path) -> None:
         self._connection = connection
         self._process = process
         self._folder = folder
@@ -68,7 +68,7 @@ class Transfers:
                     file.unlink()
 
     async def post_answer(self, said: Answer) -> tuple[str, dict[str, Any]]:
-        """Like `Connection.post` for an answer. Its large values go first, in pieces, if the host allows that."""
+        """Like `HostConnection.post` for an answer. Its large values go first, in pieces, if the host allows that."""
         split = await asyncio.to_thread(Split[Answer], said)
         if not split.size:
             return await self._connection.post("answer", lambda: said)

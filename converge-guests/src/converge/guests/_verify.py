@@ -74,7 +74,7 @@ class Verification:
                     raise GuestError(f"the host has signed two different outcomes of {outcome.about}")
         for about, answers in by_id.items():
             self.proven += map(_sentence, answers)
-            self.proven += filter(None, map(_deal, answers))
+            self.proven += filter(None, map(_accepted_terms, answers))
             if about in outcomes:
                 self._outcome(outcomes[about], answers)
             else:
@@ -180,11 +180,11 @@ class Verification:
         # A missing vote blocks a result that it could have changed. Under a quorum, only that of a failed member does.
         expected = absent & failed if ballot.governance.get("use") == "quorum" else absent
         if ballot.winner is not None and (pinned := (expected - blocking) & self._pins.keys()):
-            raise GuestError(f"the host has decided as if the missing vote of {_listed(pinned)} did not matter")
+            raise GuestError(f"the host has decided as if the missing vote of {_join_names(pinned)} did not matter")
         if expected - blocking:
-            self.assumed.append(f"that the silence of {_listed(expected - blocking)} counts as an abstention")
+            self.assumed.append(f"that the silence of {_join_names(expected - blocking)} counts as an abstention")
         if blocking - expected:
-            self.assumed.append(f"that {_listed(blocking - expected)} failed, which can block a decision")
+            self.assumed.append(f"that {_join_names(blocking - expected)} failed, which can block a decision")
         decided = "no decision" if result.option is None else repr(result.option)
         self.proven.append(f"the recount of ballot {ballot.id} gives {decided}, as the host has announced")
 
@@ -225,37 +225,41 @@ class Verification:
         answered = [answer for _, answer in signed if answer.error is UNSET]
         for answer in answered:  # a gateway seals none that is late
             if answer.name not in counted or counted[answer.name] != answer.value:
-                what = _shown(counted[answer.name]) if answer.name in counted else "nothing"
-                raise GuestError(f"the host has sealed {_shown(answer.value)} from {answer.name}, and counted {what}")
+                what = _short_repr(counted[answer.name]) if answer.name in counted else "nothing"
+                raise GuestError(
+                    f"the host has sealed {_short_repr(answer.value)} from {answer.name}, and counted {what}"
+                )
         unsigned = counted.keys() - {answer.name for answer in answered}
         if pinned := unsigned & self._pins.keys():
             hint = " A ballot that was cancelled and retried keeps its votes, but their receipts have its first id."
             raise GuestError(
-                f"no receipt here shows the answer that is counted for {_listed(pinned)}."
+                f"no receipt here shows the answer that is counted for {_join_names(pinned)}."
                 + (hint if signed[0].ask.kind == "vote" else "")
             )
         if unsigned:
-            answers = (f"{name} ({'none' if counted[name] is None else _shown(counted[name])})" for name in unsigned)
-            self.assumed.append(f"the answers of {_listed(answers)}, which are not signed")
+            answers = (
+                f"{name} ({'none' if counted[name] is None else _short_repr(counted[name])})" for name in unsigned
+            )
+            self.assumed.append(f"the answers of {_join_names(answers)}, which are not signed")
         self._unmentioned -= missing
         if silent := missing - {ask.name for ask, _ in signed}:
-            self.assumed.append(f"that {_listed(silent)} gave no answer")
+            self.assumed.append(f"that {_join_names(silent)} gave no answer")
 
 
 def _sentence(signed: _Signed) -> str:
     ask, answer = signed
     if ask.kind == "work":
         request = f"to do {_field(ask, 'objective')}"
-        request += "" if ask.function in (None, ask.objective) else f" as {_shown(ask.function)}"
+        request += "" if ask.function in (None, ask.objective) else f" as {_short_repr(ask.function)}"
         inputs = _field(ask, "inputs")
         request += "" if inputs == "{}" else f" with {inputs}"
     else:
-        request = f"to {ask.kind} on {_shown(ask.inputs.get('question' if ask.kind == 'vote' else 'item'))}"
-    said = f"answered {_field(answer, 'value')}" if answer.error is UNSET else f"failed: {_shown(answer.error)}"
+        request = f"to {ask.kind} on {_short_repr(ask.inputs.get('question' if ask.kind == 'vote' else 'item'))}"
+    said = f"answered {_field(answer, 'value')}" if answer.error is UNSET else f"failed: {_short_repr(answer.error)}"
     return f"{ask.name} was asked {request}, and {said}"
 
 
-def _deal(signed: _Signed) -> str | None:
+def _accepted_terms(signed: _Signed) -> str | None:
     """Return the whole terms if the guest has accepted an offer in `negotiate`, since the inputs are shown cut."""
     ask, answer = signed
     if ask.objective != "negotiate" or ask.large or answer.large:  # then a part of the terms may be only a digest
@@ -263,14 +267,14 @@ def _deal(signed: _Signed) -> str | None:
     match ask.inputs, answer.value:
         case {"table": {"offer": terms, "accepted_by": dict(names)}}, {"move": "accept"} if terms is not None:
             if answer.value.get("terms") in (None, terms):
-                consent = f"the host has signed the consent of {_shown([*names])}"
+                consent = f"the host has signed the consent of {_short_repr([*names])}"
                 return f"{ask.name} accepted the terms {terms!r}, and {consent}"
     return None
 
 
 def _field(said: Ask | Answer, name: str) -> str:
     """Show a field of a message, with the digests of its large values."""
-    text = _shown(getattr(said, name))
+    text = _short_repr(getattr(said, name))
     for large in said.large or ():
         kind = {"bytes": "bytes", "text": "bytes of text", "json": "bytes of JSON"}[large.form]
         content = f"{large.size:,} {kind} with the SHA-256 {large.sha256}"
@@ -281,10 +285,10 @@ def _field(said: Ask | Answer, name: str) -> str:
     return text
 
 
-def _shown(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}… ({len(text):,} characters)"
 
 
-def _listed(names: Iterable[str]) -> str:
+def _join_names(names: Iterable[str]) -> str:
     return ", ".join(sorted(names))
