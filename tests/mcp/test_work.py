@@ -31,7 +31,7 @@ from converge.inspection import StoreView
 from converge.mcp_server._http import serve_http
 from converge.mcp_server._work.claims import first_free, keep_if_free
 from converge.mcp_server._work.remote import TeamServer
-from converge.mcp_server._work.session import Session
+from converge.mcp_server._work.session import MemberSession
 from converge.mcp_server._work.settings import check_enforceable
 from converge.mcp_server._work.worker import MAX_HELD, Team
 from converge.policy.limits import Limit, Limits
@@ -59,7 +59,7 @@ class Client:
 
 class LocalClient(Client):
     def __init__(self, team: Team) -> None:
-        self.session = Session(team)
+        self.session = MemberSession(team)
         super().__init__(self.session.handle)
 
 

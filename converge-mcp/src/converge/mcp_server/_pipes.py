@@ -27,7 +27,7 @@ async def standard_streams(limit: int) -> AsyncGenerator[tuple[asyncio.StreamRea
     os.dup2(2, 1)
     os.close(null)
     try:
-        async with _piped(os.dup(kept[0]), os.dup(kept[1]), limit) as streams:
+        async with _open_pipe_streams(os.dup(kept[0]), os.dup(kept[1]), limit) as streams:
             yield streams
     finally:
         for number, copy in enumerate(kept):
@@ -37,7 +37,7 @@ async def standard_streams(limit: int) -> AsyncGenerator[tuple[asyncio.StreamRea
 
 
 @asynccontextmanager
-async def _piped(
+async def _open_pipe_streams(
     source: int, target: int, limit: int
 ) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
     loop = asyncio.get_running_loop()

@@ -16,7 +16,7 @@ from mcp.server.lowlevel.server import Server
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ConvergeError
 from converge.core.plain import check, fit_numbers, parse_json, split_digits, to_json
-from converge.mcp_server._task_tools import authenticated_client, release_slot, sent_digits
+from converge.mcp_server._task_tools import authenticated_client, release_permit, sent_digits
 
 if TYPE_CHECKING:
     from mcp.server.context import ServerRequestContext
@@ -36,7 +36,7 @@ _log = logging.getLogger("converge.mcp_server._serving")
 
 def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> Server[dict[str, Any]]:
     """Return an MCP server for the tools now in `registry`. `calls` runs them, with its limits and isolation."""
-    offered = {name: _described(registry, name) for name in registry.list_names()}
+    offered = {name: _describe_tool(registry, name) for name in registry.list_names()}
     running = defaultdict[str | None, set[object]](set)
 
     async def list_tools(
@@ -52,9 +52,9 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
         user = getattr(request, "scope", {}).get("user")
         client = None if user is None else user.username
         if len(running[client]) >= MAX_CALLS:
-            return _failed(f"{MAX_CALLS} calls are running; try again later")
-        running[client].add(slot := object())
-        outer = release_slot.set(partial(running[client].discard, slot))
+            return _error_result(f"{MAX_CALLS} calls are running; try again later")
+        running[client].add(permit := object())
+        outer = release_permit.set(partial(running[client].discard, permit))
         previous = authenticated_client.set(client)
         try:
             arguments = params.arguments or {}
@@ -68,11 +68,11 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
         except Exception as error:  # noqa: BLE001  # the failure is returned to the client
             if not isinstance(error, ConvergeError | ValueError | TimeoutError):
                 _log.warning("the tool %.80r failed", params.name, exc_info=True)
-            return _failed(f"{type(error).__name__}: {error}")
+            return _error_result(f"{type(error).__name__}: {error}")
         finally:
             authenticated_client.reset(previous)
-            release_slot.reset(outer)
-            running[client].discard(slot)
+            release_permit.reset(outer)
+            running[client].discard(permit)
 
     return Server(
         "converge", version=version, instructions=_INSTRUCTIONS, on_list_tools=list_tools, on_call_tool=call_tool
@@ -86,7 +86,7 @@ def _with_digits(arguments: dict[str, Any], body: bytes | None) -> Any:  # noqa:
     return json.loads(body, parse_float=partial(parse_json, exact=True))["params"].get("arguments") or arguments
 
 
-def _described(registry: ToolRegistry, name: str) -> mcp_types.Tool:
+def _describe_tool(registry: ToolRegistry, name: str) -> mcp_types.Tool:
     tool = registry.get(name)
     schema = getattr(tool, "parameters", None)
     return mcp_types.Tool(
@@ -105,5 +105,5 @@ def _answer(value: object) -> mcp_types.CallToolResult:
     return mcp_types.CallToolResult(content=[mcp_types.TextContent(text=text)], structured_content=structured)
 
 
-def _failed(text: str) -> mcp_types.CallToolResult:
+def _error_result(text: str) -> mcp_types.CallToolResult:
     return mcp_types.CallToolResult(content=[mcp_types.TextContent(text=text[:4_000])], is_error=True)

@@ -102,11 +102,11 @@ def value_of(result: mcp_types.CallToolResult) -> Plain:
         raise MCPToolError(text[:MAX_ERROR_CHARS] or "the server reported a failure without a reason")
     only_text = all(isinstance(block, mcp_types.TextContent) for block in result.content)
     if result.structured_content is not None and only_text:
-        return _checked(result.structured_content)  # the text repeats it, for other clients
+        return _require_plain(result.structured_content)  # the text repeats it, for other clients
     blocks: list[Plain] = [_block(block) for block in result.content]
     if result.structured_content is not None:
-        return _checked({"structured": result.structured_content, "content": blocks})
-    return _checked(blocks[0] if only_text and len(blocks) == 1 else blocks)
+        return _require_plain({"structured": result.structured_content, "content": blocks})
+    return _require_plain(blocks[0] if only_text and len(blocks) == 1 else blocks)
 
 
 def _block(block: mcp_types.ContentBlock) -> Plain:
@@ -114,24 +114,24 @@ def _block(block: mcp_types.ContentBlock) -> Plain:
         case mcp_types.TextContent():
             return block.text
         case mcp_types.ImageContent() | mcp_types.AudioContent():
-            return {"type": block.type, "mime_type": block.mime_type, "data": _decoded(block.data)}
+            return {"type": block.type, "mime_type": block.mime_type, "data": _decode_base64(block.data)}
         case mcp_types.EmbeddedResource(resource=mcp_types.TextResourceContents() as held):
             return {"type": "resource", "uri": held.uri, "mime_type": held.mime_type, "text": held.text}
         case mcp_types.EmbeddedResource(resource=mcp_types.BlobResourceContents() as held):
-            return {"type": "resource", "uri": held.uri, "mime_type": held.mime_type, "data": _decoded(held.blob)}
+            return {"type": "resource", "uri": held.uri, "mime_type": held.mime_type, "data": _decode_base64(held.blob)}
         case mcp_types.ResourceLink():
             return {"type": "resource_link", "uri": block.uri, "name": block.name, "mime_type": block.mime_type}
     raise MCPToolError(f"the server answered with an unknown kind of block: {type(block).__name__}")
 
 
-def _decoded(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error as error:
         raise MCPToolError(f"the server answered with invalid base64: {error}") from None
 
 
-def _checked(value: Plain) -> Plain:
+def _require_plain(value: Plain) -> Plain:
     try:
         check(value)
     except TypeError as error:

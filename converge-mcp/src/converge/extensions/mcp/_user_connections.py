@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import define, field, frozen
 
 from converge.core.tools import ToolCall, calling, current_call
-from converge.extensions.mcp._connection import Connection
+from converge.extensions.mcp._connection import McpConnection
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
 from converge.extensions.mcp._headers import functions_of, header_value
 from converge.plugins import Secret
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 MAX_CONNECTIONS: Final = 100
 IDLE_SEC: Final = 300.0
-"""How long an unused connection stays open. Its session may hold state, so it outlasts a model's turn."""
+"""How long an unused connection stays open. Its session may hold state, so it outlasts a model's round."""
 
 
 @frozen
-class _Caller:
+class _CallerKey:
     """What the calls on one connection have in common."""
 
     user: str | None  # two users may have the same token
@@ -42,10 +42,10 @@ class _Caller:
 
 
 @define(eq=False)
-class _Entry:
+class _ConnectionEntry:
     """An open connection and its use."""
 
-    connection: Connection
+    connection: McpConnection
     calls: int = 0
     idle_timer: asyncio.TimerHandle | None = field(default=None, repr=False)
 
@@ -56,12 +56,12 @@ class _Entry:
 
 
 class UserConnections:
-    """Stands in for a `Connection`, and gives each user one of their own. Use it from one event loop."""
+    """Stands in for an `McpConnection`, and gives each user one of their own. Use it from one event loop."""
 
     def __init__(self, options: MCPToolsOptions) -> None:
         self._options = options
         self._functions = functions_of(options.headers)
-        self._entries: dict[_Caller, _Entry] = {}  # the least recently used comes first
+        self._entries: dict[_CallerKey, _ConnectionEntry] = {}  # the least recently used comes first
         self._closing: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()  # a call that waits for a connection should look again
         self._closed = False
@@ -69,7 +69,7 @@ class UserConnections:
     async def ask(self, request: Callable[[Client], Awaitable[Any]], timeout: float) -> Any:  # noqa: ANN401  # the SDK's answer
         """Return the result of `request`, which lists the tools: for no user, on a connection that is then closed.
 
-        A header whose function fails is left out. Raises as `Connection.ask` does.
+        A header whose function fails is left out. Raises as `McpConnection.ask` does.
         """
         headers: dict[str, Secret] = {}
         problems: list[str] = []
@@ -81,7 +81,7 @@ class UserConnections:
                             headers[name] = value
                     except MCPToolError as error:
                         problems.append(str(error))
-        caller = _Caller(None, tuple(headers.items()))
+        caller = _CallerKey(None, tuple(headers.items()))
         try:
             async with self._connection_of(caller) as connection:
                 return await connection.ask(request, timeout)
@@ -98,7 +98,7 @@ class UserConnections:
     async def call(self, name: str, arguments: dict[str, Plain]) -> mcp_types.CallToolResult:
         """Return the server's answer to a call of its tool `name`, made for the user of the current call.
 
-        Raises as `Connection.call` does, and `MCPToolError`, before any request, if a header function fails.
+        Raises as `McpConnection.call` does, and `MCPToolError`, before any request, if a header function fails.
         """
         from mcp_types import TextContent
 
@@ -121,20 +121,20 @@ class UserConnections:
         if self._closing:
             await asyncio.wait(self._closing)
 
-    async def _caller(self) -> _Caller:
+    async def _caller(self) -> _CallerKey:
         """Return the user of the current call, with what the header functions return now."""
         headers: dict[str, Secret] = {}
         async with self._time_limit(self._options.timeout_sec, "a header function"):
             for name, function in self._functions.items():
                 if (value := await header_value(name, function)) is not None:
                     headers[name] = value
-        return _Caller(current_call().user, tuple(headers.items()))
+        return _CallerKey(current_call().user, tuple(headers.items()))
 
     @asynccontextmanager
-    async def _connection_of(self, caller: _Caller) -> AsyncIterator[Connection]:
+    async def _connection_of(self, caller: _CallerKey) -> AsyncIterator[McpConnection]:
         """Yield the connection of `caller`, which stays open during the block."""
         async with self._time_limit(self._options.timeout_sec, f"the wait for one of {MAX_CONNECTIONS} connections"):
-            while (entry := self._take(caller)) is None:
+            while (entry := self._take_connection(caller)) is None:
                 self._changed.clear()
                 await self._changed.wait()
         try:
@@ -144,7 +144,7 @@ class UserConnections:
         finally:
             self._release(caller, entry)
 
-    def _take(self, caller: _Caller) -> _Entry | None:
+    def _take_connection(self, caller: _CallerKey) -> _ConnectionEntry | None:
         """Count a call on the connection of `caller`, which may be new. Returns None if there is no room for it."""
         if self._closed:
             raise MCPServerUnavailable(f"{self._options.label} is closed: its agents have stopped")
@@ -153,13 +153,13 @@ class UserConnections:
             self._make_room(caller.user)
             if len(self._entries) >= MAX_CONNECTIONS:
                 return None
-            entry = _Entry(Connection(self._options, user_headers=dict(caller.headers), tls=self._tls))
+            entry = _ConnectionEntry(McpConnection(self._options, user_headers=dict(caller.headers), tls=self._tls))
             self._entries[caller] = entry
         entry.cancel_timer()
         entry.calls += 1
         return entry
 
-    def _release(self, caller: _Caller, entry: _Entry) -> None:
+    def _release(self, caller: _CallerKey, entry: _ConnectionEntry) -> None:
         """Count the end of a call. After the last one, the connection is idle."""
         entry.calls -= 1
         if entry.calls or self._closed:
@@ -177,7 +177,7 @@ class UserConnections:
         if idle and len(self._entries) >= MAX_CONNECTIONS:
             self._retire(idle[0])
 
-    def _retire(self, caller: _Caller) -> None:
+    def _retire(self, caller: _CallerKey) -> None:
         """Close the connection of `caller` in the background, so that a slow server delays no other user."""
         entry = self._entries.pop(caller, None)
         if entry is None:

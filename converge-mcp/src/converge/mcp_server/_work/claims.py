@@ -59,7 +59,7 @@ def first_free(
     tasks: TaskManager, agent_id: str, candidates: Callable[[], Iterable[Task]], tried: Collection[str] = ()
 ) -> Task | None:
     """Return the first of `candidates()` that overlaps with no held task, except those `tried`."""
-    held = _held(tasks)
+    held = _held_tasks_with_paths(tasks)
     untried = (each for each in candidates() if each.id not in tried)
     # A task that the agent already holds, by an award for example, has to be either started or released.
     return next((each for each in untried if each.assigned_to == agent_id or not find_overlap(each, held)), None)
@@ -79,7 +79,7 @@ def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
         except ValueError as error:
             tasks.fail_task(task.id, str(error), agent_id=claim.agent_id, claim=claim, retry=False)
             return False
-        if not paths or not find_overlap(task, as_of_now(_held)(tasks)):
+        if not paths or not find_overlap(task, as_of_now(_held_tasks_with_paths)(tasks)):
             return True
         pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off; avoid a second collision
         tasks.release_task(claim.agent_id, task.id, after_sec=pause, claim=claim)
@@ -97,5 +97,5 @@ def _refusal(tasks: TaskManager, task: Task) -> str | None:
     return tasks._grants.ending(grants)
 
 
-def _held(tasks: TaskManager) -> list[Task]:
+def _held_tasks_with_paths(tasks: TaskManager) -> list[Task]:
     return [task for holder in [*tasks.holders()] for task in tasks.list_held_tasks(holder) if "paths" in task.inputs]

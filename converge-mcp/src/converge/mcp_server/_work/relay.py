@@ -1,4 +1,4 @@
-"""An agent whose decisions are made by callers outside its turns."""
+"""An agent whose decisions are made by callers outside its loop."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from converge.core.message import Message
     from converge.core.task import Task
 
-_TIMEOUT_SEC: Final = 30.0  # the runtime takes no turn while the store is down
+_TIMEOUT_SEC: Final = 30.0  # the runtime does not call `decide` while the store is down
 
 
 class RelayAgent(Agent):
-    """Passes decisions to its runtime in order, one in each turn, and returns their outcomes to the callers."""
+    """Passes decisions to its runtime in order, one per iteration, and returns their outcomes to the callers."""
 
     def __init__(self, identity: Identity) -> None:
         self._queued: deque[tuple[Decision, asyncio.Future[Outcome]]] = deque()
@@ -57,7 +57,7 @@ class RelayAgent(Agent):
 
     @outcomes.setter
     def outcomes(self, outcomes: tuple[Outcome, ...]) -> None:
-        # Not left for the next `decide`: a turn that cannot read the store discards them.
+        # Not left for the next `decide`: an iteration that cannot read the store discards them.
         known = self._outcomes
         self._outcomes = outcomes
         for outcome in outcomes:

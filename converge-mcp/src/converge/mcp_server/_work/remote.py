@@ -19,7 +19,7 @@ from starlette.routing import Route
 from converge.coordination.task_manager import TaskManager
 from converge.core.store import as_of_now
 from converge.mcp_server._work.claims import ClaimName, why_lost
-from converge.mcp_server._work.session import Session
+from converge.mcp_server._work.session import MemberSession
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -35,7 +35,7 @@ _SESSION_ID: Final = "mcp-session-id"
 _PING_SEC: Final = 15.0  # keeps proxies from closing the stream, and lets TCP notice a machine that is gone
 
 
-class _RemoteSession(Session):
+class _RemoteSession(MemberSession):
     """A session that ends when its client has had no request open for `patience_sec`."""
 
     def __init__(self, team: Team, owner: str) -> None:
@@ -137,11 +137,11 @@ class TeamServer(Server[dict[str, Any]]):
         state = self._team.state / "clients" / owner  # with keys of its own, no token inherits the tasks of another
         session = _RemoteSession(evolve(self._team, fence=fence, state=state), owner)
         self._sessions[session.id] = session
-        self._jobs.add(job := asyncio.create_task(self._keep(session)))
+        self._jobs.add(job := asyncio.create_task(self._keep_until_abandoned(session)))
         job.add_done_callback(self._jobs.discard)
         return session
 
-    async def _keep(self, session: _RemoteSession) -> None:
+    async def _keep_until_abandoned(self, session: _RemoteSession) -> None:
         async with aclosing(session):
             while not session.is_abandoned and not await session.ends_within(self._reconnect_sec / 4):
                 pass

@@ -38,7 +38,7 @@ _INSTRUCTIONS: Final = (
 _log = logging.getLogger(__name__)
 
 
-class Session:
+class MemberSession:
     """One client, which is a member of `team` from its `initialize` until `aclose`."""
 
     def __init__(self, team: Team) -> None:
@@ -145,7 +145,7 @@ async def serve_stdio(team: Team, stop: asyncio.Event) -> None:
 
     Raises `ValueError` for an oversized request.
     """
-    async with standard_streams(MAX_REQUEST_BYTES) as (reader, writer), aclosing(Session(team)) as session:
+    async with standard_streams(MAX_REQUEST_BYTES) as (reader, writer), aclosing(MemberSession(team)) as session:
         replies: set[asyncio.Task[None]] = set()
 
         async def reply(line: bytes) -> None:

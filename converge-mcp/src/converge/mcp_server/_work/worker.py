@@ -182,7 +182,7 @@ class Worker(RelayAgent):
         self.context.call_again(left if left > 0 else _LOOK_INTERVAL_SEC)
         is_reporting = any(map(self._claim_on, self._deferred))
         if left <= 0 and not self._waiting and not is_reporting:
-            with self._tolerating("giving its tasks back"):
+            with self._log_store_errors("giving its tasks back"):
                 for task_id in await self.context.run(self.tasks.release_claims, self.id):
                     _log.warning("%s made no call for %g s and lost task %s", self.name, self._team.idle_sec, task_id)
 
@@ -224,8 +224,8 @@ class Worker(RelayAgent):
             answer = {"error": str(error)}
         self._heard_at = time.monotonic()
         try:
-            with self._tolerating("reading its news"):
-                answer |= await self._news()
+            with self._log_store_errors("reading its news"):
+                answer |= await self._collect_news()
         except asyncio.CancelledError:
             if "claim" in answer:  # the client never saw it, so its next call gets it
                 self._given.pop(ClaimName.parse(answer["claim"]), None)
@@ -245,13 +245,13 @@ class Worker(RelayAgent):
         with self._wait(wait_sec) as wait:
             while True:
                 async with self._claiming:
-                    held = {str(claim): text for claim, text in self._given.items() if self._holds(claim)}
+                    held = {str(claim): text for claim, text in self._given.items() if self._holds_claim(claim)}
                     if len(held) >= MAX_HELD:
                         raise Refused(f"You hold {len(held)} tasks. Report one first: {', '.join(held)}")
                     task, obstacle = await self._claim_next()
                     also = {"also_held": held} if held else {}
                     if task is not None:
-                        return self._give(task) | also
+                        return self._hand_to_client(task) | also
                 if self._unread or self._settled or await self._has_new_ballot() or not await wait.for_news():
                     break
         if obstacle is not None:
@@ -343,7 +343,7 @@ class Worker(RelayAgent):
             return {"waiting": _describe(outcome)}
         if outcome.status != "done":
             raise Refused(_describe(outcome))
-        with self._tolerating("closing the ballot"):
+        with self._log_store_errors("closing the ballot"):
             await self.context.run(self._ballots.result, ballot)  # the last vote closes it
         return {"voted": option}
 
@@ -412,7 +412,7 @@ class Worker(RelayAgent):
             limit *= 4
         yield from sorted(refused, key=lambda task: self._refusals[task.id])
 
-    def _give(self, task: Task) -> dict[str, Any]:
+    def _hand_to_client(self, task: Task) -> dict[str, Any]:
         claim = ClaimName(task.id, task.attempt)
         self._given[claim] = str(task.objective)[:100]
         answer = {"claim": str(claim), "objective": task.objective, "inputs": task.inputs}
@@ -421,12 +421,12 @@ class Worker(RelayAgent):
             answer["note"] = f"This is attempt {task.attempt}. Somebody may have begun it; look for what is half done."
         return answer
 
-    def _holds(self, claim: ClaimName) -> bool:
+    def _holds_claim(self, claim: ClaimName) -> bool:
         return any((each.task_id, each.attempt) == claim for each in self.tasks.claims_of(self.id))
 
     # -- what comes with every answer
 
-    async def _news(self) -> dict[str, Any]:
+    async def _collect_news(self) -> dict[str, Any]:
         team = await self.context.run(self._colleagues)
         ballots = await self.context.run(self._open_ballots)
         senders = await self.context.run(self._senders, [*self._unread], team)
@@ -437,7 +437,7 @@ class Worker(RelayAgent):
             message = self._unread.popleft()
             messages.append({**message.payload, "from": senders[message]})
             size += len(pack(message.payload))
-        lost = [claim for claim in self._given if not self._holds(claim)]
+        lost = [claim for claim in self._given if not self._holds_claim(claim)]
         for claim in lost:
             del self._given[claim]
         news = {
@@ -478,7 +478,7 @@ class Worker(RelayAgent):
         return any(ballot.id not in self._shown_ballots for ballot in await self.context.run(self._open_ballots))
 
     @contextmanager
-    def _tolerating(self, what: str) -> Iterator[None]:
+    def _log_store_errors(self, what: str) -> Iterator[None]:
         """Log an error of the store, where raising it would cost a task or an answer."""
         try:
             yield
@@ -488,8 +488,8 @@ class Worker(RelayAgent):
     # -- waiting
 
     @contextmanager
-    def _wait(self, seconds: float) -> Iterator[_Wait]:
-        wait = _Wait(min(seconds, MAX_WAIT_SEC))
+    def _wait(self, seconds: float) -> Iterator[_WaitAllowance]:
+        wait = _WaitAllowance(min(seconds, MAX_WAIT_SEC))
         self._waiting.add(wait.news)
         try:
             yield wait
@@ -511,7 +511,7 @@ def _describe(outcome: Outcome) -> str:
     return f"{what} waits for {cause}. Do not repeat it or exit; call next_task with wait_sec until `settled` shows it."
 
 
-class _Wait:
+class _WaitAllowance:
     """The time that one call may wait."""
 
     def __init__(self, seconds: float) -> None:
