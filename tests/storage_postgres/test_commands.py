@@ -12,7 +12,7 @@ from converge.application._store_names import named_store
 from converge.cli.main import cli
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
-from converge.extensions.storage.postgres._connection import Connection
+from converge.extensions.storage.postgres._connection import PostgresConnection
 from tests.storage_postgres.conftest import execute
 
 COMMANDS = (
@@ -26,13 +26,13 @@ def test_commands_take_few_round_trips(url: str, monkeypatch: pytest.MonkeyPatch
         tasks = TaskManager(store)
         tasks.submit_many(Task(f"t{n}", depends_on=["t0"] if n else []) for n in range(300))
         tasks.claim("worker", "t0")
-    calls, wait = list[str](), Connection._result
+    calls, wait = list[str](), PostgresConnection._result
 
     def counting(*arguments: Any, **options: Any) -> Any:
         calls.append(command)
         return wait(*arguments, **options)
 
-    monkeypatch.setattr(Connection, "_result", counting)
+    monkeypatch.setattr(PostgresConnection, "_result", counting)
     for command in COMMANDS:
         done = CliRunner().invoke(cli, [*command.split(), "--store", f"{url}&password=hunter2"])
         assert (done.exit_code, "hunter2" in done.output) == (int(command == "doctor"), False), done.output
