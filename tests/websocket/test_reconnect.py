@@ -13,7 +13,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.transport.websocket import HubRefused, HubUnreachable, WebSocketHub, WebSocketTransport
-from converge.network.transport.websocket._session import Session
+from converge.network.transport.websocket._session import HubSession
 from tests.websocket.conftest import ALICE, BOB, Agents, all_of, to, until, within
 
 if TYPE_CHECKING:
@@ -225,17 +225,17 @@ async def test_subscriptions_that_change_while_connecting_reach_the_hub(
     hub: WebSocketHub, agents: Agents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, bob = await agents(hub, ALICE), await agents(hub, BOB)
-    old, new, request = Topic("old"), Topic("new"), Session.request
+    old, new, request = Topic("old"), Topic("new"), HubSession.request
     await bob.subscribe(old)
     await bob.stop()
 
-    async def change_meanwhile(session: Session, *arguments: Any) -> object:
+    async def change_meanwhile(session: HubSession, *arguments: Any) -> object:
         monkeypatch.undo()
         await bob.subscribe(new)
         await bob.unsubscribe(old)
         return await request(session, *arguments)
 
-    monkeypatch.setattr(Session, "request", change_meanwhile)
+    monkeypatch.setattr(HubSession, "request", change_meanwhile)
     await bob.start()
     for topic in (old, new):
         await alice.send(Message(topics=[topic]).sign(ALICE))
