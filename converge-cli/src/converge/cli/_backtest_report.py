@@ -90,11 +90,11 @@ class Report:
         before = verdict["before"]
         after = verdict["after"]
         if after is not None and before != after:
-            old, new = _compared(_as_text(before), _as_text(after))
-            yield from self._marked("-", old, "red")
-            yield from self._marked("+", new, "green")
+            old, new = _diff_pieces(_as_text(before), _as_text(after))
+            yield from self._highlight_changes("-", old, "red")
+            yield from self._highlight_changes("+", new, "green")
 
-    def _marked(self, sign: str, pieces: list[_Piece], colour: str) -> Iterator[str]:
+    def _highlight_changes(self, sign: str, pieces: list[_Piece], colour: str) -> Iterator[str]:
         """Yield a line whose changes have a colour, or without a terminal, have carets below them."""
         styled = (click.style(text, fg=colour, bold=True) if is_changed else text for text, is_changed in pieces)
         yield f"  {sign} {''.join(styled)}"
@@ -140,7 +140,7 @@ def _as_json_text(value: object) -> str:
     return repr(value) if isinstance(value, bytes) else str(value)
 
 
-def _compared(before: str, after: str) -> tuple[list[_Piece], list[_Piece]]:
+def _diff_pieces(before: str, after: str) -> tuple[list[_Piece], list[_Piece]]:
     """Return both texts in pieces. A long stretch that they share is shortened, so that each change is in view."""
     old_words = re.findall(r"\w+|\W", before)
     new_words = re.findall(r"\w+|\W", after)
@@ -150,7 +150,7 @@ def _compared(before: str, after: str) -> tuple[list[_Piece], list[_Piece]]:
     matcher = SequenceMatcher(None, old_words, new_words, autojunk=is_long)
     for change, old_start, old_end, new_start, new_end in matcher.get_opcodes():
         if change == "equal":
-            shared = _Piece(_shortened("".join(old_words[old_start:old_end])), is_changed=False)
+            shared = _Piece(_elide_middle("".join(old_words[old_start:old_end])), is_changed=False)
             old.append(shared)
             new.append(shared)
         else:
@@ -159,7 +159,7 @@ def _compared(before: str, after: str) -> tuple[list[_Piece], list[_Piece]]:
     return old, new
 
 
-def _shortened(text: str) -> str:
+def _elide_middle(text: str) -> str:
     if len(text) <= 3 * _CONTEXT_CHARS:
         return text
     return f"{text[:_CONTEXT_CHARS].rstrip()} … {text[-_CONTEXT_CHARS:].lstrip()}"

@@ -53,7 +53,7 @@ class ProjectFiles:
             with closing(_events(folders)) as batches:
                 is_new = True  # a save before the watch began has no event
                 for paths in batches:
-                    if is_new or any(map(self._matters, paths)):
+                    if is_new or any(map(self._may_affect_project, paths)):
                         previous, self._latest = self._latest, self._scan()
                         if self._latest.files != previous.files:
                             changed_at = time.monotonic()
@@ -74,7 +74,7 @@ class ProjectFiles:
             return []
         return sorted({path for path, _ in before.files.items() ^ self._latest.files.items()})
 
-    def _matters(self, path: Path) -> bool:
+    def _may_affect_project(self, path: Path) -> bool:
         if self._is_source(path) or path in self._latest.folders or path in self._latest.link_targets:
             return True
         return not _matches(path.name, _IGNORED_FOLDERS) and os.path.isdir(path)  # noqa: PTH112  # never raises

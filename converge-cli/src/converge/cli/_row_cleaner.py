@@ -93,23 +93,23 @@ class RowCleaner:
             for number, name in zip(numbers, names, strict=True)
         ]
         totals = _Totals([name for name, column in self._columns.items() if column.kinds & NUMBERS])
-        for row in self._in_order(reader, self._named(reader, kept), as_text=True):
+        for row in self._in_order(reader, self._rows_by_parameter(reader, kept), as_text=True):
             totals.add(row, reader.line)
             yield row
         totals.check_last(reader)
 
     def json_lines(self, reader: RowReader) -> Iterator[_Row]:
         """Like `csv` for JSON Lines."""
-        return self._in_order(reader, map(self._renamed, reader.json_lines()), as_text=False)
+        return self._in_order(reader, map(self._rename_to_parameters, reader.json_lines()), as_text=False)
 
     def json(self, row: _Row) -> _Row:
         """Return the inputs of a single task. Unknown names stay, for the worker to refuse."""
-        row = self._renamed(row, is_strict=False)
-        self._learn(row, as_text=False)
+        row = self._rename_to_parameters(row, is_strict=False)
+        self._learn_conventions(row, as_text=False)
         self._conventions.is_complete = True
         return self._read(row, as_text=False)
 
-    def _named(self, reader: RowReader, names: list[str | None]) -> Iterator[_Row]:
+    def _rows_by_parameter(self, reader: RowReader, names: list[str | None]) -> Iterator[_Row]:
         parameters: list[str | None] = []
         for cells in reader.csv_rows(names):
             if not parameters:  # a header without rows is not checked
@@ -120,7 +120,7 @@ class RowCleaner:
                 reader.line = line
             yield {name: cell for name, cell in zip(parameters, cells, strict=False) if name}
 
-    def _renamed(self, row: _Row, *, is_strict: bool = True) -> _Row:
+    def _rename_to_parameters(self, row: _Row, *, is_strict: bool = True) -> _Row:
         if self._skipped:
             row = {name: value for name, value in row.items() if fold(name) not in self._skipped}
         if self._parameters is None or row.keys() <= self._parameters.keys():
@@ -162,7 +162,7 @@ class RowCleaner:
         with TemporaryFile() as held:
             while row is not None:
                 conventions.line = reader.line
-                self._learn(row, as_text=as_text)
+                self._learn_conventions(row, as_text=as_text)
                 pickle.dump((reader.line, row), held)
                 count += 1
                 if not conventions.open:
@@ -180,7 +180,7 @@ class RowCleaner:
         columns = self._columns
         return {name: read(columns[name], value) if name in columns else value for name, value in row.items()}
 
-    def _learn(self, row: _Row, *, as_text: bool) -> None:
+    def _learn_conventions(self, row: _Row, *, as_text: bool) -> None:
         read = Column.read_cell if as_text else Column.read_json
         columns = self._columns
         for name, value in row.items():
@@ -204,19 +204,19 @@ class _Totals:
         self._line = line
         self._count += 1
         for name in self._sums:
-            self._sums[name] += _amount(row.get(name))
+            self._sums[name] += _number_or_zero(row.get(name))
 
     def check_last(self, reader: RowReader) -> None:
         if not reader.is_total(self._line):
             return
-        amounts = {name: amount for name in self._sums if (amount := _amount(self._last.get(name)))}
+        amounts = {name: amount for name in self._sums if (amount := _number_or_zero(self._last.get(name)))}
         reader.line = self._line
         if self._count > 2 and amounts and all(math.isclose(2 * amounts[name], self._sums[name]) for name in amounts):
             raise ValueError("its numbers are the sums of the rows above")
         click.echo(f"Warning: line {self._line} is submitted as a task.{reader.advice()}", err=True)
 
 
-def _amount(text: str | None) -> float:
+def _number_or_zero(text: str | None) -> float:
     try:
         return float(text) if text else 0.0
     except ValueError:

@@ -57,7 +57,7 @@ def parsed_by(parse: Callable[[Any], _T]) -> Callable[[click.Context, click.Para
     return callback
 
 
-def _only(texts: tuple[str, ...]) -> str | None:
+def _single_value(texts: tuple[str, ...]) -> str | None:
     """Refuse a repeated option, of which click would keep only the last."""
     if len({*texts}) > 1:
         raise ValueError("it is given twice; select one value at a time")
@@ -67,7 +67,7 @@ def _only(texts: tuple[str, ...]) -> str | None:
 
 
 def _time(texts: tuple[str, ...]) -> float | None:
-    return None if (text := _only(texts)) is None else parse_time(text)
+    return None if (text := _single_value(texts)) is None else parse_time(text)
 
 
 complete_function = completer(lambda view, _: (row["name"] for row in view.functions()))
@@ -85,7 +85,7 @@ def selector_options(*statuses: Status) -> Callable[[Callable[..., None]], Calla
     """Add the options of a selector, with a flag for each of `statuses`. The command gets them as `selector`."""
 
     def text(flag: str, metavar: str, description: str, **more: Any) -> Callable[[Any], Any]:
-        more.setdefault("callback", parsed_by(_only))
+        more.setdefault("callback", parsed_by(_single_value))
         return click.option(flag, metavar=metavar, multiple=True, help=description, **more)
 
     options = [
@@ -155,11 +155,11 @@ def warn_of_defaults(view: StoreView, selector: Selector) -> None:
 
 def warn_of_unknown(view: StoreView, selector: Selector) -> None:
     """Warn of each name in `selector` that no running worker has, nor, for functions and inputs, a stored task."""
-    for text in _unknown(view, selector):
+    for text in _unknown_name_hints(view, selector):
         click.echo(f"Warning: {printable(text)}", err=True)
 
 
-def _unknown(view: StoreView, selector: Selector) -> Iterator[str]:
+def _unknown_name_hints(view: StoreView, selector: Selector) -> Iterator[str]:
     nodes = view.nodes()
     functions = {name for node in nodes for agent in node.agents for name in agent.capabilities}
     for row in view.functions():  # a control alone may have given a function its row

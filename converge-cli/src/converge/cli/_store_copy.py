@@ -90,7 +90,7 @@ class _ChangesLost(Exception):
     """The feed has dropped changes after the cursor; all keys have to be read again."""
 
 
-class _Batch:
+class _UnwrittenBatch:
     """The latest values of some keys, not written yet."""
 
     def __init__(self, destination: VersionedStore) -> None:
@@ -136,7 +136,7 @@ class _Copying:
         self._prefix = prefix
         self._skip_damaged = skip_damaged
         self._on_progress = on_progress
-        self._batch = _Batch(destination)
+        self._batch = _UnwrittenBatch(destination)
         self._cursor = 0
         self._expected: set[str] = set()
         self._damaged: dict[str, StoreCorruption] = {}

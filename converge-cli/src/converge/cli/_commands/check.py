@@ -59,7 +59,7 @@ def check(
             on_progress=lambda done, total: bar.update(row, completed=done, total=total),
         )
         with redirect_stdout(sys.stderr):  # what workflows print is no part of the report
-            count, misfits = asyncio.run(_misfits(verdicts))
+            count, misfits = asyncio.run(_collect_misfits(verdicts))
     if as_json:
         print_json({"checked": count, "misfits": misfits})
     else:
@@ -68,7 +68,7 @@ def check(
         raise SystemExit(1)
 
 
-async def _misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
+async def _collect_misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
     """Return how many workflows were checked, and the workflows and schedules that do not fit."""
     count = 0
     misfits = []

@@ -42,7 +42,7 @@ def schedules(
     """
     if not is_listing():
         return
-    with _opened(store, read_only=True) as opened:
+    with _open_schedule_store(store, read_only=True) as opened:
         found = StoredSchedules(TaskManager(opened), user=user).select(function, after=after)
         page = islice(found, limit)
         if as_json:
@@ -72,7 +72,7 @@ def _row(schedule: ScheduleSummary) -> list[str]:
 def _pause(function: str, name: str, reason: str | None, store: str | None) -> None:
     """Skip the times of a schedule until it is resumed. Its tasks go on."""
     shown = f"paused by {current_user()}" + (f": {reason}" if reason else "")
-    with _opened(store) as opened:
+    with _open_schedule_store(store) as opened:
         StoredSchedules(TaskManager(opened)).pause(function, name, reason=shown)
         Operator(opened).record("schedules pause", f"{function} {name}", reason=reason)
     click.echo(printable(f"Paused the schedule {name} of {function}."))
@@ -84,7 +84,7 @@ def _pause(function: str, name: str, reason: str | None, store: str | None) -> N
 @store_option
 def _resume(function: str, name: str, store: str | None) -> None:
     """Let a paused schedule go on with its next time."""
-    with _opened(store) as opened:
+    with _open_schedule_store(store) as opened:
         StoredSchedules(TaskManager(opened)).resume(function, name)
         audit(opened, "schedules resume", f"{function} {name}")
     click.echo(printable(f"Resumed the schedule {name} of {function}."))
@@ -96,7 +96,7 @@ def _resume(function: str, name: str, store: str | None) -> None:
 @store_option
 def _delete(function: str, name: str, store: str | None) -> None:
     """Delete a schedule. Its tasks go on."""
-    with _opened(store) as opened:
+    with _open_schedule_store(store) as opened:
         if not StoredSchedules(TaskManager(opened)).delete(function, name):
             fail(f"{function} has no schedule {name!r}; `converge schedules` lists those that exist")
         audit(opened, "schedules delete", f"{function} {name}")
@@ -110,7 +110,7 @@ def _delete(function: str, name: str, store: str | None) -> None:
 @store_option
 def _backfill(function: str, name: str, times: str, store: str | None) -> None:
     """Submit a task for each past time that has none, such as in 2026-12-20..now, and print the ids."""
-    with _opened(store) as opened:
+    with _open_schedule_store(store) as opened:
         task_ids = StoredSchedules(TaskManager(opened)).backfill(function, name, times)
         audit(opened, "schedules backfill", f"{function} {name} {times}", len(task_ids))
     for task_id in task_ids:
@@ -119,7 +119,7 @@ def _backfill(function: str, name: str, times: str, store: str | None) -> None:
 
 
 @contextmanager
-def _opened(store: str | None, *, read_only: bool = False) -> Iterator[Store]:
+def _open_schedule_store(store: str | None, *, read_only: bool = False) -> Iterator[Store]:
     with open_store(chosen_store(store), read_only=read_only) as opened:
         try:
             yield opened
