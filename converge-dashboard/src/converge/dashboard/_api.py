@@ -20,7 +20,7 @@ from converge.coordination.errors import UnknownApproval, UnknownTask
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.plain import has_too_many_values, parse_json, to_json
 from converge.dashboard._access import Access, Rights
-from converge.dashboard._operations import OPERATIONS, Call, Operation
+from converge.dashboard._operations import OPERATIONS, ApiCall, Operation
 from converge.dashboard._schemas import Refused, Task
 from converge.inspection import Status, StoreView
 
@@ -93,7 +93,7 @@ class Api:
         return await asyncio.to_thread(self._show, answer)
 
     async def run(self, operation: Operation, user: str, body: object, *arguments: str, **options: Any) -> Any:  # noqa: ANN401  # its response
-        """Return what the function of an operation returns, which runs in a thread. `options` are for its `Call`."""
+        """Return what the function of an operation returns, which runs in a thread. `options` are for its `ApiCall`."""
         writes = operation.rights > Rights.READ and not getattr(body, "preview", False)
 
         def check_serving(count: int) -> None:
@@ -102,7 +102,9 @@ class Api:
 
         def call() -> object:
             with self.writable() if writes else nullcontext(self._store) as store:
-                request = Call(store, user, body, on_progress=check_serving, is_stopping=self._is_stopping, **options)
+                request = ApiCall(
+                    store, user, body, on_progress=check_serving, is_stopping=self._is_stopping, **options
+                )
                 return operation.function(request, *arguments)
 
         try:

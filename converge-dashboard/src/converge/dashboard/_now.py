@@ -85,9 +85,9 @@ def _need_rows(view: StoreView, agents: list[AgentStatus], groups: list[_Group])
         task_rows("failed"),
     ]
     kinds += [[("text", need) for need in others] for others in needs.values()]
-    in_turns = sorted((rank, kind) for kind, needs in enumerate(kinds) for rank in range(len(needs)))
-    first = sorted(in_turns[:_FIRST_NEEDS], key=lambda place: place[1])
-    return [kinds[kind][rank] for rank, kind in first + in_turns[_FIRST_NEEDS:]]
+    interleaved = sorted((rank, kind) for kind, needs in enumerate(kinds) for rank in range(len(needs)))
+    first = sorted(interleaved[:_FIRST_NEEDS], key=lambda place: place[1])
+    return [kinds[kind][rank] for rank, kind in first + interleaved[_FIRST_NEEDS:]]
 
 
 def tasks_query(

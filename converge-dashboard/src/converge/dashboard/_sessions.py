@@ -21,7 +21,7 @@ _MAX_SAMPLED = 10  # tasks of one name; large inputs cost a read each
 _MAX_CACHED = 2_000  # turns
 
 
-class _Event(NamedTuple):
+class _TurnEvent(NamedTuple):
     """A "handoff" to an agent, or a call of a tool, whose `kind` is the status of its step."""
 
     kind: str
@@ -30,10 +30,10 @@ class _Event(NamedTuple):
     error: str | None = None
 
 
-class _Events(NamedTuple):
+class _TurnEvents(NamedTuple):
     """What happened in a turn, and which `agent` had it last."""
 
-    events: list[_Event]
+    events: list[_TurnEvent]
     agent: str
     usage: dict[str, Any]
     seconds: float
@@ -45,7 +45,7 @@ class Sessions:
     def __init__(self, view: StoreView, submitter: TaskSubmitter) -> None:
         self._view = view
         self._submitter = submitter  # only asked for parameters
-        self._ended: dict[tuple[str, float], _Events] = {}  # by the id of the task and the time of its end
+        self._ended: dict[tuple[str, float], _TurnEvents] = {}  # by the id of the task and the time of its end
 
     def recent(self) -> list[TaskSummary]:
         """Return the latest turn of each conversation among the open and the recent tasks, newest first."""
@@ -98,8 +98,8 @@ class Sessions:
             return False
 
 
-def _events_of(timeline: Timeline) -> _Events:
-    events = list[_Event]()
+def _events_of(timeline: Timeline) -> _TurnEvents:
+    events = list[_TurnEvent]()
     agent = function_of(timeline.spans[0].task)
     steps = [span for span in timeline.spans if span.kind == "step"]
     for span in timeline.spans:
@@ -110,10 +110,10 @@ def _events_of(timeline: Timeline) -> _Events:
                 steps.remove(step)
             status, error = ("unknown", None) if step is None else (step.status, step.texts.get("Error"))
             if name.startswith(_TRANSFER) and error is None:
-                events.append(_Event("handoff", name.removeprefix(_TRANSFER)))
+                events.append(_TurnEvent("handoff", name.removeprefix(_TRANSFER)))
             else:
-                events.append(_Event(status, name, arguments, error))
-    return _Events(events, agent, timeline.work["usage"], timeline.seconds)
+                events.append(_TurnEvent(status, name, arguments, error))
+    return _TurnEvents(events, agent, timeline.work["usage"], timeline.seconds)
 
 
 class _Markdown(MarkdownIt):

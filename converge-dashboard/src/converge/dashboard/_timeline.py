@@ -46,7 +46,7 @@ class Timeline:
         self._may_unfold = _MAX_UNFOLDED
         self.work = view.describe_work(task, limit=_MAX_ITEMS)
         self.omitted = 0  # steps and subtasks
-        self.spans = [*self._attempts(task), *self._inside(task, self.work, depth=0)]
+        self.spans = [*self._attempts(task), *self._child_spans(task, self.work, depth=0)]
         self.start = min(span.start for span in self.spans)
         self.seconds = max(span.end for span in self.spans) - self.start
         task_ids = {span.task.id for span in self.spans}
@@ -69,11 +69,13 @@ class Timeline:
                 end = self._end_of(task) if status in ("running", "waiting") else last.at
                 place = [attempt["host"] and f"on {attempt['host']}", attempt["build"] and f"build {attempt['build']}"]
                 span = Span(name, "", name, status, own[0].at, end, 0, task, " · ".join(filter(None, place)))
-                span.texts = _given({"Reason": last.reason, "Traceback": attempt["traceback"], "Log": attempt["log"]})
+                span.texts = _without_empty(
+                    {"Reason": last.reason, "Traceback": attempt["traceback"], "Log": attempt["log"]}
+                )
                 spans.append(span)
         return spans
 
-    def _inside(self, task: TaskSummary, work: dict[str, Any], depth: int) -> list[Span]:
+    def _child_spans(self, task: TaskSummary, work: dict[str, Any], depth: int) -> list[Span]:
         """Return the spans of the steps and the subtasks of a task."""
         self.omitted += work["steps"]["omitted"] + work["subtasks"]["omitted"]
         children = self._view.tasks_by_id([item["id"] for item in work["subtasks"]["items"] if not item["depth"]])
@@ -92,11 +94,11 @@ class Timeline:
         work = self._view.describe_work(task, limit=_MAX_ITEMS) if unfolds else None
         whole = task.to_task()
         result = _text(whole.result) if status == "done" else None
-        span.texts = _given({"Task": task.title, "Result": result, "Error": whole.error})
+        span.texts = _without_empty({"Task": task.title, "Result": result, "Error": whole.error})
         if work is None:
             return [span]
-        span.texts |= _given({"Traceback": _traceback(work) if status == "failed" else None})
-        return [span, *self._inside(task, work, depth + 1)]
+        span.texts |= _without_empty({"Traceback": _traceback(work) if status == "failed" else None})
+        return [span, *self._child_spans(task, work, depth + 1)]
 
     def _step(self, task: TaskSummary, step: dict[str, Any], traceback: str | None, depth: int) -> Span:
         start = step["at"] or task.events()[0].at
@@ -107,7 +109,7 @@ class Timeline:
                 span.texts = {"Arguments": _text(arguments)}
             case {"error": str(error)}:
                 has_failed_task = error in (task.to_task().error or "")  # only then is its traceback stored
-                span.texts = _given({"Error": error, "Traceback": traceback if has_failed_task else None})
+                span.texts = _without_empty({"Error": error, "Traceback": traceback if has_failed_task else None})
             case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()} as reply}:
                 _describe_reply(span, reply)
             case {"result": {"status": str(), "value": _, "error": str(error)}}:  # of a model's tool
@@ -154,7 +156,7 @@ def _describe_reply(span: Span, reply: dict[str, Any]) -> None:
     span.calls = [(call["name"], call["arguments"]) for call in reply["tool_calls"]]
     sent = "\n\n".join(f"{message['role']}: {message['text']}" for message in reply["sent"])
     calls = "\n".join(f"{name} {readable_json(arguments)}" for name, arguments in span.calls)
-    span.texts = _given({"Sent": sent, "Answer": reply.get("text"), "Tool calls": calls})
+    span.texts = _without_empty({"Sent": sent, "Answer": reply.get("text"), "Tool calls": calls})
 
 
 def _traceback(work: dict[str, Any]) -> str | None:
@@ -165,5 +167,5 @@ def _text(value: Any) -> str:  # noqa: ANN401  # plain data
     return value if isinstance(value, str) else readable_json(value)
 
 
-def _given(texts: dict[str, str | None]) -> dict[str, str]:
+def _without_empty(texts: dict[str, str | None]) -> dict[str, str]:
     return {heading: text for heading, text in texts.items() if text}
