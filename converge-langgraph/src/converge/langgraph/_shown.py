@@ -23,7 +23,7 @@ last_output: ContextVar[tuple[object, object]] = ContextVar("converge_langgraph_
 """The message that LangChain has just made of a tool's result, and that result."""
 
 
-class _Call(NamedTuple):
+class _ShownCall(NamedTuple):
     """A call of a tool, with its arguments as they are shown."""
 
     name: str
@@ -31,7 +31,7 @@ class _Call(NamedTuple):
     model_id: str | None
     """The model's id for it. That of a cached reply is not known."""
 
-    def matches(self, other: _Call) -> bool:
+    def matches(self, other: _ShownCall) -> bool:
         if self.name != other.name:
             return False
         return self.model_id == other.model_id if self.model_id else self.arguments == other.arguments
@@ -45,13 +45,13 @@ class ShownCalls:
         self.interrupted: dict[str, str] = {}
         """The ids of the calls whose tools have called `interrupt()`, by the id of that interrupt."""
         self._lock = threading.Lock()  # sync tools start in threads
-        self._requested: list[_Call] = []  # by models; those of the latest reply come first
-        self._announced: dict[str, _Call] = {}  # by key
+        self._requested: list[_ShownCall] = []  # by models; those of the latest reply come first
+        self._announced: dict[str, _ShownCall] = {}  # by key
         self._taken: dict[str, str] = {}  # the keys of announced calls, by the `once_key` of their tools
 
     def note_reply(self, tool_calls: list[dict[str, Any]]) -> None:
         """Take the calls of a stored reply."""
-        requested = [_Call(call["name"], call["arguments"], call["id"]) for call in tool_calls]
+        requested = [_ShownCall(call["name"], call["arguments"], call["id"]) for call in tool_calls]
         self._requested[:0] = requested
         with self._lock:  # some models use an id again, and a replay does not see that its first call has run
             for key, earlier in [*self._announced.items()]:
@@ -60,7 +60,7 @@ class ShownCalls:
 
     def announce(self, action: dict[str, Any], key: str) -> None:
         """Show the call that this branch will ask a person about."""
-        call = _Call(action["name"], shown_arguments(action["args"]), action.get("tool_call_id"))
+        call = _ShownCall(action["name"], shown_arguments(action["args"]), action.get("tool_call_id"))
         if (requested := next(filter(call.matches, self._requested), None)) is not None:
             self._requested.remove(requested)
         self._announced[key] = requested or call
@@ -73,7 +73,7 @@ class ShownCalls:
 
     def take_key(self, once_key: str, name: str, arguments: dict[str, Any], model_id: str | None) -> str:
         """Return the key of a tool that starts: that of its announced call, or else its `once_key`."""
-        started = _Call(name, arguments, model_id)
+        started = _ShownCall(name, arguments, model_id)
         with self._lock:
             for key, call in self._announced.items():
                 if call.matches(started):

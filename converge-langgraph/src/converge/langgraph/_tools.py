@@ -46,14 +46,14 @@ class GrantedTools:
     def run(self, original: Callable[..., Any], tool: BaseTool, /, *args: Any, **options: Any) -> object:
         """Call `original`, which is `BaseTool.run`, with a check between the validation and the tool's body."""
         try:
-            return original(self._checking(tool), *args, **options)
+            return original(self._with_call_check(tool), *args, **options)
         except ToolRefused as refused:
             return _answer(refused, tool, options.get("tool_call_id"))
 
     async def arun(self, original: Callable[..., Any], tool: BaseTool, /, *args: Any, **options: Any) -> object:
         """Like `run`, for `BaseTool.arun`."""
         try:
-            return await original(self._checking(tool), *args, **options)
+            return await original(self._with_call_check(tool), *args, **options)
         except ToolRefused as refused:
             return _answer(refused, tool, options.get("tool_call_id"))
 
@@ -61,13 +61,13 @@ class GrantedTools:
         """Return why a person need not be asked about a call, or None. It is a step, so that a replay agrees."""
 
         async def look() -> str | None:
-            arguments = partial(_validated, self.in_nodes.get(name), sent)
+            arguments = partial(_validate_arguments, self.in_nodes.get(name), sent)
             return await self._journal._refusal(current_call(), name, arguments, counts=False)
 
         reason = await self._journal.step("grant", {}, look, key=key)
         return None if reason is None else f"The call was refused: {reason!s}"
 
-    def _checking(self, tool: BaseTool) -> BaseTool:
+    def _with_call_check(self, tool: BaseTool) -> BaseTool:
         """Return a copy of `tool` that checks each call, and then runs `tool` itself, which other tasks share."""
 
         @wraps(tool._run)  # LangChain reads from the signature what else it has to pass
@@ -148,7 +148,7 @@ def _problems_of_model(tool: BaseTool, error: ValidationError) -> list[str]:
     return problems
 
 
-def _validated(tool: BaseTool | None, sent: dict[str, Any]) -> Mapping[str, object] | None:
+def _validate_arguments(tool: BaseTool | None, sent: dict[str, Any]) -> Mapping[str, object] | None:
     """Return the arguments that `tool` will get for those that the model has `sent`, or None if that is not known."""
     if tool is None:
         return None
