@@ -44,7 +44,7 @@ class TooLarge(ConnectionError):
     """A request exceeds the server's `max_payload`, and was not sent."""
 
 
-class Connection:
+class NatsConnection:
     """One client of nats-py. Raises only `ConnectionError`. Calls `on_change` once it has reconnected or is lost."""
 
     def __init__(self, options: NatsOptions, on_change: Callable[[], None]) -> None:
@@ -167,7 +167,7 @@ class Connection:
             self._failing_since = self._failing_since or began
             self.down_since = self.down_since or time.time()
             if self._is_closed or time.monotonic() - began >= self._options.timeout_sec:
-                raise self._explained(failure)
+                raise self._unavailable_error(failure)
             await asyncio.sleep(_RETRY_SEC)
             if may_retry is not None and not await may_retry():
                 return None
@@ -199,11 +199,11 @@ class Connection:
             if error is self._last_error:  # nats-py reports what this has just raised
                 raise error
             if _advice_for(error) is not None or time.monotonic() >= self._connect_by:
-                self._last_error = self._explained(error)
+                self._last_error = self._unavailable_error(error)
                 raise self._last_error
             return
         if self._last_error is None:
-            _log.warning("%s", self._explained(error))
+            _log.warning("%s", self._unavailable_error(error))
         self._last_error = error
 
     async def _on_reconnect(self) -> None:
@@ -215,7 +215,7 @@ class Connection:
             listener()
         self._on_change()
 
-    def _explained(self, error: Exception) -> ConnectionError:
+    def _unavailable_error(self, error: Exception) -> ConnectionError:
         advice = _advice_for(error) or "check url, and that most of the servers run"
         reason = str(error).removeprefix("nats: ") or type(error).__name__
         return ConnectionError(f"NATS at {self._options.url} is not available: {reason}; {advice}")

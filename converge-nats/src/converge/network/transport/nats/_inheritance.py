@@ -38,7 +38,7 @@ class Inheritance:
         new = [item async for item in self._streams.items(self._former, self._last)]
         if not new:
             return 0
-        lacking = await self._lacking(new, topics, peers)
+        lacking = await self._items_heir_lacks(new, topics, peers)
         if lacking and into is not None:
             await into([item.message for item in lacking if item.message is not None])
         for count, item in enumerate(lacking):
@@ -49,7 +49,9 @@ class Inheritance:
         self._last = new[-1]
         return len(lacking)
 
-    async def _lacking(self, items: list[Item], topics: Collection[Topic], peers: Collection[str]) -> list[Item]:
+    async def _items_heir_lacks(
+        self, items: list[Item], topics: Collection[Topic], peers: Collection[str]
+    ) -> list[Item]:
         waiting = await self._waiting_for_heir()  # first, since a message is marked as read before it is deleted
         boxes = [self._heir, *{self._former, *peers} - {self._heir}]
         lacking = []

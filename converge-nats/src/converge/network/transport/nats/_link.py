@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
-from converge.network.transport.nats._connection import Connection
+from converge.network.transport.nats._connection import NatsConnection
 from converge.network.transport.nats._streams import ALL, REPLACED, Streams
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Link:
 
     def __init__(self, options: NatsOptions) -> None:
         self._has_reconnected = asyncio.Event()
-        self.connection = Connection(options, self._has_reconnected.set)
+        self.connection = NatsConnection(options, self._has_reconnected.set)
         self.streams = Streams(self.connection, options)
         self.agents: dict[Callable[[], Awaitable[None]], Counter[str]] = {}
         """For each started transport, the function that renews its mailbox, and its counters."""

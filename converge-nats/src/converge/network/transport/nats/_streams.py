@@ -30,7 +30,7 @@ from converge.network.transport.nats._sizes import size_of
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from converge.network.transport.nats._connection import Connection
+    from converge.network.transport.nats._connection import NatsConnection
     from converge.network.transport.nats._options import NatsOptions
 
 ALL: Final = "all"
@@ -81,7 +81,7 @@ def _time_of(stored: dict[str, Any]) -> float:
 class Streams:
     """The operations on the streams. Each raises `ConnectionError` when NATS has failed for too long."""
 
-    def __init__(self, connection: Connection, options: NatsOptions) -> None:
+    def __init__(self, connection: NatsConnection, options: NatsOptions) -> None:
         self._connection = connection
         self._options = options
         self._prefix = f"converge.{options.namespace or '_'}"
