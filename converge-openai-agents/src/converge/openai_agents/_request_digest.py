@@ -24,7 +24,7 @@ def digest_of(model: agents.Model, request: dict[str, Any]) -> str:
         for handoff in request.get("handoffs") or ()
     ]
     tools = [*map(_definition_of, request["tools"])]
-    said = [request["system_instructions"], request.get("prompt"), _sorted(request["input"])]
+    said = [request["system_instructions"], request.get("prompt"), _sort_fields(request["input"])]
     settings = _settings_without_cache_key(request["model_settings"])
     try:
         sent = to_json([name, settings, tools, handoffs, schema, said], fallback=repr)
@@ -62,8 +62,8 @@ def _definition_of(tool: agents.Tool) -> object:
     return [tool.name, {name: value for name, value in vars(tool).items() if not callable(value)}]
 
 
-def _sorted(items: Any) -> object:  # noqa: ANN401  # input items, or a text
-    """Return the items with their fields in one order. An item from a journal has another than one from a vendor."""
+def _sort_fields(items: Any) -> object:  # noqa: ANN401  # input items, or a text
+    """Return the items with their fields sorted. A journal and a vendor give the fields in different orders."""
     if isinstance(items, dict):
-        return {name: _sorted(items[name]) for name in sorted(items) if items[name] is not None}
-    return [*map(_sorted, items)] if isinstance(items, list) else items
+        return {name: _sort_fields(items[name]) for name in sorted(items) if items[name] is not None}
+    return [*map(_sort_fields, items)] if isinstance(items, list) else items
