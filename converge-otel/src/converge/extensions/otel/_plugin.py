@@ -70,7 +70,7 @@ SpanResult = Literal["exported", "dropped", "failed"]
 """Accepted by the collector; not queued, because the queue was full; or the export failed."""
 
 
-class Counts:
+class SpanCounts:
     """Counts spans by their result, here and in the process's metrics. Thread-safe."""
 
     def __init__(self, metrics: MetricsCollector | None) -> None:
@@ -136,7 +136,7 @@ class OpenTelemetry:
             flush_timeout_sec=flush_timeout_sec,
         )
         self._collector = metrics_collector
-        self._counts = Counts(metrics_collector)
+        self._counts = SpanCounts(metrics_collector)
         self._lock = threading.Lock()
         self._agents = 0
         self._spans: SpanPipeline | None = None

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-    from converge.extensions.otel._plugin import Counts
+    from converge.extensions.otel._plugin import SpanCounts
     from converge.observability import tracing
     from converge.observability.tracing import Span
 
@@ -150,7 +150,7 @@ _log = logging.getLogger(__name__)
 class _ConvertingExporter(SpanExporter):
     """Converts the spans that leave the queue, and counts the results."""
 
-    def __init__(self, exporter: SpanExporter, convert: Conversion, counts: Counts) -> None:
+    def __init__(self, exporter: SpanExporter, convert: Conversion, counts: SpanCounts) -> None:
         self._exporter = exporter
         self._convert = convert
         self._counts = counts
@@ -190,7 +190,7 @@ class SpanPipeline:
         queue_size: int | None,
         resource: Resource,
         scope: InstrumentationScope,
-        counts: Counts,
+        counts: SpanCounts,
     ) -> None:
         self._size = positive_number(OTEL_BSP_MAX_QUEUE_SIZE, _QUEUE_SIZE) if queue_size is None else queue_size
         batch = min(positive_number(OTEL_BSP_MAX_EXPORT_BATCH_SIZE, _BATCH_SIZE), self._size)
@@ -219,7 +219,7 @@ class SpanPipeline:
         if room > 0:
             self._processor.on_end(WaitingSpan(span))
         else:
-            self._dropped()
+            self._count_dropped_span()
 
     def shutdown(self) -> None:
         """Push what is queued and end the thread. See `abort`."""
@@ -237,7 +237,7 @@ class SpanPipeline:
         )
         return result.decision is Decision.RECORD_AND_SAMPLE
 
-    def _dropped(self) -> None:
+    def _count_dropped_span(self) -> None:
         self._counts.add("dropped", 1)
         now = time.monotonic()
         if now >= self._next_warning_at:
