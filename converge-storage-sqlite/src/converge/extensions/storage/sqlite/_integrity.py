@@ -46,18 +46,20 @@ def problems(database: BaseDatabase) -> Iterator[StoreError]:
         for found in _structure(database):  # check again: SQLite reports a transient read error as damage
             if found != "ok":
                 raise_if_unreadable(database.path)
-                yield _structural(place, found)
+                yield _damaged_file_error(place, found)
     with database.apart() as connection:
         try:
             is_sound = again_if_corrupt(lambda: has_sound_tables(connection))
             if not is_sound:
-                yield _structural(place, "its tables are not those of a store")
+                yield _damaged_file_error(place, "its tables are not those of a store")
             floor, newest = again_if_corrupt(lambda: (floor_of(connection), newest_of(connection)))
             if floor > newest:
-                yield _structural(place, f"it claims to have forgotten deletions up to {floor}, but ends at {newest}")
+                yield _damaged_file_error(
+                    place, f"it claims to have forgotten deletions up to {floor}, but ends at {newest}"
+                )
             yield from _records(place, connection, _LABELLED_ROWS if is_sound and database.has_lanes() else _ROWS)
             if is_sound and database.has_tags() and again_if_corrupt(lambda: connection.execute(_WRONG_COUNTS).get):
-                yield _structural(place, "its counts of tasks do not match its records")
+                yield _damaged_file_error(place, "its counts of tasks do not match its records")
         except (apsw.NotADBError, apsw.CorruptError, UnicodeDecodeError) as error:
             yield _as_store_error(translation(error, database.path))
 
@@ -113,7 +115,7 @@ def _records(place: str, connection: apsw.Connection, query: str) -> Iterator[St
     while rows := again_if_corrupt(lambda after=last: connection.execute(query, (after, _AT_ONCE)).fetchall()):  # type: ignore[misc]  # a default binds the loop's value
         for key, *row in rows:
             if not isinstance(key, bytes) or key <= last:
-                yield _structural(place, "its keys are out of order")
+                yield _damaged_file_error(place, "its keys are out of order")
                 return  # the walk would never end
             last = key
             try:
@@ -126,7 +128,7 @@ def _records(place: str, connection: apsw.Connection, query: str) -> Iterator[St
                 yield error
 
 
-def _structural(place: str, what: str) -> StoreFormatError:
+def _damaged_file_error(place: str, what: str) -> StoreFormatError:
     return StoreFormatError(
         place, f"the file is damaged: {what}; copy what can be read to a new store, or restore a backup"
     )
