@@ -65,6 +65,7 @@ def test_each_folder_has_an_entry_point_and_names_its_files():
     manifest = tomllib.loads((ROOT / "converge-core/pyproject.toml").read_text())
     folders = [file.parent for file in (SOURCE / "converge/_features").glob("*/__init__.py")]
     expected = {folder.name: f"{FEATURES}{folder.name}:feature" for folder in folders}
+    del expected["backtest"]  # each run imports the registered features, and none may import this one
     assert manifest["project"]["entry-points"]["converge.features"] == expected
     for folder in folders:
         named = re.findall(r"`(\w+)`", ast.get_docstring(MODULES[FEATURES + folder.name]))

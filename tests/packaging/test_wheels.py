@@ -162,7 +162,8 @@ def test_every_documented_driver_has_an_entry_point(built: dict[str, Built]) -> 
             found.setdefault(group, []).extend(points)
     assert [(group, name) for group, names in DRIVERS.items() for name in names - set(found.get(group, ()))] == []
     assert {group for group, names in found.items() if len(names) != len(set(names))} == set()
-    assert set(found) <= {*GROUPS.values(), "console_scripts", "converge.llm_guards", "converge.meters", "pytest11"}
+    private_groups = {"converge.backtest", "converge.llm_guards", "converge.meters"}
+    assert set(found) <= {*GROUPS.values(), *private_groups, "console_scripts", "pytest11"}
 
 
 def test_entry_points_lead_into_the_wheel_that_announces_them(one: Built) -> None:

@@ -6,3 +6,7 @@
 Retention and `forget --user` belong to the kernel, so that record's key is in `converge.coordination._note_layout`.
 An `LLMAgent` calls `recall` itself; see its `job`. No hooks.
 """
+
+from converge.plugins import Feature
+
+feature = Feature()
