@@ -1,6 +1,6 @@
-"""Fail unless the largest import cycle and the number of hard statements are at their ceilings. `make check` runs it.
+"""Fail unless the largest import cycle, the hard statements and the unclear names are at their ceilings.
 
-A figure below its ceiling fails too: lower the ceiling, so that a later change cannot use up the gain.
+`make check` runs it. A figure below its ceiling fails too: lower the ceiling, so that no later change uses up the gain.
 """
 
 import argparse
@@ -10,10 +10,14 @@ from pathlib import Path
 
 import grimp
 from hard_statements import hard_statements
+from unclear_names import participle_functions, participle_modules, repeated_definitions
 
 # These only fall.
 MAX_CYCLE_FILES = 14
 MAX_HARD_STATEMENTS = 809
+MAX_PARTICIPLE_FUNCTIONS = 19
+MAX_PARTICIPLE_MODULES = 1
+MAX_REPEATED_DEFINITIONS = 11
 
 LOWER_IT = "Keep the gain: set {name} = {figure} in scripts/check_shape.py."
 
@@ -83,15 +87,33 @@ def check_statements(sources: list[Path]) -> Iterator[str]:
         yield f"There are only {count} hard statements. {advice}"
 
 
+def check_names(sources: list[Path]) -> Iterator[str]:
+    """Yield what to do for each kind of unclear name whose number is not at its ceiling."""
+    kinds = [
+        ("MAX_PARTICIPLE_FUNCTIONS", MAX_PARTICIPLE_FUNCTIONS, participle_functions, "private functions like `_ended`"),
+        ("MAX_PARTICIPLE_MODULES", MAX_PARTICIPLE_MODULES, participle_modules, "private modules like `running`"),
+        ("MAX_REPEATED_DEFINITIONS", MAX_REPEATED_DEFINITIONS, repeated_definitions, "repeated definitions of a term"),
+    ]
+    for name, ceiling, find, what in kinds:
+        count = len(list(find(sources)))
+        if count > ceiling:
+            yield (
+                f"There are {count} {what}, and the ceiling is {ceiling}. Choose a name that needs no definition. "
+                "To list them:\n    python scripts/unclear_names.py"
+            )
+        elif count < ceiling:
+            yield f"There are only {count} {what}. {LOWER_IT.format(name=name, figure=count)}"
+
+
 def main() -> None:
-    """Exit with 1, and say what to do, unless both figures are at their ceilings."""
+    """Exit with 1, and say what to do, unless all figures are at their ceilings."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout", nargs="?", type=Path, default=Path(__file__).parents[1], help="by default this one")
     checkout = parser.parse_args().checkout
     sources = sorted(checkout.glob("converge-*/src"))
     if not sources:
         sys.exit(f"no distribution found in {checkout}")
-    if problems := [*check_cycles(sources), *check_statements(sources)]:
+    if problems := [*check_cycles(sources), *check_statements(sources), *check_names(sources)]:
         sys.exit("\n".join(problems))
 
 

@@ -1,4 +1,4 @@
-"""`make check` fails unless the largest import cycle and the number of hard statements are at their ceilings."""
+"""`make check` fails unless the largest import cycle, the hard statements and unclear names are at their ceilings."""
 
 import subprocess
 import sys
@@ -12,6 +12,7 @@ WITH_LOW_CEILINGS = """
 import check_shape
 check_shape.MAX_CYCLE_FILES = 2
 check_shape.MAX_HARD_STATEMENTS = 1
+check_shape.MAX_PARTICIPLE_FUNCTIONS = check_shape.MAX_PARTICIPLE_MODULES = check_shape.MAX_REPEATED_DEFINITIONS = 0
 check_shape.main()
 """
 AT_THE_CEILINGS = {
@@ -63,6 +64,18 @@ def test_a_further_hard_statement_fails_and_can_be_listed(tmp_path):
     assert "scripts/hard_statements.py FILE" in said
     file = tmp_path / "converge-one/src/converge/one/new.py"
     assert run("hard_statements.py", file).stdout == f"{file}:2: parallel assignment\n"
+
+
+@pytest.mark.parametrize(
+    ("files", "what"),
+    [
+        ({"one/new.py": "def _ended(): ...\ndef _wait_for_end(): ...\ndef _need(): ..."}, "private functions"),
+        ({"one/_running.py": "", "one/_tracing.py": "", "one/running.py": ""}, "private modules"),
+        ({"one/new.py": '"""A *lane* is a list."""', "one/other.py": '"""*lanes* are lists."""'}, "repeated"),
+    ],
+)
+def test_a_further_unclear_name_fails(tmp_path, files, what):
+    assert check(tmp_path, AT_THE_CEILINGS | files).startswith(f"There are 1 {what}")
 
 
 def test_a_gain_fails_until_its_ceiling_is_lowered(tmp_path):
