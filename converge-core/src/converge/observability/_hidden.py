@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 
 from converge.core._hidden_now import hidden_now
-from converge.observability.logging import _FIELDS, _format_exception, _format_message, _loggers
+from converge.observability.logging import _FIELDS, _all_loggers, _format_exception, _format_message
 
 _FORMATTER = logging.Formatter()
 
 
 def filter_own_loggers() -> None:
     """Let the loggers of Converge that exist now leave out what `hidden_now` has. Safe to repeat."""
-    for logger in _loggers():
+    for logger in _all_loggers():
         if logger.name.partition(".")[0] == "converge":
             logger.addFilter(_redact)
 

@@ -236,7 +236,7 @@ def _extra_fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
     return ((str(name), _jsonable(value)) for name, value in given.items())
 
 
-def _portable(record: logging.LogRecord) -> dict[str, _Json]:
+def _portable_record(record: logging.LogRecord) -> dict[str, _Json]:
     """Return the attributes of `record` as JSON data, for `logging.makeLogRecord` in another process."""
     exception = _format_exception(logging.Formatter(), record) or None
     rendered = {"msg": _format_message(record), "args": None, "exc_info": None, "exc_text": exception}
@@ -325,6 +325,6 @@ class _ItemBudget:
         return items
 
 
-def _loggers() -> list[logging.Logger]:
+def _all_loggers() -> list[logging.Logger]:
     named = [*logging.root.manager.loggerDict.values()]
     return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]

@@ -109,7 +109,7 @@ class Histories:
             raise Skipped(f"an earlier turn of its chat cannot be repeated, as {skipped}") from None
 
     def _record_of(self, journal: str) -> TaskRecord:
-        record = self.tasks._tasks.latest_copy(journal)
+        record = self.tasks._tasks.latest_retry_or_self(journal)
         if record is None or journal_id(record.id, record.constraints) != journal:
             raise Skipped(_DELETED)
         return record

@@ -196,7 +196,7 @@ class PastReader:
         """Complete `call` with what only the task itself has: its arguments, a large result, or its journal."""
         has_outcome = bool(call.outcome)  # it is empty if the result was too large for the journal
         is_rerun = call.name in self._rerun_names
-        record = self.tasks._tasks.latest_copy(call.task_fields["task"])
+        record = self.tasks._tasks.latest_retry_or_self(call.task_fields["task"])
         if record is None:
             if is_rerun or not has_outcome:
                 raise Skipped(f"its subtask {call.name} has been deleted")
@@ -218,7 +218,7 @@ class PastReader:
         """Return the task that has done the work: a repeated subtask only takes the outcome of an earlier one."""
         if record.stands_for is None:
             return record
-        if (earlier := self.tasks._tasks.latest_copy(record.stands_for)) is None:
+        if (earlier := self.tasks._tasks.latest_retry_or_self(record.stands_for)) is None:
             raise Skipped("the task whose result it has taken has been deleted")
         return earlier
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from converge._features.durable.syntax import LOOP, Function, checksum, function_at, parse
 from converge.coordination._tasks.terms import host_and_build
-from converge.core._user_code import _libraries
+from converge.core._user_code import _library_prefixes
 
 if TYPE_CHECKING:
     import ast
@@ -113,7 +113,7 @@ class Project:
         self._texts = {file.name: _text_of(file.name) for file in files}
         contents = b"\0".join([*self._texts.values(), repr(installed).encode()])
         self.version = hashlib.sha256(contents).hexdigest()[:10]
-        self._libraries = _libraries()
+        self._library_prefixes = _library_prefixes()
         self._trees: dict[str, ast.Module | None] = {}
         self._functions: dict[ast.AST, Function] = {}
         self._frames: dict[tuple[int, int], tuple[CodeType, Frame | None]] = {}  # the code keeps its id in use
@@ -139,7 +139,7 @@ class Project:
 
     def owns(self, file: str) -> bool:
         """Return whether this file is the user's own, though it may be installed."""
-        return file in self._texts or not file.startswith(self._libraries)
+        return file in self._texts or not file.startswith(self._library_prefixes)
 
     def _locate_cached(self, frame: FrameType) -> Frame | None:
         """Return the place in the project at which a Python frame is, or None. This caches `_locate`."""
@@ -221,7 +221,7 @@ def _modules_around(file: str, package: str) -> list[str]:
     depth = package.count(".")
     if package and len(path.parents) > depth:
         folder = path.parents[depth]
-    elif file.startswith(_libraries()):
+    elif file.startswith(_library_prefixes()):
         return []
     else:
         folder = path.parent
@@ -232,7 +232,7 @@ def _own_imports() -> list[str]:
     """Return the files of the imported modules that are not installed libraries."""
     others = (module for name, module in sys.modules.copy().items() if not name.startswith(("converge.", "__")))
     files = (vars(module).get("__file__") for module in others if type(module) is ModuleType)
-    return [file for file in files if isinstance(file, str) and not file.startswith(_libraries())]
+    return [file for file in files if isinstance(file, str) and not file.startswith(_library_prefixes())]
 
 
 def _modules_in(folder: str) -> Iterator[str]:

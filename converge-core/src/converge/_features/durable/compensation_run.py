@@ -115,7 +115,7 @@ def _read_subtask(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, 
     A retry has an id of its own. Without a retry, this returns the subtask itself; None if it is gone. If that task has
     failed or was cancelled, this first submits the cleanup that it still needs.
     """
-    subtask = tasks._tasks.latest_copy(task_id)
+    subtask = tasks._tasks.latest_retry_or_self(task_id)
     if subtask is None or not subtask.has_failed:
         return subtask, None
     tasks._dependents.settle([subtask.id])  # applies what has to follow its end

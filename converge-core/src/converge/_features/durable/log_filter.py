@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING, cast
 
 from converge.app._current_replay import current_replay
-from converge.observability.logging import _loggers
+from converge.observability.logging import _all_loggers
 
 if TYPE_CHECKING:
     from converge._features.durable.replay import Replay
@@ -17,7 +17,7 @@ def filter_handlers() -> None:
 
     A filter on the root logger would not see the records of other loggers.
     """
-    for logger in _loggers():
+    for logger in _all_loggers():
         for handler in logger.handlers:
             handler.addFilter(_is_new)
     if logging.lastResort is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from converge.app._endings import is_refusal_to_begin
-from converge.coordination._tasks.runs import Runs, copy_ids
+from converge.coordination._tasks.executions import Executions, ids_with_retries
 from converge.coordination._tasks.session_queue import attempts_begun
 
 if TYPE_CHECKING:
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 def has_never_begun(tasks: TaskManager, compensation: Compensation) -> bool:
     """Return whether the subtask of a compensation, and each retry of it, has ended before its function. Blocks."""
     assert compensation.subtask is not None  # the compensation of a step is not recorded before the step may begin
-    runs = Runs(tasks._tasks)
-    found = runs.of_id(compensation.subtask)
+    executions = Executions(tasks._tasks)
+    found = executions.of_id(compensation.subtask)
     if not found:  # it may also have run, and been deleted
         return compensation.is_unsent
-    stored_ids = {run.id for run in found}
-    lacks_earlier_retry = not stored_ids.issuperset(copy_ids(found[-1].id))
-    if lacks_earlier_retry or runs.deleted_retries(found):
+    stored_ids = {execution.id for execution in found}
+    lacks_earlier_retry = not stored_ids.issuperset(ids_with_retries(found[-1].id))
+    if lacks_earlier_retry or executions.deleted_retries(found):
         return False
     return all(map(_has_ended_unbegun, found))
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from converge.observability.logging import _loggers, _portable, logged_agent
+from converge.observability.logging import _all_loggers, _portable_record, logged_agent
 from converge.observability.tracing import continuing
 from converge.runtime._work.job import Attempt, current_job
 
@@ -32,7 +32,7 @@ _READ_BYTES = 2**20  # all that a pipe holds
 def describe_loggers() -> dict[str, tuple[int, list[str]]]:
     """Return the level and the handlers of each logger that has either."""
     described = {}
-    for logger in _loggers():
+    for logger in _all_loggers():
         if logger.level or logger.handlers or logger is logging.root:
             kinds = [_handler_fingerprint(handler) for handler in logger.handlers]
             described[logger.name] = (logger.level, kinds)
@@ -82,7 +82,7 @@ class LogSender(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one record to the pipe, in pieces, with the trace and the attempt of the running call."""
-        fields = _portable(record)
+        fields = _portable_record(record)
         call = self.call
         if call is not None and call.task_id is not None:
             fields.setdefault("task_id", call.task_id)

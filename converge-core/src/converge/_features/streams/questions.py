@@ -125,7 +125,7 @@ async def ask(tasks: TaskManager, task_id: str, name: str, question: Question, s
 
 def parameters_of_question(tasks: TaskManager, task_id: str, name: str) -> dict[str, Plain] | None:
     """Return the shapes of the parameters that the latest wait for a question has recorded, if any. Blocks."""
-    task, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))
+    task, _ = tasks._tasks.read_existing(tasks._latest_retry_id(task_id))
     calls = read_calls(tasks.store, journal_id(task.id, task.constraints))
     for entry in reversed(calls.values()):
         if entry.get("name") == event_for(name):
@@ -140,7 +140,7 @@ def store_reply(store: VersionedStore, journal: str, name: str, key: str, reply:
 
 def _read_reply(tasks: TaskManager, task_id: str, name: str, key: str) -> Reply | None:
     try:
-        task, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))  # first, since it replies before it ends
+        task, _ = tasks._tasks.read_existing(tasks._latest_retry_id(task_id))  # first, since it replies before it ends
         reply = tasks.store.get(_reply_key(journal_id(task.id, task.constraints), name, key))
     except StoreUnavailable:  # the question is stored, so an error now would have the caller ask twice
         return None

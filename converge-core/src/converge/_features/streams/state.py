@@ -29,7 +29,7 @@ def workflow_state(tasks: TaskManager, task_id: str) -> Plain:
 
 def latest_state(tasks: TaskManager, task_id: str) -> Plain:
     """Like `workflow_state`, with the exact form of the value if it has one."""
-    latest = tasks._tasks.latest_copy(task_id)
+    latest = tasks._tasks.latest_retry_or_self(task_id)
     if latest is None:
         raise UnknownTask(task_id)
     return read_state(tasks.store, latest)

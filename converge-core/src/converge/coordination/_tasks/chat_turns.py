@@ -79,7 +79,7 @@ def is_unread(tasks: TaskStore, ended: TaskRecord) -> bool:
         sign = group_prefix(history, ended.user, _ARRIVALS) + ended.id
     else:
         sign = note_key(history, ended.user, _TRANSCRIPT)
-    return bool(tasks.store.versions_of([sign])) and not tasks.next_copies([ended.id])
+    return bool(tasks.store.versions_of([sign])) and not tasks.next_retries([ended.id])
 
 
 def note_unread(tasks: TaskStore, ended: TaskRecord, calls: Plain) -> None:

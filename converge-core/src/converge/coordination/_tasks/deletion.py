@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from converge.coordination._note_layout import history_of
 from converge.coordination._replacements import note_if_replacing
 from converge.coordination._tasks.chat_turns import is_in_thread, is_unread, note_unread
-from converge.coordination._tasks.runs import copy_ids, is_keyed, is_repeated, is_retry
+from converge.coordination._tasks.executions import ids_with_retries, is_keyed, is_repeated, is_retry
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination._unfinished_turns import calls_of_task, note_if_unfinished
 from converge.coordination._user_sessions import USER_SESSION, user_session_key, users_lane
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from converge.coordination._tasks.dependents import Dependents
+    from converge.coordination._tasks.executions import Executions
     from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.runs import Runs
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination._tasks.task_tree import TaskTree
     from converge.core.clock import AwakeClock
@@ -70,7 +70,7 @@ class Forgetting:
     """Decides which tasks are deleted together; `TaskStore.forget` deletes each with its records. Thread-safe."""
 
     def __init__(
-        self, tasks: TaskStore, task_tree: TaskTree, executions: Runs, dependents: Dependents, clock: AwakeClock
+        self, tasks: TaskStore, task_tree: TaskTree, executions: Executions, dependents: Dependents, clock: AwakeClock
     ) -> None:
         self._tasks = tasks
         self._task_tree = task_tree
@@ -187,7 +187,7 @@ class Forgetting:
     ) -> None:
         """Make the executions of a task go together: add them all to `going`, or take them all out if one must stay."""
         records = [record for record, _ in going.values()]
-        with_retry = self._tasks.next_copies(execution.id for execution in records if execution.has_failed)
+        with_retry = self._tasks.next_retries(execution.id for execution in records if execution.has_failed)
         seen: set[str] = set()
         for record in records:
             may_have_later_execution = (
@@ -266,7 +266,7 @@ class Forgetting:
                     else:
                         going.append((record, version))
                 why_subtasks_stay = f"it is a subtask of {staying[0]}, which stays" if staying else None
-                retries = [task_id for record, _ in members for task_id in copy_ids(record.id)]
+                retries = [task_id for record, _ in members for task_id in ids_with_retries(record.id)]
                 below |= dict.fromkeys({first, *retries}, why_subtasks_stay)
             level = {first: below[parent] for parent, first in self._subtask_links(below) if first not in seen}
             seen.update(level)

@@ -48,7 +48,7 @@ class JournalSeals:
                     self.seal_with_subtasks(child_id)
 
     def _seal_record(self, record: TaskRecord, unless: Callable[[list[Entry]], bool]) -> bool:
-        if record.is_open or self._tasks.next_copies([record.id]):
+        if record.is_open or self._tasks.next_retries([record.id]):
             return False
         if record.attempt == 0:
             return True

@@ -12,9 +12,9 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._journal import last_restart
+from converge.coordination._tasks.executions import call_of
 from converge.coordination._tasks.joiners import joiners_of
 from converge.coordination._tasks.record import retry_id
-from converge.coordination._tasks.runs import call_of
 from converge.core._lineage import Parent, cleanup_id, first_id, journal_id, parent_of
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
 from converge.core.errors import ForeignRecord, StoreCorruption
@@ -101,11 +101,11 @@ class TaskTree:
 
         Minus infinity means all of them. `has_once_key` says whether the subtasks in question have a `once_key`.
         """
-        latest = self._tasks.latest_copy(parent.id)
+        latest = self._tasks.latest_retry_or_self(parent.id)
         if parent.attempt is not None:  # an ordinary parent needs all of them, or none
             # If the parent was a retry and has been deleted, its original can still be retried.
             if latest is None and (first := first_id(parent.id)) != parent.id:
-                latest = self._tasks.latest_copy(first)
+                latest = self._tasks.latest_retry_or_self(first)
             # The retry of a failed parent reuses the results of its subtasks, but finds them only by their `once_key`.
             is_needed = latest is not None and (latest.is_open or (latest.has_failed and has_once_key))
             return -math.inf if is_needed else math.inf
@@ -115,7 +115,7 @@ class TaskTree:
         if latest is None or "cleans_up" in latest.constraints:  # others may go on with its journal
             first = first_id(parent.id)
             relatives = [task_id for task_id in self._tasks.ids(first + "~") if first_id(task_id) == first]
-            found = [self._tasks.latest_copy(task_id) for task_id in (first, *relatives)]
+            found = [self._tasks.latest_retry_or_self(task_id) for task_id in (first, *relatives)]
         resumable = [
             execution for execution in found if execution is not None and (execution.is_open or execution.has_failed)
         ]

@@ -353,7 +353,7 @@ NAMES = {
     },
     "runtime.process_executor": {"_features.processes.executor": "ProcessExecutor"},
     "runtime.reports": {"_features.supervisor.reports": "Reporter=ReportClient"},
-    "runtime.retries": {"runtime._inbox": "MAX_FAILURES MAX_WAITING Attempt"},
+    "runtime.retries": {"runtime._inbox": "MAX_FAILURES MAX_WAITING Attempt=DeliveryAttempt"},
     "runtime.supervisor": {"_features.supervisor.supervisor": "OnOutput"},
     "runtime.threads": {"core._user_code": "in_own_thread=call_in_thread", "runtime._deprecated": "StoreThread"},
     "runtime.together": {"application.application": "alike=_start_groups"},
@@ -368,7 +368,7 @@ NAMES = {
     "runtime.tools.pool": {"_features.processes.pool": "DEFAULT_WORKERS IDLE_SEC"},
     "runtime.tools.process": {"_features.processes.pool": "LOAD_TIMEOUT_SEC"},
     "runtime.tools.sources": {"application._plugins": "CLOSE_TIMEOUT_SEC OPEN_TIMEOUT_SEC"},
-    "runtime.turn_trace": {"runtime._agent.tracing": "Turn=_Turn TurnTrace"},
+    "runtime.turn_trace": {"runtime._agent.tracing": "Turn=_TracedIteration TurnTrace"},
     "runtime.upkeep": {"core._user_code": "FailureStreak"},
     "testing.executor.fixtures": {
         "testing.executor": "MakeExecutor",

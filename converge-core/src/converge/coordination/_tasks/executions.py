@@ -29,7 +29,7 @@ class DeletedRetry(NamedTuple):
     has_completed: bool
 
 
-class Runs:
+class Executions:
     """Reads the executions of a piece of work, oldest first.
 
     A parent that is not durable submits its subtasks again in each attempt and each retry, under new ids and the same
@@ -85,7 +85,7 @@ class Runs:
                 if "cleans_up" not in execution.constraints
             ]
             records |= {execution.id: execution for execution in read}
-            retries = self._tasks.next_copies(execution.id for execution in read if execution.has_failed)
+            retries = self._tasks.next_retries(execution.id for execution in read if execution.has_failed)
             unread = set(retries.values()) - records.keys()
         return [_with_retries(ids, records) for ids in found]
 
@@ -96,7 +96,7 @@ class Runs:
         last_ids = [execution.id for execution in executions]
         last_ids += [retry.id for retry in deleted.values()]
         last_ids.append(task_id)
-        return list(dict.fromkeys(execution_id for last_id in last_ids for execution_id in copy_ids(last_id)))
+        return list(dict.fromkeys(execution_id for last_id in last_ids for execution_id in ids_with_retries(last_id)))
 
     def have_journal(self, records: Collection[TaskRecord]) -> set[str]:
         """Return the ids of those whose journal has a first page. Only a retry can resume their work."""
@@ -202,7 +202,7 @@ def is_repeated(record: TaskRecord) -> bool:
     return is_call and "cleans_up" not in rules and not is_keyed(record)
 
 
-def copy_ids(last_id: str) -> list[str]:
+def ids_with_retries(last_id: str) -> list[str]:
     """Return the ids of a task and its retries up to `last_id`, stored or not; of very many, only the latest."""
     base = _base_of(last_id)
     suffix = last_id[len(base) + 1 :]
