@@ -498,7 +498,7 @@ async def test_a_receiver_gets_the_unsent_notice_and_none_twice(upgrade, monkeyp
         shop.app.tasks.forget_work([shop.saved("import")])
         await until(lambda: len(shop.effects) > 2)
     assert shop.effects == [
-        "open: 1 task of import_stock failed so far: KeyError.",
+        "open: 1 task of import_stock failed: KeyError.",  # the release has sent this one
         "open: 1 task of export_stock failed so far: KeyError.",
         "resolved: 1 task of import_stock failed: KeyError.",
     ]
