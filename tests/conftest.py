@@ -127,6 +127,15 @@ def pytest_runtest_teardown() -> None:
         logger.setLevel(logging.NOTSET)
 
 
+@pytest.fixture
+def no_earlier_garbage() -> None:
+    """Collect what earlier tests have dropped, while no event loop runs. For tests that count a loop's tasks.
+
+    When an open client of OpenAI's or Anthropic's SDK is collected, it starts a task in whichever loop is running.
+    """
+    gc.collect()
+
+
 def pytest_collectstart() -> None:
     gc.disable()
 

@@ -132,6 +132,7 @@ async def test_a_server_that_is_down_is_explained():
     assert f"NATS at {url} is not available" in await failure_of(NatsOptions(url=url, timeout_sec=0.1))
 
 
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_stream_of_somebody_else_is_left_alone(options):
     async with await nats.connect(options.url) as client:
         await client.jetstream().add_stream(name="MAIL", subjects=["letters.>"])

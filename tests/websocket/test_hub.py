@@ -56,6 +56,7 @@ def write_certificate(folder: Path, name: str, host: str = "localhost") -> tuple
     return cert_file, key_file
 
 
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_busy_port_is_an_os_error_that_leaves_nothing_and_it_can_be_entered_again() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -76,6 +77,7 @@ async def test_a_busy_port_is_an_os_error_that_leaves_nothing_and_it_can_be_ente
                 assert hub.peers == {ALICE.fingerprint}
 
 
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_hub_that_is_left_says_goodbye_and_frees_its_tasks(agents: Agents) -> None:
     before = asyncio.all_tasks()
     hub = WebSocketHub()

@@ -99,7 +99,8 @@ def test_each_way_to_fail_leaves_its_cause_traceback_and_log_wherever_it_runs(mo
         causes |= {("process", "killed"): "process died", ("process", "hangs"): "TimeoutError"}
 
     async def check(name, way):
-        limit = {"timeout_sec": 0.5} if way == "hangs" else {}
+        # A task has to reach the line where it hangs before its time is up, also on a busy machine.
+        limit = {"timeout_sec": 2} if way == "hangs" else {}
         cause, [attempt] = await ended(failing_places.app, call(name, way, f"<{name} {way}>", **limit))
         assert cause == causes[name, way], (name, way)
         assert (attempt["attempt"], attempt["host"], attempt["build"]) == (1, platform.node(), "41")

@@ -111,6 +111,7 @@ async def test_starting_a_running_one_is_refused_and_changes_nothing(world: Worl
 
 
 @pytest.mark.parametrize("fails", ["transport", "on_start", "exit", "registering", "releasing"])
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_start_that_fails_leaves_nothing_behind_and_can_be_repeated(world: World, fails: str) -> None:
     class Discovery(DiscoveryService):
         def register(self, descriptor: Any, **options: Any) -> None:
@@ -154,6 +155,7 @@ async def test_a_start_that_fails_leaves_nothing_behind_and_can_be_repeated(worl
     assert runtime.is_healthy()
 
 
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_cancelled_start_leaves_nothing_running(world: World) -> None:
     never = asyncio.Event()
 
@@ -390,6 +392,7 @@ async def test_health_and_readiness_ask_the_checks_and_a_check_that_raises_says_
     assert not runtime.is_healthy()
 
 
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_cycles_of_starting_and_stopping_leave_no_thread_task_file_or_object(tmp_path: Path) -> None:
     registry = LocalTransportRegistry()
 

@@ -147,6 +147,7 @@ HANGING = ["transport", "subscribing", "on_start"]
 
 @pytest.mark.parametrize("error", [OSError("no"), SystemExit(3)], ids=repr)
 @pytest.mark.parametrize("step", STEPS)
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_start_that_fails(world: World, store: SQLiteStore, step: str, error: BaseException) -> None:
     place = Place(world, store, Trap(step, error))
     before = asyncio.all_tasks()
@@ -169,6 +170,7 @@ def stopped(runtime: AgentRuntime, start: asyncio.Task[None]) -> None:
 
 @pytest.mark.parametrize("end", [cancelled, stopped])
 @pytest.mark.parametrize("step", HANGING)
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_start_that_hangs_and_is_ended(
     world: World, store: SQLiteStore, step: str, end: Callable[[AgentRuntime, asyncio.Task[None]], None]
 ) -> None:
@@ -203,6 +205,7 @@ async def test_a_start_that_is_stopped_before_it_has_begun(world: World, store: 
     await place.works()
 
 
+@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_start_that_is_cancelled_at_any_moment(world: World, store: SQLiteStore) -> None:
     place = Place(world, store, Trap("none", None))
     before, started = asyncio.all_tasks(), False
