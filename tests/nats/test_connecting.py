@@ -22,7 +22,7 @@ from converge.plugins import PluginOptionsError, Secret, default_manager
 from tests.nats.connecting import party, started
 from tests.websocket.test_hub import write_certificate
 
-pytestmark = pytest.mark.usefixtures("needs_nats")
+pytestmark = pytest.mark.usefixtures("needs_nats", "no_earlier_garbage")
 
 
 async def assert_delivers(options: NatsOptions) -> None:
@@ -132,7 +132,6 @@ async def test_a_server_that_is_down_is_explained():
     assert f"NATS at {url} is not available" in await failure_of(NatsOptions(url=url, timeout_sec=0.1))
 
 
-@pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_stream_of_somebody_else_is_left_alone(options):
     async with await nats.connect(options.url) as client:
         await client.jetstream().add_stream(name="MAIL", subjects=["letters.>"])
