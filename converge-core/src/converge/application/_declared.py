@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from converge.application._program_config import ProgramAgent, ProgramConfig
 from converge.core._hidden import HIDDEN_INPUTS
 from converge.core._shapes import PARAMETERS
+from converge.core._signatures import signature_of
 from converge.core.capability import Capability
 from converge.core.tools import _needs_approval
 
@@ -105,7 +106,7 @@ def _parameters_of(function: Any) -> Plain:  # noqa: ANN401  # a function, or No
     """Return the parameters as a worker publishes them, without their shapes. None stands for any."""
     if not inspect.isfunction(function):
         return None
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     if any(parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL) for parameter in parameters):
         return None
     return {parameter.name: [None, parameter.default is parameter.empty] for parameter in parameters}

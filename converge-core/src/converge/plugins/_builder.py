@@ -10,6 +10,7 @@ import attrs
 from attrs import frozen
 
 from converge.core._deprecated import old_arguments
+from converge.core._signatures import signature_of
 from converge.plugins._errors import PluginBroken, PluginOptionsError
 from converge.plugins._options import PLUGIN_KIND, InvalidOptions, InvalidOptionsClass, Secret, structure
 
@@ -171,7 +172,7 @@ def _arguments(options: object) -> dict[str, object]:
 
 def _parameters(make: Callable[..., object]) -> _Parameters | None:
     try:
-        return inspect.signature(make).parameters
+        return signature_of(make).parameters
     except (TypeError, ValueError):  # some callables written in C have no signature
         return None
 

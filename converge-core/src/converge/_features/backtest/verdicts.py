@@ -8,6 +8,7 @@ import os
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
 
 from converge.application import import_object
+from converge.core._signatures import signature_of
 from converge.core._task_text import call_text
 from converge.core.task import TaskState
 from converge.core.tools import ToolCall, calling
@@ -43,7 +44,7 @@ class Evaluator:
     def __init__(self, reference: str, folder: Path, budgets: dict[str, Plain]) -> None:
         function = import_object(reference, folder)
         try:
-            inspect.signature(function).bind("question", "before", "after")  # type: ignore[arg-type]  # it checks that
+            signature_of(function).bind("question", "before", "after")  # type: ignore[arg-type]  # it checks that
         except (TypeError, ValueError):
             raise ConfigError("--evaluator", f"{reference} must be a function of (question, before, after)") from None
         self._function: Callable[..., Any] = function  # type: ignore[assignment]  # as checked

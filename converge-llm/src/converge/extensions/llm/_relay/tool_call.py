@@ -7,7 +7,6 @@ its result key, and notes that key under its exact identity. If another call own
 
 from __future__ import annotations
 
-import inspect
 import logging
 from copy import copy
 from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
@@ -16,6 +15,7 @@ from converge.app import Memo, attempt_state
 from converge.extensions.llm._relay.call_identity import identify
 from converge.extensions.llm._relay.fingerprint import Fingerprint
 from converge.extensions.llm._relay.key_text import key_text, omits_data
+from converge.extensions.llm._signatures import signature_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +36,7 @@ class MarkedCall:
     """A call that has not begun. Create it in the context of its task. `load` and `store` block."""
 
     def __init__(self, tool: Callable[..., object], key: str, args: tuple[object, ...], kwargs: dict[str, Any]) -> None:
-        call = inspect.signature(tool).bind(*args, **kwargs)
+        call = signature_of(tool).bind(*args, **kwargs)
         arguments = {name: value for name, value in call.arguments.items() if name != "self"}
         identity, self._counted_arguments = identify(tool, key, call)
         self.name = tool.__name__
