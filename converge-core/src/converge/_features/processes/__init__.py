@@ -8,14 +8,15 @@ A *worker process* runs one call after another. In this folder, `worker` is such
   supervisor reports the process id and then the exit code, and kills the process when the lifeline is *cut* (closed).
 - Several calls can be sent at once, and the later ones wait *behind* the first. The process takes a *ticket* from a
   pipe before each of those, so the runtime can take calls back by reading the tickets itself.
-- Two *flags* in shared memory say how many calls have begun, and whether the call is cancelled.
+- Three *flags* in shared memory say how many calls have begun, whether the call is cancelled, and whether the process
+  is exiting.
 
 The files:
 
 - In the runtime: `functions` sends the calls of task functions, and `executor` is the plugin that isolates all tools.
   The `pool` has a `worker` for each process, which one of the `backends` starts, on Linux through the `guard`.
-- In a worker process: `call_server` runs the calls, `remote` reaches the runtime, and `leftovers` cleans up between
-  calls.
+- In a worker process: `call_server` runs the calls, `remote` reaches the runtime, `leftovers` cleans up between
+  calls, and `shutdown` after the last.
 - Between the two: `frames` and `logs`.
 - `reaper` ends a process with all that it has started. `children` offers that to plugins which start programs.
 

@@ -22,10 +22,11 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from converge._features.processes.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_answer, receive
+from converge._features.processes.frames import CANCELLED, EXITING, FLAG_BYTES, STARTED, encode, encode_answer, receive
 from converge._features.processes.leftovers import Children, ProcessState, resident_mb
 from converge._features.processes.logs import LogSender
 from converge._features.processes.remote import ChannelJob
+from converge._features.processes.shutdown import shut_down
 from converge.core._meters import metered
 from converge.core._rejections import is_rejection
 from converge.core._typed_values import as_plain
@@ -62,8 +63,8 @@ def main(options: str, channel: int, log: int, flags: int, tickets: int) -> NoRe
         with suppress(KeyboardInterrupt, ConnectionError):  # cancelled just before or after a call
             server.run()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        if (util := sys.modules.get("multiprocessing.util")) is not None:
-            util._run_finalizers()  # or its semaphores and temporary folders stay
+        shared[EXITING] = True
+        shut_down(waits_for_threads=not server.owes_answer)  # the threads of a cancelled call must not work on
         os._exit(0)
     except BaseException:  # noqa: BLE001  # no code of the guard may run in this process
         sys.excepthook(*sys.exc_info())
@@ -91,6 +92,7 @@ class _CallServer:
         self._log = LogSender(log)
         self._tools: list[Tool] = []
         self._calls = 0
+        self.owes_answer = False  # from the start of a call; it stays so if the call is cancelled
         self._children = Children(can_list=settings.backend == "fork")
         signal.signal(signal.SIGINT, _interrupt)
         self._state = ProcessState()
@@ -110,9 +112,11 @@ class _CallServer:
                 is_cancelled_already = self._flags[CANCELLED]
                 if is_cancelled_already:
                     return
+                self.owes_answer = True
                 answer = self._run_call(named, fields, params, max_bytes, is_import, loggers)
                 if self._flags[CANCELLED]:
                     return
+                self.owes_answer = False
                 loggers = None  # the first call has applied them
 
                 is_reusable = self._is_reusable()

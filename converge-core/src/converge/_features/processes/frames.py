@@ -31,12 +31,14 @@ HEADER_BYTES: Final = 4
 READ_BYTES: Final = 65_536
 MAX_FRAME_BYTES: Final = 2**30
 """The maximum length of a frame. Results have a limit of their own, far below this one."""
-FLAG_BYTES: Final = 2
+FLAG_BYTES: Final = 3
 STARTED: Final = 0
 """The index of the flag that says how many calls of the present request the worker has begun."""
 MAX_CALLS: Final = 255  # in one request, as a flag is one byte
 CANCELLED: Final = 1
 """The index of the flag that the runtime sets when it has given up the call."""
+EXITING: Final = 2
+"""The index of the flag that the worker sets when its last call is over, and it begins to shut down."""
 
 _LENGTH = struct.Struct(">I")
 

@@ -16,6 +16,7 @@ from attrs import asdict, evolve
 
 from converge._features.processes.backends import Backend, ForkBackend, SpawnBackend
 from converge._features.processes.worker import CLEANUP_SEC, NotStarted, ToolWorker
+from converge.core._user_code import GRACE_SEC
 from converge.runtime._main_guard import check_main_guard
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC, TaskProcesses
@@ -158,6 +159,9 @@ class ToolPool:
             if len(self._idle) > self._size:  # possible when workers have different limits
                 self._end_in_background(self._idle.pop(0))
             self._sweep_later()
+        elif worker.running is None:
+            # Its caller has a result, which slow `atexit` handlers must not hold up until the task times out.
+            await asyncio.wait([self._end_in_background(worker)], timeout=GRACE_SEC)
         else:
             await asyncio.shield(self._end_in_background(worker))
 
