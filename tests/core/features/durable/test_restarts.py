@@ -135,27 +135,129 @@ async def test_the_caller_of_an_answer_that_is_cut_off_is_told_at_once(end, erro
     assert text in str(reply)
 
 
+def months(form):
+    """Return an app, and a workflow whose second month returns the euros that it began with. A deposit takes 4 s."""
+    app = App()
+
+    @app.step
+    async def charge() -> None:
+        await asyncio.sleep(4)
+
+    @app.workflow
+    async def month(account: Account, euros: int = 0, deposits: list[int] | None = None, is_last: bool = False) -> int:
+        deposits = deposits or []
+        if is_last:
+            return account.euros + euros
+        apart = Slotted()
+
+        async def deposit(more: int) -> None:
+            nonlocal account, euros
+            if form == "before the restart":
+                euros += more
+            await charge()
+            match form:
+                case "number" | "number beside a list":
+                    euros += more
+                    deposits.append(more)
+                case "new object":
+                    account = Account(account.euros + more)
+                case "field":
+                    apart.euros += more
+                case "object" | "copy" | "in finally":
+                    account.euros += more
+
+        door = asyncio.create_task(answer("deposit", deposit))
+        await receive("close", bool)
+        try:
+            match form:
+                case "number beside a list":
+                    await restart(Account(), euros, deposits, is_last=True)
+                case "number" | "before the restart" | "no change":
+                    await restart(Account(), euros, is_last=True)
+                case "field":
+                    await restart(Account(), apart.euros, is_last=True)
+                case "copy":
+                    await restart(Account(account.euros), is_last=True)
+                case _:
+                    await restart(account, is_last=True)
+        finally:
+            if form == "in finally":
+                await door
+
+    return app, month
+
+
+@dataclass(slots=True)
+class Slotted:
+    euros: int = 0
+
+
+async def deposit_at_the_end_of(month, *, after_closing=False):
+    """Return the reply to a deposit of 70, and the euros of the next month."""
+    handle = await month.submit(Account()).stored()
+    if after_closing:
+        await handle.send("close", True)
+        await asyncio.sleep(1)
+    asking = asyncio.ensure_future(handle.ask("deposit", 70, timeout=1_000))
+    if not after_closing:
+        await asyncio.sleep(1)
+        await handle.send("close", True)
+    return await asyncio.gather(asking, handle, return_exceptions=True)
+
+
+@pytest.mark.parametrize("form", ["number", "number beside a list", "new object", "field", "copy", "in finally"])
 @virtual
-async def test_a_restart_warns_if_its_arguments_cannot_show_the_answer(caplog):
+async def test_the_caller_gets_an_error_if_a_restart_drops_its_change(form, caplog):
+    app, month = months(form)
+    async with app:
+        reply, euros = await deposit_at_the_end_of(month, after_closing=form == "in finally")
+    assert (type(reply), euros) == (AnswerFailed, 0)
+    assert "has restarted without a change that the answer to 'deposit' made" in str(reply)
+    assert "in a mutable argument, such as a dataclass" in caplog.text
+
+
+@pytest.mark.parametrize(("form", "euros"), [("object", 70), ("before the restart", 70), ("no change", 0)])
+@virtual
+async def test_the_caller_gets_its_reply_if_a_restart_drops_nothing(form, euros, caplog):
+    app, month = months(form)
+    async with app:
+        assert await deposit_at_the_end_of(month) == [None, euros]
+    assert "mutable" not in caplog.text
+
+
+def test_no_crash_confirms_a_change_that_a_restart_drops(converge_sandbox):
+    app, month = months("number")
+
+    async def scenario():
+        async with app:
+            reply, euros = await deposit_at_the_end_of(month)
+        assert (type(reply), euros) in ((AnswerFailed, 0), (type(None), 70))
+
+    assert converge_sandbox.crash_at_every_step(scenario)
+
+
+@virtual
+async def test_a_restart_that_was_cancelled_fails_no_caller():
     app = App()
 
     @app.workflow
-    async def counter(count: int = 0) -> None:
+    async def counter(count: int = 0) -> int:
         async def add() -> None:
             nonlocal count
-            await sleep("slow", 5)
+            await sleep("slow", 50)
             count += 1
 
         door = asyncio.create_task(answer("add", add))
         await receive("close", bool)
-        await restart(count)
+        restarting = asyncio.create_task(restart(count))
+        await sleep("patience", 5)
+        restarting.cancel()
         await door
+        return count
 
     async with app:
         handle = await counter.submit().stored()
         asking = asyncio.ensure_future(handle.ask("add"))
         await asyncio.sleep(1)
         await handle.send("close", True)
-        await asking
-        await asyncio.sleep(1)
-    assert "pass that in a mutable object" in caplog.text
+        assert await asyncio.gather(asking, handle) == [None, 1]

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge._features.durable.branch_states import BranchWait
+from converge._features.durable.dropped_changes import DroppedChanges
 from converge._features.streams.questions import Reply
 
 if TYPE_CHECKING:
@@ -37,6 +38,14 @@ class OpenQuestion(NamedTuple):
         reason = f"the answer to {self.name!r} was cut off, as the workflow {cause}; its steps may have taken effect"
         return Reply(status="failed", value=reason)
 
+    def dropped(self) -> Reply:
+        """Return the reply for a function that has ended, but whose change the next round will not have."""
+        reason = (
+            f"the workflow has restarted without a change that the answer to {self.name!r} made; "
+            "its steps may have taken effect"
+        )
+        return Reply(status="failed", value=reason)
+
 
 class _AnswerFunction(NamedTuple):
     """A running answer function: its branch, and the branches that existed before it."""
@@ -60,6 +69,7 @@ class Answers:
         self._body = body
         self.unanswered: dict[str, OpenQuestion] = {}
         """By the entry key of the wait that has received the question."""
+        self.dropped_changes = DroppedChanges()
         self._running: list[_AnswerFunction] = []
         self._restarts: dict[Branch, asyncio.Event] = {}  # those that wait; each event ends one wait
         self._has_no_restart = asyncio.Event()

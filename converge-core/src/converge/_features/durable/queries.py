@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 _MAX_REASON_LENGTH = 10_000
+_log = logging.getLogger("converge.app._durable.journal")  # where `restart` logs
 
 
 def set_state(value: object) -> Awaitable[None]:
@@ -59,7 +61,7 @@ def answer(
 
     Returns True, or False if the question was refused or had invalid arguments. Raises any other error of the function,
     and `TimeoutError` if nobody asks within `timeout` (seconds or a timedelta). If the workflow cancels the function
-    halfway, its caller gets `AnswerFailed`.
+    halfway, or restarts without a change that the function has made, its caller gets `AnswerFailed`.
     """
     journal = current_journal()
     typed = TypedFunction(function)
@@ -83,7 +85,7 @@ async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction,
         send(Reply(status="invalid", value=_storable_text(f"invalid arguments for {name!r}: {error}")))
         return False
     try:
-        with replay.answers.running():
+        with replay.answers.running(), replay.answers.dropped_changes.watching(typed.function) as watched:
             reply = await _reply_of(typed, call)
     except Retry:  # a later attempt answers
         raise
@@ -97,8 +99,18 @@ async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction,
         reason = f"the answer to {name!r} failed: {reason_of(error)}. A retry of the workflow may still apply it"
         send(Reply(status="failed", value=_storable_text(reason)))
         raise
+    is_accepted = reply["status"] == "answered"
+    has_told_caller = is_binding(replay.entries[wait.entry_key])  # an earlier attempt's reply cannot be taken back
+    if is_accepted and not has_told_caller and watched.has_dropped_change():
+        _log.warning(
+            "task %s: the answer to %r has changed something that restart() does not carry into the next round, so its "
+            "caller gets AnswerFailed. Keep all that answers change in a mutable argument, such as a dataclass",
+            replay.attempt.task.id,
+            name,
+        )
+        reply = received.dropped()
     send(reply)
-    return reply["status"] == "answered"
+    return is_accepted
 
 
 def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object]:
