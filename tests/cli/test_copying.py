@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import random
 import tracemalloc
 from typing import TYPE_CHECKING
 
@@ -122,6 +123,49 @@ def test_a_key_of_a_source_that_was_empty_and_is_gone_again_is_not_in_the_copy()
     source.at_feed[2] = lambda: source.delete("short-lived")
     copy(source, destination)
     assert content(destination) == {}
+
+
+def keys_by_version(store):
+    versions = store.versions_of(store.list())
+    return sorted(versions, key=versions.get)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_keys_keep_the_order_of_their_last_writes_while_the_source_changes(seed) -> None:
+    chance = random.Random(seed)
+    source, destination = Source(), MemoryStore()
+    keys = [f"k{number:04}" for number in range(1500)]
+    for key in chance.sample(keys, 1300):
+        source.put(key, 0)
+
+    def write(count):
+        for key in chance.sample(keys, count):
+            source.put(key, chance.random())
+
+    source.at_read = {read: lambda: write(150) for read in chance.sample(range(1, 2000), 8)}
+    source.at_feed = {feed: lambda: write(3) for feed in range(1, 7)}
+    copy(source, destination)
+    assert content(destination) == content(source)
+    assert keys_by_version(destination) == keys_by_version(source)
+
+
+def test_a_source_that_changes_faster_than_it_is_read_is_given_up() -> None:
+    source = Source(500)
+    source.at_read = dict.fromkeys(range(1, 60_000, 500), lambda: source.put_many(dict.fromkeys(source.list(), 1)))
+    with pytest.raises(SourceTooBusy, match="faster than it was read"):
+        copy(source, MemoryStore())
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "file"])
+def test_a_backup_and_its_restore_keep_the_order_of_the_keys(kind, tmp_path: Path) -> None:
+    keys = random.Random(0).sample([f"k{number}" for number in range(40)], 40)
+    source, restored = MemoryStore(), MemoryStore()
+    for key in keys:
+        source.put(key, 1)
+    with opened(f"{kind}:{tmp_path}/backup") as backup:
+        copy(source, versioned(backup))
+        copy(versioned(backup), restored)
+    assert keys_by_version(restored) == keys
 
 
 def test_changes_outside_of_the_prefix_are_not_copied() -> None:

@@ -46,6 +46,17 @@ def test_a_project_moves_from_sqlite_with_its_results_claims_and_open_tasks(url:
         assert tasks.release_orphans("anna") == ["held"]
 
 
+def test_a_move_to_postgresql_and_back_keeps_the_order_of_waiting_tasks(url: str, tmp_path: Path) -> None:
+    task_ids = [f"task-{7 * number % 30}" for number in range(30)]
+    with SQLiteStore(tmp_path / "old.db") as old:
+        for task_id in task_ids:
+            TaskManager(old).submit(Task(task_id))
+    for names in (("sqlite:old.db", url), (url, "sqlite:new.db")):
+        subprocess.check_output([sys.executable, "-m", "converge.cli", "store", "copy", *names], cwd=tmp_path)
+    with SQLiteStore(tmp_path / "new.db") as new:
+        assert [task.id for task in TaskManager(new).list_pending_tasks()] == task_ids
+
+
 @pytest.mark.soak
 def test_a_run_can_be_stopped_while_the_server_is_down(server: LocalPostgres, url: str, tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text("from converge.app import App\napp = App()\n@app.task\nasync def job(): ...")

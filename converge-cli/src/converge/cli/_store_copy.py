@@ -1,7 +1,10 @@
 """Copying one store into another while the source is in use.
 
-The copy reads the keys in batches, and applies new changes between batches. After the last key it follows the change
-feed until there are no new changes: the copy then equals the source at that moment.
+The copy reads the keys in batches, and between batches notes which keys have changed, to read those again. After the
+last key it follows the change feed until there are no new changes: the copy then equals the source at that moment.
+
+Queues, such as a session's tasks, are ordered by the versions of their keys, and the destination gives new versions. So
+the last writes of the keys must reach the destination in the order that they had in the source.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ _BATCH_BYTES: Final = 4_000_000
 # These keys describe the processes of the source, not those of the copy.
 _HEARTBEATS: Final = ("node:", "node-roster:", "node-news:", "run:", "run-setup:")
 _PASSES: Final = 5
+_ROUNDS: Final = 100
 _READINGS: Final = 10_000
 
 
@@ -142,23 +146,23 @@ class _Copying:
         self._damaged: dict[str, StoreCorruption] = {}
 
     def read_all(self) -> None:
-        """Read all keys, and after each batch the changes since the last one.
-
-        Frequent reads keep the backlog small, so the feed does not drop changes.
-        """
+        """Read all keys, oldest write first, and then those that have changed meanwhile."""
         self._cursor, _ = self._source.changes()
         # A feed from cursor 0 has the latest value of every key, so no key needs to be read before.
         keys = self._source.list(self._prefix) if self._cursor else []
         keys = [key for key in keys if not key.startswith(_HEARTBEATS)]
         self._expected = set(keys)
         self._damaged = {}
-        for number, key in enumerate(keys, 1):
-            self._read(key)
-            if not self._batch:  # it has just been written
-                self._apply(self._changes())
-                self._report(number, len(keys))
+        changed = self._read_in_order(self._sort_by_version(keys), self._on_progress)
+        for _ in range(_ROUNDS):
+            if not changed:
+                break
+            changed = self._read_in_order(changed, None)
+        else:
+            raise SourceTooBusy(f"the source changed faster than it was read, during {_ROUNDS} rounds")
         self._batch.flush()
-        self._report(len(keys), len(keys))
+        if self._on_progress is not None:
+            self._on_progress(len(keys), len(keys))
 
     def follow(self) -> None:
         """Apply changes until there are no new ones."""
@@ -177,6 +181,42 @@ class _Copying:
             self._destination.delete_many(extra[start : start + _BATCH_KEYS])
         copied = len(self._expected) - len(self._damaged)
         return Copied(copied, self._batch.written, len(extra), tuple(self._damaged.values()))
+
+    def _sort_by_version(self, keys: list[str]) -> list[str]:
+        versions: dict[str, int] = {}
+        for start in range(0, len(keys), _BATCH_KEYS):
+            versions |= self._versions_of(keys[start : start + _BATCH_KEYS])
+        return sorted(keys, key=lambda key: versions.get(key, 0))
+
+    def _versions_of(self, keys: list[str]) -> dict[str, int]:
+        """Return the versions of `keys`, except those of damaged records, which `_read` reports."""
+        try:
+            return self._source.versions_of(keys)
+        except StoreCorruption:
+            if len(keys) == 1:
+                return {}
+        middle = len(keys) // 2
+        return self._versions_of(keys[:middle]) | self._versions_of(keys[middle:])
+
+    def _read_in_order(self, keys: list[str], on_progress: OnProgress | None) -> list[str]:
+        """Read `keys`, and return the keys that have changed meanwhile, in the order of their last changes.
+
+        The feed is read after each batch, so that it does not drop changes. To apply those changes at once would put
+        them before older keys that are still unread.
+        """
+        changed: dict[str, None] = {}
+        for number, key in enumerate(keys, 1):
+            self._read(key)
+            if self._batch:
+                continue
+            for change in self._changes():  # the batch has just been written
+                self._note(change)
+                changed.pop(change.key, None)
+                if change.value is not DELETED:
+                    changed[change.key] = None
+            if on_progress is not None:
+                on_progress(number, len(keys))
+        return [*changed]
 
     def _read(self, key: str) -> None:
         try:
@@ -205,15 +245,16 @@ class _Copying:
         return [change for change in changes if not change.key.startswith(_HEARTBEATS)]
 
     def _apply(self, changes: list[Change]) -> None:
-        for key, value, _ in changes:
-            self._damaged.pop(key, None)
-            if value is DELETED:
-                self._expected.discard(key)
-                self._batch.drop(key)
-            else:
-                self._expected.add(key)
-                self._batch.add(key, value)
+        for change in changes:
+            self._note(change)
+            if change.value is not DELETED:
+                self._batch.add(change.key, change.value)
 
-    def _report(self, done: int, total: int) -> None:
-        if self._on_progress is not None:
-            self._on_progress(done, total)
+    def _note(self, change: Change) -> None:
+        """Update which keys the copy must have in the end."""
+        self._damaged.pop(change.key, None)
+        if change.value is DELETED:
+            self._expected.discard(change.key)
+            self._batch.drop(change.key)
+        else:
+            self._expected.add(change.key)
