@@ -256,6 +256,31 @@ async def test_submit_asks_in_the_session_of_a_program(converge, store):
     assert len(TaskManager(store).list_tasks()) == 3
 
 
+@pytest.mark.parametrize(
+    ("question", "cure"),
+    [
+        ("@mail.txt", '--ask "$(cat mail.txt)"'),
+        ("@my mail.txt", "--ask \"$(cat 'my mail.txt')\""),
+        ("-", '--ask "$(cat -)"'),
+        ("@ann has not got her parcel" + "!" * 5000, None),
+        ("mail.txt", None),
+    ],
+    ids=range(5),
+)
+async def test_a_question_that_names_a_file_is_taken_literally_with_a_warning(
+    converge, store, question, cure, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my mail.txt").write_text("Hello")
+    app = App(store)
+    app.add("desk", LLMAgent, ScriptedProvider(["Hello"]))
+    async with app.workers():
+        submitted = converge("submit", "desk", "--ask", question)
+    assert app.tasks.get_task(submitted.out.strip()).objective == question
+    assert ("literally" in submitted.err) == (cure is not None)
+    assert (cure or "") in submitted.err
+
+
 def test_an_approval_and_a_task_behind_a_handoff_name_the_customers_session(converge, store):
     app = App("memory")
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import signal
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,25 @@ async def test_every_tool_of_the_server_is_a_tool(fake: Fake) -> None:
         assert isinstance(echo, Tool)
         assert echo.parameters["properties"] == {"text": {"type": "string"}}
         assert await echo.run({"text": "héllo"}) == "héllo"
+
+
+@pytest.mark.parametrize("value", ["${TOKEN}", "hunter2 ${TOKEN}", "${env:TOKEN}", "${TOKEN:-hunter2}"])
+async def test_a_placeholder_in_env_is_taken_literally_with_a_warning(fake: Fake, caplog, value) -> None:
+    async with fake(env={"KEY": value, "PRICE": "$5 {net}"}):
+        (warning,) = [message for message in caplog.messages if "taken literally" in message]
+    assert 'write KEY = { env = "TOKEN" }' in warning
+    assert "hunter2" not in warning
+
+
+async def test_a_placeholder_in_headers_or_args_gets_a_warning_too(tmp_path: Path, caplog) -> None:
+    with socket.socket() as unheard:  # bound, so that no other server has its port
+        unheard.bind(("127.0.0.1", 0))
+        remote = {"url": f"http://127.0.0.1:{unheard.getsockname()[1]}", "headers": {"Authorization": "Bearer ${KEY}"}}
+        for options in (remote, {"command": str(tmp_path / "missing"), "args": ["--dir", "${HOME}"]}):
+            with pytest.raises(MCPServerUnavailable):
+                await MCPTools(**options).__aenter__()
+    assert "${KEY} in headers.Authorization is taken literally" in caplog.text
+    assert "${HOME} in args is taken literally" in caplog.text
 
 
 async def test_what_a_terminal_would_obey_is_not_in_a_description(fake: Fake) -> None:

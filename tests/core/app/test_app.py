@@ -450,7 +450,7 @@ def test_run_says_what_it_takes() -> None:
 
 
 async def test_run_in_an_event_loop_says_what_to_write() -> None:
-    with pytest.raises(RuntimeError, match="write `async with app:`, and await"):
+    with pytest.raises(RuntimeError, match=r"write `async with app\.workers\(\):`, and await"):
         app.run(functions.clerk.ask("x"))
 
 

@@ -35,6 +35,16 @@ def build(plugins: PluginManager, **options: Any) -> LLMAgent:
     return made
 
 
+@pytest.mark.parametrize(
+    ("written", "meant"), [("instructions", "system_prompt"), ("output_type", "result"), ("temprature", "temperature")]
+)
+def test_an_unknown_option_names_the_one_that_was_meant(plugins, written, meant):
+    with pytest.raises(PluginError, match=f"Did you mean '{meant}'"):
+        build(plugins, **{written: "x"})
+    with pytest.raises(TypeError, match=f"unexpected keyword argument '{written}'. Did you mean '{meant}'"):
+        LLMAgent(Identity.generate(), Model(), **{written: "x"})
+
+
 async def test_an_agent_is_built_from_its_table(plugins: PluginManager) -> None:
     agent = build(
         plugins,

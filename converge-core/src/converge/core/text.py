@@ -98,12 +98,23 @@ def _is_secret_parameter(name: str) -> bool:
     return bool(_SECRET_PARAMETER.search(letters)) and not _HARMLESS_PARAMETER.search(letters)
 
 
+# What other agent frameworks call the options of `LLMAgent`. Their spelling would suggest nothing, or a wrong option.
+_SYNONYMS = {
+    "instructions": "system_prompt",
+    "instruction": "system_prompt",
+    "system_message": "system_prompt",
+    "output_type": "result",
+    "response_format": "result",
+}
+
+
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return ` Did you mean 'x'?` with the known word closest to `word`, or an empty str when none is close."""
     import difflib
 
     by_lower = {name.lower(): name for name in known}
-    close = difflib.get_close_matches(word.lower(), by_lower, n=1)
+    synonym = _SYNONYMS.get(word.lower(), "")
+    close = [synonym] if synonym and synonym in by_lower else difflib.get_close_matches(word.lower(), by_lower, n=1)
     return f" Did you mean {by_lower[close[0]]!r}?" if close else ""
 
 

@@ -155,7 +155,7 @@ class Caller:
             )
         raise NotOpen(
             "this app is not open in this event loop; write `async with app:` around this, or start it with "
-            "`app.run(...)`"
+            "`app.run(...)`. In a notebook, `async with app.workers():` also runs its workers"
         )
 
     def check_can_await(self, call: str) -> None:
