@@ -1,0 +1,21 @@
+"""Tells a store that a run or a wait is using it, also between its operations.
+
+The SQLite store asks for this: it leaves its file to Python's `sqlite3` only while nothing uses it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def begin_use(store: object) -> Callable[[], None]:
+    """Count `store` as in use until the returned function is called."""
+    begin: Callable[[], Callable[[], None]] | None = getattr(store, "_begin_use", None)
+    return _do_nothing if begin is None else begin()
+
+
+def _do_nothing() -> None:
+    pass
