@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import tomllib
 from pathlib import Path
@@ -103,7 +104,8 @@ def test_every_python_block_is_python() -> None:
     found = blocks("python")
     assert found
     for page, text in found:
-        compile(text, page, "exec")
+        is_cell = page.startswith("docs/recipes/notebook.md")
+        compile(text, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT if is_cell else 0)
 
 
 def test_every_toml_block_is_toml() -> None:
