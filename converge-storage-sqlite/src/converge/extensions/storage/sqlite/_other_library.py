@@ -28,7 +28,13 @@ import apsw
 from converge.core.errors import StoreError
 from converge.extensions.storage.sqlite._base import databases
 
-_HAS_POSIX_LOCKS = os.name == "posix"  # a lock of Windows belongs to its handle
+try:
+    import fcntl
+except ModuleNotFoundError:  # on Windows, a lock belongs to its handle
+    _HAS_POSIX_LOCKS = False
+else:
+    _HAS_POSIX_LOCKS = True
+
 _DANGER = "two SQLite libraries in one process drop each other's locks, which can lose data"
 _PROBE_VFS = "converge-probe"
 _log = logging.getLogger("converge.extensions.storage.sqlite")
@@ -107,8 +113,6 @@ def _is_same_file(path: str, real: Path) -> bool:
 
 def _access_modes(real: Path) -> set[int]:
     """Return the modes, such as `os.O_RDWR`, in which this process has the file open."""
-    import fcntl  # Windows has none
-
     try:
         wanted = real.stat()
         descriptors = [int(entry.name) for entry in Path("/dev/fd").iterdir()]
