@@ -106,12 +106,21 @@ class HttpConfig:
         return self.listen is not None or self.token is not None
 
 
+class _NotGiven(str):
+    """The default of a key. It is equal to the same text in a file, but can be told from it."""
+
+    __slots__ = ()
+
+
 @frozen(kw_only=True)
 class LogConfig:
-    """`[log]`: the lowest `level` that is logged, as lines of text or of JSON, on standard error or in `file`."""
+    """`[log]`: the lowest `level` that is logged, as lines of text or of JSON, on standard error or in `file`.
 
-    level: Literal["debug", "info", "warning", "error"] = "warning"
-    format: Literal["text", "json"] = "text"
+    For a key that is left out, the logging that the program has set up holds.
+    """
+
+    level: Literal["debug", "info", "warning", "error"] = _NotGiven("warning")  # type: ignore[assignment]  # a str
+    format: Literal["text", "json"] = _NotGiven("text")  # type: ignore[assignment]  # as above
     file: Path | None = None
 
 

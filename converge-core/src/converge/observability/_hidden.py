@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from converge.core._hidden_now import hidden_now
+from converge.observability._error_copy import copy_error, rebuild_error
 from converge.observability.logging import _FIELDS, _all_loggers, _format_exception, _format_message
 
 _FORMATTER = logging.Formatter()
@@ -21,11 +22,22 @@ def _redact(record: logging.LogRecord) -> bool:
     hidden = hidden_now.get()
     if not hidden:
         return True
-    record.msg = hidden.redact(_format_message(record))
-    record.args = ()
+    message = hidden.redact(_format_message(record))
+    if isinstance(record.args, tuple):
+        record.args = tuple(hidden.redact(arg) if isinstance(arg, str) else arg for arg in record.args)
+    # An error tracker groups by the template, so that stays if it can. It sends the arguments too.
+    args = record.args
+    has_simple_args = isinstance(args, tuple) and all(isinstance(arg, str | int | float) for arg in args)
+    if not has_simple_args or _format_message(record) != message:
+        record.msg = message
+        record.args = ()
     if record.exc_info or record.exc_text:
         record.exc_text = hidden.redact(_format_exception(_FORMATTER, record))
-        record.exc_info = None  # a handler would format the exception itself
+        error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
+        record.exc_info = None  # a handler would format the exception itself, and a tracker send its variables
+        if error is not None:
+            rebuilt = rebuild_error(copy_error(error), hidden.redact)
+            record.exc_info = type(rebuilt), rebuilt, rebuilt.__traceback__
     fields = vars(record).get(_FIELDS, {})
     for name, value in fields.items():
         if isinstance(value, str):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TextIO, TypeAlias, Union
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.text import printable
+from converge.observability._error_copy import is_rebuilt
 from converge.observability.tracing import current_span
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ _MAX_INT_BITS = 64
 
 _FIELDS = "converge_fields"
 _STANDARD = frozenset({*vars(logging.makeLogRecord({})), "asctime", "message", "taskName", _FIELDS})
+_witness = logging.getLogger("converge._witness")  # nobody logs to it, so only a `dictConfig` or the like disables it
 
 
 def get_logger(name: str = "converge") -> logging.Logger:
@@ -67,12 +69,22 @@ def log_struct(logger: logging.Logger, level: int | str, event: str, **fields: o
 
 
 def log_with_details(
-    logger: logging.Logger, level: int, text: str, details: str | None, *, _task_id: str | None = None
+    logger: logging.Logger,
+    level: int,
+    text: str,
+    details: str | None,
+    *,
+    _task_id: str | None = None,
+    _args: tuple[object, ...] = (),
+    _error: BaseException | None = None,
 ) -> None:
     """Log `text` with `details` in place of the traceback, such as one formatted by another process."""
+    _enable_own_loggers()  # a failure is logged, whenever the program has called `dictConfig`
     if logger.isEnabledFor(level):
         path, line, function, _ = logger.findCaller(stacklevel=2)
-        record = logger.makeRecord(logger.name, level, path, line, text, (), None, function)
+        # An error tracker groups records by `_error`, from `rebuild_error`, or else by `text` without its `_args`.
+        exc_info = None if _error is None else (type(_error), _error, _error.__traceback__)
+        record = logger.makeRecord(logger.name, level, path, line, text, _args, exc_info, function)
         record.exc_text = details
         if _task_id is not None:
             record.task_id = _task_id
@@ -130,7 +142,7 @@ class JsonFormatter(logging.Formatter):
         span = current_span()
         if span is not None:
             line["trace_id"], line["span_id"] = span.trace_id, span.span_id
-        if record.exc_info or record.exc_text:
+        if _has_traceback(record):
             line["exception"] = _format_exception(self, record)
         if record.stack_info:
             line["stack"] = _clip(record.stack_info)
@@ -155,7 +167,7 @@ class TextFormatter(logging.Formatter):
         text = f"{_timestamp(record)} {record.levelname:<8} {origin}: {message}"
         text += "".join(f" {name}={dumps(value, ensure_ascii=False)}" for name, value in fields.items())
         lines = [text]
-        if record.exc_info or record.exc_text:
+        if _has_traceback(record):
             lines.extend(f"    {line}" for line in _format_exception(self, record).split("\n"))
         if record.stack_info:
             lines.extend(f"    {line}" for line in _clip(record.stack_info).split("\n"))
@@ -243,9 +255,18 @@ def _portable_record(record: logging.LogRecord) -> dict[str, _Json]:
     return {str(name): _jsonable(value) for name, value in (vars(record) | rendered).items()}
 
 
+def _has_rebuilt_error(record: logging.LogRecord) -> bool:
+    """Return whether the `exc_info` of `record` is only for error trackers. What a line shows is then in `exc_text`."""
+    return isinstance(record.exc_info, tuple) and is_rebuilt(record.exc_info[1])
+
+
+def _has_traceback(record: logging.LogRecord) -> bool:
+    return bool(record.exc_text or (record.exc_info and not _has_rebuilt_error(record)))
+
+
 def _format_exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     try:
-        if isinstance(record.exc_info, tuple):
+        if isinstance(record.exc_info, tuple) and not _has_rebuilt_error(record):
             if isinstance(outage := record.exc_info[1], StoreUnavailable | OutcomeUnknown):  # no bug, so no traceback
                 return _clip(f"{type(outage).__name__}: {outage}")
             return _clip(formatter.formatException(record.exc_info))
@@ -323,6 +344,22 @@ class _ItemBudget:
                 break
             items.append(self.simplify(item, depth + 1))
         return items
+
+
+def _enable_own_loggers() -> None:
+    """Undo for Converge's loggers what `dictConfig` and `fileConfig` do by default: disable all loggers that exist."""
+    if _witness.disabled:
+        for logger in _all_loggers():
+            if logger.name.partition(".")[0] == "converge":
+                logger.disabled = False
+
+
+def _loggers_above(name: str) -> Iterator[logging.Logger]:
+    """Yield the logger with this name, and those that its records propagate to."""
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        yield logger
+        logger = logger.parent if logger.propagate else None
 
 
 def _all_loggers() -> list[logging.Logger]:

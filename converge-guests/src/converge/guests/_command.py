@@ -295,6 +295,8 @@ def join(
     The host can run what the guest offers with any inputs. CONVERGE_GUEST_KEY can hold the text of its key file.
     """
     from converge.application import import_app
+    from converge.application.application import log_as_configured
+    from converge.application.config import Config
     from converge.guests._connection import HostConnection, Invitation
     from converge.guests._guest_key import take_key_from_environment
     from converge.guests._jobs import Jobs
@@ -302,9 +304,10 @@ def join(
     from converge.guests._visit import Visit
 
     invited = Invitation.parse(invitation)
-    configure_logging("warning")
+    log_as_configured(Config())
     given_key = take_key_from_environment()
     jobs = Jobs(import_app(program), offer, agent)
+    log_as_configured(Config())  # the program may have replaced the handlers
     for name in jobs.offers:
         if getattr(jobs.app.agents[name], "by", None) == "guests":
             raise GuestError(f'{name} has by="guests", so this app does not run it; remove that, or --offer others')

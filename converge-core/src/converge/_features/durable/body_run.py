@@ -42,6 +42,7 @@ from converge.core._user_code import call_user_code
 from converge.core.errors import CallFailed
 from converge.core.task import TaskState
 from converge.core.tools import calling, current_call
+from converge.observability._error_copy import copy_error, stand_for
 from converge.runtime._work.origins import origin_of, with_origin
 
 if TYPE_CHECKING:
@@ -503,7 +504,9 @@ def _wake_ups(body: Body) -> dict[str, list[str]]:
 
 def _give_up(reason: str, error: Exception) -> GiveUp:
     """Return a `GiveUp` that keeps the error types and the origin of `error`."""
-    return with_origin(with_types(GiveUp(reason), types_of(error)), origin_of(error))
+    gave_up = with_origin(with_types(GiveUp(reason), types_of(error)), origin_of(error))
+    stand_for(gave_up, copy_error(error))
+    return gave_up
 
 
 def _has_result(main: asyncio.Future[object]) -> bool:

@@ -23,6 +23,7 @@ from converge.core._user_code import FailureStreak
 from converge.core.decisions import Decision, SubmitBid, Vote
 from converge.core.task import Task, TaskState
 from converge.core.tools import ToolCall, calling
+from converge.observability._error_copy import copy_error, rebuild_error
 from converge.observability.logging import log_with_details, logged_agent
 from converge.observability.tracing import continuing
 
@@ -87,7 +88,9 @@ class SeatAnswer:
         except Exception as error:  # noqa: BLE001  # the others still bid and vote
             reason = str(error) if isinstance(error, _NoAnswer) else reason_of(error)
             details = None if isinstance(error, _NoAnswer | GiveUp) else details_of(error)
-            log_with_details(_log, logging.ERROR, f"{agent.name} cannot answer: {reason}", details)
+            args = (agent.name, reason)
+            rebuilt = rebuild_error(copy_error(error))
+            log_with_details(_log, logging.ERROR, "%s cannot answer: %s", details, _args=args, _error=rebuilt)
             await self._end_without_answer(FAILED, reason[:_MAX_REASON].encode(errors="backslashreplace").decode())
 
     async def by_task(self, capability: str) -> Plain:

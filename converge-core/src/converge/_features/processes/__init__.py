@@ -17,7 +17,7 @@ The files:
   The `pool` has a `worker` for each process, which one of the `backends` starts, on Linux through the `guard`.
 - In a worker process: `call_server` runs the calls, `remote` reaches the runtime, `leftovers` cleans up between
   calls, and `shutdown` after the last.
-- Between the two: `frames` and `logs`.
+- Between the two: `frames`, and `logs` with `log_records`.
 - `reaper` ends a process with all that it has started. `children` offers that to plugins which start programs.
 
 The kernel decides what runs where, in `converge.runtime._tools`. No hooks.

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from converge._features.processes.frames import CANCELLED, EXITING, FLAG_BYTES, STARTED, encode, encode_answer, receive
 from converge._features.processes.leftovers import Children, ProcessState, resident_mb
-from converge._features.processes.logs import LogSender
+from converge._features.processes.logs import LogSender, LogSetup
 from converge._features.processes.remote import ChannelJob
 from converge._features.processes.shutdown import shut_down
 from converge.core._meters import metered
@@ -33,6 +33,7 @@ from converge.core._typed_values import as_plain
 from converge.core._user_code import _end_fork, as_exception, describe
 from converge.core.plain import pack, unpack_own
 from converge.core.tools import FunctionTool, ToolCall, _current
+from converge.observability._sentry import SENTRY, own_scope
 from converge.runtime._tools.limits import UNSTORABLE_REMEDY, ToolLimits
 from converge.runtime._tools.reference import ToolReference
 from converge.runtime._tools.settings import TaskProcesses
@@ -90,6 +91,7 @@ class _CallServer:
         self._tickets = tickets
         self._pid = os.getpid()
         self._log = LogSender(log)
+        self._log.patch_logging()
         self._tools: list[Tool] = []
         self._calls = 0
         self.owes_answer = False  # from the start of a call; it stays so if the call is cancelled
@@ -101,7 +103,8 @@ class _CallServer:
     def run(self) -> None:
         """Serve until the channel is closed, a call is cancelled, or one leaves the process unfit for the next."""
         while (request := receive(self._channel)) is not None:
-            named, fields, params, max_bytes, is_import, loggers, more = request
+            named, fields, params, max_bytes, is_import, loggers, agent, more = request
+            self._log.agent = agent
             calls = [(fields, params)]
             if more is not None:
                 calls += unpack_own(more)
@@ -146,7 +149,7 @@ class _CallServer:
         params: Any,  # noqa: ANN401  # plain data
         max_bytes: int,
         is_import: bool,
-        loggers: dict[str, Any] | None,
+        loggers: LogSetup | None,
     ) -> _Answer:
         """Run one call, and return its result or its failure as an answer. Nothing that the tool raises escapes.
 
@@ -155,6 +158,7 @@ class _CallServer:
         """
         call = ToolCall(*fields)
         self._log.call = call
+        self._log.is_importing = type(named) is not int
         if not is_import:
             self._calls += 1
         try:
@@ -162,12 +166,16 @@ class _CallServer:
                 self._log.follow(loggers)
             self._limits.begin_call()
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
+            self._log.is_importing = is_import
 
             job = ChannelJob(self._channel, self._flags, self._pid)
             token = _current.set(call)
             try:
                 is_metered = (call.budgets or call._grants or call._may_nest_agents) and not is_import
-                with _metered_span_of(call) if is_metered else _span_of(call):
+                block = _metered_span_of(call) if is_metered else _span_of(call)
+                if SENTRY in sys.modules and not is_import:
+                    block = _in_own_scope(block)
+                with block:
                     # The context variables that an import sets stay, and those of a call do not.
                     value = tool.run(params) if is_import else copy_context().run(tool.run, params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
@@ -248,6 +256,13 @@ def _interrupt(*_: object) -> NoReturn:
 def _metered_span_of(call: ToolCall) -> Iterator[None]:
     """Like `_span_of`, and the model calls in the block are held to the budgets and grants of the task."""
     with _span_of(call), metered():
+        yield
+
+
+@contextmanager
+def _in_own_scope(block: AbstractContextManager[None]) -> Iterator[None]:
+    """Like `block`, and the user and the tags that the call gives to Sentry do not reach the next call."""
+    with own_scope(), block:
         yield
 
 

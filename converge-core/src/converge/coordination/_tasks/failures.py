@@ -4,8 +4,8 @@ Only one write can end a task, so the process that has made it reports. A proces
 neither the workers' log nor their hooks. It leaves a record in the lane `failures`, and the worker that succeeds in
 deleting that record reports.
 
-An *explanation* is what only the failing agent knows: its name and the traceback. No line may show hidden inputs
-(`hidden`). A *declined* task, which a check has blocked, is not reported.
+An *explanation* is what only the failing agent knows: its name, the traceback and the exception. No line may show
+hidden inputs (`hidden`). A *declined* task, which a check has blocked, is not reported.
 """
 
 from __future__ import annotations
@@ -13,21 +13,24 @@ from __future__ import annotations
 import logging
 from contextlib import contextmanager
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, cast
 
 from converge.core._hidden import HiddenValues
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import FAILURES, unreported_key
 from converge.core._task_text import shorten_ids
+from converge.observability._error_copy import ErrorCopy, copy_error, rebuild_error
+from converge.observability._sentry import own_scope, scope_of
 from converge.observability.logging import log_with_details
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.hidden import HiddenInputs
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
+    from converge.core.decisions import FailTask
 
 _AT_ONCE = 200  # in one sync, so that a backlog does not delay the renewal of claims
 _log = logging.getLogger("converge.coordination.task_manager")  # the public names that users configure
@@ -52,9 +55,22 @@ class FailureListener(Protocol):
         """Take a failed task, in any thread, without blocking."""
 
 
+class Raised(NamedTuple):
+    """What an error tracker gets of a failed attempt: its exception, and the `scope` that has its user and tags."""
+
+    error: ErrorCopy
+    scope: object
+
+    @classmethod
+    def here(cls, error: BaseException) -> Raised:
+        """Return `error` with the scope of the running task."""
+        return cls(copy_error(error), scope_of(error))
+
+
 class _Explanation(NamedTuple):
     agent_name: str
     traceback: str | None
+    raised: Raised | None
     variables: Context  # those of the agent, which log records and error trackers read
 
 
@@ -70,15 +86,17 @@ class FailureReporter:
         self._seen = 0  # the cache's `failures_seen` when the lane was last emptied
 
     @contextmanager
-    def explaining(self, agent_name: str, tracebacks: Mapping[str, str | None]) -> Iterator[None]:
+    def explaining(self, agent_name: str, decisions: Sequence[FailTask]) -> Iterator[None]:
         """Enclose the write in which an agent fails its attempts, so that a line has its name and the traceback."""
-        for task_id, traceback in tracebacks.items():
-            self._explanations[task_id] = _Explanation(agent_name, traceback, copy_context())
+        for decision in decisions:
+            raised = cast("Raised | None", decision._raised)
+            explanation = _Explanation(agent_name, decision.details, raised, copy_context())
+            self._explanations[str(decision.task_id)] = explanation
         try:
             yield
         finally:
-            for task_id in tracebacks:
-                self._explanations.pop(task_id, None)
+            for decision in decisions:
+                self._explanations.pop(str(decision.task_id), None)
 
     def report(self, records: Sequence[TaskRecord]) -> None:
         """Report tasks that this manager has just stored as FAILED. Never raises."""
@@ -154,22 +172,29 @@ class FailureReporter:
     def _log_explained(self, record: TaskRecord, explanation: _Explanation) -> None:
         """Log a failure in the name of its agent, with the traceback."""
         failed = self._hidden.for_log(record.id, record.failed_attempt())
-        traceback = explanation.traceback and self._hidden.of(record.id).redact(explanation.traceback)
-        text = f"{explanation.agent_name}: {failed}"
-        log_with_details(_agent_log, logging.ERROR, text, traceback, _task_id=record.id)
+        redact = self._hidden.of(record.id).redact
+        traceback = explanation.traceback and redact(explanation.traceback)
+        raised = explanation.raised
+        error = None if raised is None else rebuild_error(raised.error, redact)
+        args = (explanation.agent_name, *failed.parts())
+        with own_scope(None if raised is None else raised.scope):
+            log_with_details(
+                _agent_log, logging.ERROR, "%s: %s failed: %s", traceback, _task_id=record.id, _args=args, _error=error
+            )
 
     def _log_plain(self, record: TaskRecord) -> None:
         """Log a failure that no agent here has explained, such as an expired lease."""
-        log_with_details(_log, logging.ERROR, self._plain_text(record), None, _task_id=record.id)
+        args = self._plain_parts(record)
+        log_with_details(_log, logging.ERROR, "%s failed: %s", None, _task_id=record.id, _args=args)
 
-    def _plain_text(self, record: TaskRecord) -> str:
-        """Return the line for `_log_plain`, without hidden values."""
+    def _plain_parts(self, record: TaskRecord) -> tuple[str, str]:
+        """Return the task and the reason for `_log_plain`, without hidden values."""
         failed = record.failed_attempt()
         if record.events()[-1].event == "timed out":  # its holder writes that, and knows which inputs are hidden
-            return str(self._hidden.for_log(record.id, failed))
+            return self._hidden.for_log(record.id, failed).parts()
         # The task may never have run here, so any input may be a hidden one. The line shows none.
         names = frozenset[str]().union(*self._hidden.names.copy().values())
         noted = self._hidden.of(record.id, record.stands_for)
         hidden = noted.plus(HiddenValues.among(record.inputs, names))
         function = f", {record.required_capabilities[0]}," if record.required_capabilities else ""
-        return f"task {shorten_ids(record.id)}{function} failed: {hidden.redact(failed.reason)}"
+        return f"task {shorten_ids(record.id)}{function}", hidden.redact(failed.reason)

@@ -1,0 +1,102 @@
+"""Giving each task a scope of its own in Sentry's SDK. Nothing here imports it: all is idle unless the program has.
+
+Other trackers need only the log. But Sentry keeps the user, the tags and the breadcrumbs in a *scope*: a mutable
+object in a context variable. A copied context has the same object, so all tasks of a process would share one user.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, TypedDict
+
+from converge.observability.logging import _jsonable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+SENTRY: Final = "sentry_sdk"
+"""The way of a task tests `SENTRY in sys.modules`, which costs no call."""
+
+
+class ScopeCopy(TypedDict):
+    """What a plain task has told Sentry in its process, as plain data."""
+
+    user: Any
+    tags: Any
+    contexts: Any
+    extras: Any
+    breadcrumbs: Any
+
+
+def is_sentry_active() -> bool:
+    """Return whether `sentry_sdk.init` has run in this process."""
+    sdk = _sdk()
+    return sdk is not None and bool(sdk.get_client().is_active())
+
+
+def scope_of(error: BaseException) -> object:
+    """Return the scope in which the running task has raised `error`, for `own_scope`. None without Sentry."""
+    sdk = _sdk()
+    return None if sdk is None else vars(error).get("_sentry_scope") or sdk.get_isolation_scope()
+
+
+@contextmanager
+def own_scope(earlier: object = None) -> Iterator[None]:
+    """Run the block in the `earlier` scope of a task, or in a new one with the program's tags and no user."""
+    sdk = _sdk()
+    if sdk is None:
+        yield
+    elif earlier is not None:
+        with sdk.scope.use_isolation_scope(earlier):
+            yield
+    else:
+        with sdk.isolation_scope() as scope:
+            scope.set_user(None)
+            scope.clear_breadcrumbs()  # they are log lines about other tasks
+            yield
+
+
+def copy_scope() -> ScopeCopy | None:
+    """Return the scope of the running code for `attach_scope` in another process, or None without Sentry."""
+    sdk = _sdk()
+    if sdk is None:
+        return None
+    scope = sdk.get_isolation_scope()
+    # A scope has no getters. If a later SDK renames an attribute, the event only lacks that part.
+    breadcrumbs = [*getattr(scope, "_breadcrumbs", ())]
+    return ScopeCopy(
+        user=_jsonable(getattr(scope, "_user", None)),
+        tags=_jsonable(getattr(scope, "_tags", {})),
+        contexts=_jsonable(getattr(scope, "_contexts", {})),
+        extras=_jsonable(getattr(scope, "_extras", {})),
+        breadcrumbs=[_jsonable({**crumb, "timestamp": _as_text(crumb.get("timestamp"))}) for crumb in breadcrumbs],
+    )
+
+
+def attach_scope(error: BaseException, copy: ScopeCopy | None) -> None:
+    """Have `scope_of` return a scope with what `copy_scope` has found in the process that `error` comes from."""
+    sdk = _sdk()
+    if sdk is None or copy is None:
+        return
+    scope = sdk.get_isolation_scope().fork()
+    vars(error)["_sentry_scope"] = scope
+    scope.clear_breadcrumbs()
+    scope.set_user(copy["user"])
+    scope.set_tags(copy["tags"])
+    for name, value in copy["contexts"].items():
+        scope.set_context(name, value)
+    for name, value in copy["extras"].items():
+        scope.set_extra(name, value)
+    for crumb in copy["breadcrumbs"]:
+        scope.add_breadcrumb(crumb)
+
+
+def _as_text(timestamp: Any) -> object:  # noqa: ANN401  # a datetime, or what the program has passed
+    return timestamp.isoformat() if hasattr(timestamp, "isoformat") else timestamp
+
+
+def _sdk() -> Any:  # noqa: ANN401  # a module that is no dependency
+    """Return the SDK, unless it is not imported, or only half so by another thread, or older than 2.0."""
+    sdk = sys.modules.get(SENTRY)
+    return sdk if hasattr(sdk, "isolation_scope") else None
