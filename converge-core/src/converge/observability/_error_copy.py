@@ -90,13 +90,15 @@ def _copy(error: BaseException, seen: list[BaseException]) -> ErrorCopy:
     before = error.__cause__ if error.__suppress_context__ else error.__context__
     if isinstance(error, ToolFailed):
         before = None  # its text is redacted, but the errors behind it are not
+    copied_before = _copy(before, seen) if before is not None and is_wanted(before) else None
+    copied_members = [_copy(member, seen) for member in members if is_wanted(member)]
     return ErrorCopy(
         module=str(type(error).__module__),
         name=type(error).__qualname__,
         text=_text_of(error),
         frames=_frames_of(error),
-        members=[_copy(member, seen) for member in members if is_wanted(member)],
-        before=_copy(before, seen) if before is not None and is_wanted(before) else None,
+        members=copied_members,
+        before=copied_before,
         is_caused=error.__cause__ is not None,
     )
 

@@ -23,12 +23,10 @@ def _redact(record: logging.LogRecord) -> bool:
     if not hidden:
         return True
     message = hidden.redact(_format_message(record))
-    if isinstance(record.args, tuple):
-        record.args = tuple(hidden.redact(arg) if isinstance(arg, str) else arg for arg in record.args)
-    # An error tracker groups by the template, so that stays if it can. It sends the arguments too.
-    args = record.args
-    has_simple_args = isinstance(args, tuple) and all(isinstance(arg, str | int | float) for arg in args)
-    if not has_simple_args or _format_message(record) != message:
+    # An error tracker groups by the template, so that stays if its arguments are texts. It sends those too.
+    texts = [arg for arg in record.args or () if isinstance(arg, str)]
+    record.args = tuple(map(hidden.redact, texts))
+    if _format_message(record) != message:
         record.msg = message
         record.args = ()
     if record.exc_info or record.exc_text:

@@ -15,6 +15,7 @@ import sys
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import cache, partial
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from converge.observability._error_copy import ErrorCopy, copy_error, rebuild_error
@@ -251,6 +252,9 @@ def _rebuild_record(copy: RecordCopy) -> logging.LogRecord:
 @cache
 def _variables_named(name: str) -> list[ContextVar[Any]]:
     """Return the global context variables with this name, or else a new one: structlog finds its own by their names."""
-    modules = [vars(module) for module in sys.modules.copy().values() if type(module) is type(sys)]
-    found = {value for values in modules for value in values.copy().values() if type(value) is ContextVar}
-    return [variable for variable in found if variable.name == name] or [ContextVar(name)]
+    found: list[ContextVar[Any]] = []
+    for module in sys.modules.copy().values():
+        if type(module) is ModuleType:  # a look at a lazy module would import it
+            values = vars(module).copy().values()
+            found += [value for value in values if type(value) is ContextVar and value.name == name]
+    return found or [ContextVar(name)]

@@ -46,7 +46,7 @@ def run(
 
     `target` is a config file, or a program as `shop/tasks.py`, `shop.tasks` or `shop.tasks:app`. `settings` are written
     `table.key=value`. `watch` gets the checked configuration, and is open while the agents run. With `debug`, child
-    processes log the traceback of every error. It takes over logging and signals, so call it in the main thread.
+    processes log the traceback of every error. It sets up the log and handles signals, so call it in the main thread.
 
     Raises `FileNotFoundError`, `ConfigError` or `PluginError` for what cannot be loaded, `AlreadyRunning` when another
     run has these agents, and `AgentFailed` or `ProcessFailed` when they cannot run.
