@@ -71,11 +71,6 @@ def tell(task_id: str) -> None:
     claim.handle(task_id).send("who", "Ada: ")
 
 
-@app.task
-def blocks() -> int:
-    return add.submit(1, 2).result()
-
-
 @news.subscribe
 async def listen(event: str) -> None:
     heard.append(event)
@@ -158,8 +153,6 @@ def test_a_wait_that_never_ends_says_what_is_missing(converge_sandbox):
 
 
 def test_what_cannot_work_in_virtual_time_says_why(converge_sandbox):
-    with pytest.raises(TaskFailed, match="a plain function runs in one step, so it cannot wait for another task"):
-        app.run(blocks.submit())
     with pytest.raises(RuntimeError, match="connections and child processes do not work in virtual time"):
         app.run(asyncio.open_connection(sock=(unused := socket.socket())))
     unused.close()

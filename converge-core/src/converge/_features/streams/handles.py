@@ -80,13 +80,19 @@ def emit(item: object) -> Awaitable[None]:
         writer.add(value, once)
         return _Done(writer.drain)
 
+    if running_loop() is loop:
+        return add()
+    _add_from_thread(add, loop)
+    return _Done()
+
+
+def _add_from_thread(add: Callable[[], Awaitable[None]], loop: asyncio.AbstractEventLoop) -> None:
+    """Await `add` in the `loop` of the job, and block until then. The sandbox replaces this."""
+
     async def add_and_drain() -> None:
         await add()
 
-    if running_loop() is loop:
-        return add()
     asyncio.run_coroutine_threadsafe(add_and_drain(), loop).result()
-    return _Done()
 
 
 def exact_value(value: object, what: str) -> Plain:

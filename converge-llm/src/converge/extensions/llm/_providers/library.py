@@ -40,7 +40,7 @@ class Library:
         """Modules that the library would otherwise import in the first call, on the event loop."""
         self.is_loaded = False
         self._if_missing = if_missing
-        if not _is_installed(name):
+        if not _is_installed(name) and not _is_in_virtual_time():  # there, a test may replace the provider
             raise SDKMissing(if_missing)
 
     def import_module(self) -> ModuleType:
@@ -114,6 +114,10 @@ def _is_installed(name: str) -> bool:
         return importlib.util.find_spec(name) is not None
     except ModuleNotFoundError:  # the parent package is missing
         return False
+
+
+def _is_in_virtual_time() -> bool:
+    return _has_running_loop() and hasattr(asyncio.get_running_loop(), "simulate_thread")
 
 
 def _has_running_loop() -> bool:
