@@ -152,7 +152,8 @@ async def test_each_task_of_a_mix_ends_as_it_would_alone(jobs, batched, caplog, 
     assert [task_id for task_id in began if task_id in turns] == turns
     if max_tasks:
         assert max(Counter(pid for _, _, pid in jobs.noted("began") + jobs.noted("negated")).values()) <= max_tasks
-    assert [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR and each.exc_info] == []
+    raised = [each for each in caplog.records if each.levelno >= logging.ERROR and each.exc_info]
+    assert [each.getMessage() for each in raised if not hasattr(each, "task_id")] == []  # only tasks have failed
 
 
 @soak

@@ -89,7 +89,7 @@ class SeatAnswer:
             reason = str(error) if isinstance(error, _NoAnswer) else reason_of(error)
             details = None if isinstance(error, _NoAnswer | GiveUp) else details_of(error)
             args = (agent.name, reason)
-            rebuilt = rebuild_error(copy_error(error))
+            rebuilt = None if details is None else rebuild_error(copy_error(error))
             log_with_details(_log, logging.ERROR, "%s cannot answer: %s", details, _args=args, _error=rebuilt)
             await self._end_without_answer(FAILED, reason[:_MAX_REASON].encode(errors="backslashreplace").decode())
 
