@@ -114,7 +114,8 @@ def test_a_driver_without_an_options_class_takes_no_options(stocked: PluginManag
     with pytest.raises(PluginOptionsError) as caught:
         stocked.build("store", {"use": "shelf", "size": 4}, where=WHERE)
     assert str(caught.value) == (
-        "converge.toml [store] size: is not an option; this plugin takes no options "
+        "converge.toml [store] size: is not an option; this plugin takes no options. "
+        "To take it, make it a field of an attrs class, and name that class as `converge_options` in Shelf "
         "(options of the store plugin 'shelf')"
     )
 

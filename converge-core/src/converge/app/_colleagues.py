@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from converge.app._added_agents import AppAgent, PluginAgent
 from converge.app._client import Client, NotOpen
+from converge.application._declared import capabilities_of
 from converge.application._program_config import ProgramAgent
 from converge.application.config import AgentConfig
 from converge.core._store.memory import MemoryStore
@@ -36,7 +37,7 @@ def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: b
     found = known[name]
     if not isinstance(found, AgentConfig):  # an app has it
         return found
-    if name not in found.capabilities:
+    if name not in capabilities_of(found, config):
         raise ConfigError(found.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
     return _submit_only_agent(name, found.pools, found.options.get("hidden"))
 

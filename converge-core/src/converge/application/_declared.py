@@ -50,7 +50,7 @@ def declared_agents(config: Config) -> list[Declared]:
     """Return the agents of `config` and of its programs that take tasks, also those that are not started here."""
     entries = {entry.name: entry for entry in (*config.agents_elsewhere, *config.agents)}
     sources = _sources(config)
-    declared = [_of_entry(entry) for name, entry in entries.items() if name not in sources]
+    declared = [_of_entry(entry, config) for name, entry in entries.items() if name not in sources]
     for name, source in sources.items():
         only_answers = hasattr(source, "typed") and not source._only_works  # as `@app.agent` does
         if not only_answers:
@@ -58,11 +58,24 @@ def declared_agents(config: Config) -> list[Declared]:
     return declared
 
 
+def capabilities_of(entry: AgentConfig, config: Config) -> list[str]:
+    """Return the capabilities that an entry gives to each of its agents: those that it lists, or else its name.
+
+    A function, and an agent of an app, has the name that its code gives it.
+    """
+    is_named_in_code = entry.kind == "function" or isinstance(entry, ProgramAgent)
+    if entry.capabilities or is_named_in_code:
+        return entry.capabilities
+    entries = (*config.agents_elsewhere, *config.agents)
+    is_offered_by_other = any(entry.name in other.capabilities for other in entries)  # which keeps those tasks
+    return [] if is_offered_by_other else [entry.name]
+
+
 def declare_hidden_inputs(config: Config, known: HiddenInputs) -> None:
     """Tell `known` what the agents of `config` hide. Their subtasks may run here although they do not."""
     for entry in (*config.agents_elsewhere, *config.agents):
         if isinstance(hidden := entry.options.get("hidden"), list):
-            known.declare(entry.capabilities, [*map(str, hidden)])
+            known.declare(capabilities_of(entry, config), [*map(str, hidden)])
     for name, source in _sources(config).items():
         known.declare([name], source._published.get(HIDDEN_INPUTS, ()))
 
@@ -87,7 +100,7 @@ def _of_source(source: Any, entry: AgentConfig | None) -> Declared:  # noqa: ANN
     return Declared(_capabilities([source.name, *others], constraints), pools, function)
 
 
-def _of_entry(entry: AgentConfig) -> Declared:
+def _of_entry(entry: AgentConfig, config: Config) -> Declared:
     module, _, name = entry.driver.partition(":")
     # Importing the module of another host's agent could fail here, or have effects.
     driver = getattr(sys.modules.get(module), name, None) if entry.kind == "function" else None
@@ -96,7 +109,7 @@ def _of_entry(entry: AgentConfig) -> Declared:
     hidden = entry.options.get("hidden")
     constraints = _rules(driver, hidden if isinstance(hidden, list) else ())
     if entry.kind != "function":
-        return Declared(_capabilities(entry.capabilities, constraints), entry.pools)
+        return Declared(_capabilities(capabilities_of(entry, config), constraints), entry.pools)
     function = inspect.unwrap(driver) if callable(driver) else None
     constraints[PARAMETERS] = _parameters_of(function)
     return Declared(_capabilities([name, *entry.capabilities], constraints), entry.pools, function)

@@ -15,6 +15,7 @@ from converge.plugins._errors import PluginBroken, PluginOptionsError
 from converge.plugins._options import PLUGIN_KIND, InvalidOptions, InvalidOptionsClass, Secret, structure
 
 _Parameters = Mapping[str, inspect.Parameter]
+_DECLARE_OPTION = "To take it, make it a field of an attrs class, and name that class as `converge_options` in {}"
 
 
 @frozen
@@ -56,10 +57,10 @@ def prepare(
     """Return the call that builds the object of `driver`. Only nested plugins are built right away."""
     options_class = _options_class(kind, name, driver)
     if options_class is None:
-        _check_none(kind, name, table)
+        _check_none(kind, name, driver, table)
     if _is_ready(kind, driver):
         return Call(lambda: driver)
-    options = None if options_class is None else _structure(kind, name, options_class, table, build_nested)
+    options = None if options_class is None else _structure(kind, name, options_class, table, build_nested, driver)
     from_options = getattr(driver, "from_options", None)
     if callable(from_options) and options is not None:
         parameters = _parameters(from_options)
@@ -106,16 +107,25 @@ def check_options(kind: str, name: str, driver: object, table: Mapping[str, obje
     """Return the options in `table`, or raise what `prepare` would. None if there are none, or a plugin among them."""
     options_class = _options_class(kind, name, driver)
     if options_class is None:
-        _check_none(kind, name, table)
+        _check_none(kind, name, driver, table)
     elif not _plugin_kinds(options_class):
-        return _structure(kind, name, options_class, table, _not_built)
+        return _structure(kind, name, options_class, table, _not_built, driver)
     return None
 
 
-def _check_none(kind: str, name: str, table: Mapping[str, object]) -> None:
+def _check_none(kind: str, name: str, driver: object, table: Mapping[str, object]) -> None:
     if table:
-        problems = [(str(key), "is not an option; this plugin takes no options") for key in table]
-        raise PluginOptionsError(kind, name, problems=problems)
+        text = _with_cure("is not an option; this plugin takes no options", driver)
+        raise PluginOptionsError(kind, name, problems=[(str(key), text) for key in table])
+
+
+def _with_cure(problem: str, driver: object) -> str:
+    """Add to the text about an unknown option how to declare it, unless the driver is one of Converge's."""
+    is_ours = str(getattr(driver, "__module__", "")).startswith("converge.")
+    if is_ours:
+        return problem
+    sentence = problem if problem.endswith("?") else f"{problem}."
+    return f"{sentence} {_DECLARE_OPTION.format(getattr(driver, '__name__', type(driver).__name__))}"
 
 
 def _not_built(kind: str, table: object) -> object:
@@ -156,13 +166,23 @@ def _structure(
     options_class: type,
     table: Mapping[str, object],
     build_nested: Callable[[str, object], object],
+    driver: object = None,
 ) -> object:
     try:
         return structure(options_class, table, build_nested)
     except InvalidOptions as error:
-        raise PluginOptionsError(kind, name, problems=error.problems) from error
+        undeclared = _undeclared_parameters(driver, options_class)
+        problems = [(path, _with_cure(text, driver) if path in undeclared else text) for path, text in error.problems]
+        raise PluginOptionsError(kind, name, problems=problems) from error
     except InvalidOptionsClass as error:
         raise PluginBroken(kind, name, reason=f"{options_class.__qualname__}: {error}") from error
+
+
+def _undeclared_parameters(driver: object, options_class: type) -> set[str]:
+    """Return the parameters of `driver` that are no options, such as those that a subclass has added."""
+    parameters = _parameters(driver) if callable(driver) else None
+    declared = {field.alias for field in attrs.fields(options_class)}
+    return set(parameters or ()) - declared
 
 
 def _arguments(options: object) -> dict[str, object]:
