@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -63,6 +64,20 @@ def test_the_generated_tests_pass_and_leave_the_store_alone(project):
     )
     assert done.stdout.splitlines()[-1].startswith("3 passed in"), done.stdout
     assert not [*project.glob("converge.db*"), *project.glob(".converge")]
+
+
+def test_the_agent_and_its_test_that_the_comments_offer_pass_without_a_key(project, monkeypatch):
+    monkeypatch.delenv("OPENAI_API_KEY", raising=False)
+    for file in (project / "jobs.py", project / "test_jobs.py"):
+        file.write_text(re.sub(r"^# (desk =|def |    )", r"\1", file.read_text(), flags=re.MULTILINE))
+    command = [sys.executable, "-m", "pytest", "-q", "-pconverge.testing._pytest_plugin", "--disable-plugin-autoload"]
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True)
+    assert done.stdout.splitlines()[-1].startswith("4 passed in"), done.stdout
+
+
+@pytest.mark.parametrize("options", [[], ["--chat"]])
+def test_init_says_how_to_run_the_tests(converge, options):
+    assert converge("init", *options).out.endswith("pytest\n")
 
 
 @pytest.mark.soak

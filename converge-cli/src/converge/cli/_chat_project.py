@@ -118,22 +118,16 @@ if __name__ == "__main__":
     try_chat(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True)
 '''
 
-_CONFTEST = '''\
-"""The tests use the stand-in, even if your shell names a real model."""
-
-import os
-
-os.environ.pop("DESK_MODEL", None)
-'''
-
 _TEST = '''\
 """Run with `pytest`. With `converge_sandbox`, the app has an empty store in memory, and waiting takes no time."""
 
 import asyncio
 
 from converge.coordination.approvals import Approvals
+from converge.extensions.llm import Reply, ToolCall
 
 from desk import app, desk
+from stand_in import stand_in
 from web import BUDGET, MAY
 
 
@@ -142,6 +136,7 @@ def chat_of(name):
 
 
 async def test_each_customer_has_a_limit_on_refunds(converge_sandbox):
+    converge_sandbox.replace_model(desk, stand_in)  # for this test, even if DESK_MODEL names a real model
     async with app:
         assert "from 0 to 50" in await chat_of("ann").ask("Refund 900 euros.")
         assert "paid 50 euros to ann" in await chat_of("ann").ask("Refund 50 euros.")
@@ -150,13 +145,16 @@ async def test_each_customer_has_a_limit_on_refunds(converge_sandbox):
 
 
 async def test_a_cancellation_waits_for_an_approval(converge_sandbox):
+    cancel = Reply("", (ToolCall("1", "cancel_order", {"order": 7}),))
+    model = converge_sandbox.replace_model(desk, [cancel, "It is cancelled."])  # one reply for each call
     async with app:
         answer = await chat_of("ann").submit("Cancel order 7.").stored()
         await asyncio.sleep(1)  # lets the agent come to its request
         approvals = Approvals(app.tasks.store)
         (request,) = approvals.waiting()
         approvals.approve(request.id, by="ann")
-        assert "cancelled order 7 for ann" in await answer
+        assert await answer == "It is cancelled."
+    assert "cancelled order 7 for ann" in model.asked[-1].messages[-1].content  # what the tool told the model
 '''
 
-FILES = {"desk.py": _DESK, "stand_in.py": _STAND_IN, "web.py": _WEB, "conftest.py": _CONFTEST, "test_desk.py": _TEST}
+FILES = {"desk.py": _DESK, "stand_in.py": _STAND_IN, "web.py": _WEB, "test_desk.py": _TEST}
