@@ -4,9 +4,11 @@ import os
 import subprocess
 import sys
 
+import httpx
 import pytest
 
 from converge.app import App, TaskFailed, Worker, agent_by_name, tool
+from converge.chat import ChatUser, chat_api
 from converge.extensions.llm import LLMAgent, OpenAIProvider, Reply, ScriptedProvider, ToolCall, Usage
 
 MODEL = "openai:gpt-5.4-mini"
@@ -103,6 +105,17 @@ async def test_a_running_agent_gets_each_new_model_and_streams_its_replies(conve
         pieces = [item["text"] async for _, item in handle.stream() if item["type"] == "text"]
     assert "".join(pieces) == "You are welcome."
     assert "4 euros." in [message.content for message in second.asked[0].messages]
+
+
+async def test_a_chat_gets_the_replies(converge_sandbox):
+    app = App()
+    desk = app.add("desk", "llm", model=MODEL)
+    converge_sandbox.replace_model(desk, ["Welcome."])
+    web = chat_api(app, desk, user=lambda _request: ChatUser("ann"))
+    message = {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "Hello"}]}
+    async with app, httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://localhost") as client:
+        response = await client.post("/chat", json={"id": "t1", "messages": [message]})
+    assert '"Welcome."' in response.text
 
 
 def test_a_provider_with_only_chat_is_told_of_the_tools_in_its_prompt(converge_sandbox):
