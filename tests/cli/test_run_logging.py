@@ -276,3 +276,68 @@ def test_structlog_without_any_setup_prints_each_line_of_a_plain_task_once(run):
     (later,) = re.findall(r".*\] later.*", output)
     assert "request=plain" in charged
     assert "request" not in later
+
+
+def test_django_mails_a_failed_task_to_its_admins(run):
+    output = run(
+        """
+        import django, django.conf
+        handlers = {"mail": {"class": "django.utils.log.AdminEmailHandler", "level": "ERROR"}}
+        django.conf.settings.configure(
+            LOGGING={"version": 1, "handlers": handlers, "root": {"handlers": ["mail"]}},
+            ADMINS=[("Ann", "ann@example.com")],
+            EMAIL_BACKEND="django.core.mail.backends.console.EmailBackend",
+            SECRET_KEY="none",
+        )
+        django.setup()
+        """,
+        tasks=["broken"],
+    )
+    assert output.count("Subject: [Django] ERROR") == 1
+    assert "Exception Type: KeyError" in output
+
+
+TOOL = """
+from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+from converge.core.tools import tool
+
+class Formatter(logging.Formatter):
+    def format(self, record):
+        return f"{request.get()} {record.getMessage()}"
+
+handler = logging.FileHandler("shop.log")
+handler.setFormatter(Formatter())
+logging.basicConfig(handlers=[handler])
+
+@tool
+def look_up() -> str:
+    "Look it up."
+    request.set(("tool", 1))
+    logging.warning("looking")
+    return "found"
+
+@app.task
+def plain():
+    request.set(("task", 2))
+    logging.warning("working")
+    raise KeyError("price")
+
+model = ScriptedProvider([Reply("", (ToolCall("1", "look_up", {}),)), "done"])
+desk = app.add("desk", LLMAgent, model, tools=[look_up])
+
+@app.task
+async def ask():
+    await desk.submit("Hi")
+"""
+
+
+def test_the_formatted_line_of_a_tool_or_a_task_is_written_and_kept_with_the_failure(run, tmp_path):
+    run("", body=TOOL, tasks=["ask", "plain"])
+    lines = (tmp_path / "shop.log").read_text().splitlines()
+    assert [line for line in lines if line.startswith("(")] == ["('tool', 1) looking", "('task', 2) working"]
+
+    def show(*words):
+        return subprocess.check_output([*CONVERGE, *words, "--store", "sqlite:jobs.db"], cwd=tmp_path, text=True)
+
+    (task_id,) = {*re.findall(r"task (\w+), plain", "".join(lines))}
+    assert "('task', 2) working" in show("task", task_id)

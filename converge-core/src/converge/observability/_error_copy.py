@@ -84,7 +84,8 @@ def _copy(error: BaseException, seen: list[BaseException]) -> ErrorCopy:
     seen.append(error)
 
     def is_wanted(other: BaseException) -> bool:
-        return len(seen) < _MAX_ERRORS and not any(other is earlier for earlier in seen)
+        is_seen = any(other is earlier for earlier in seen)
+        return len(seen) < _MAX_ERRORS and not is_seen
 
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     before = error.__cause__ if error.__suppress_context__ else error.__context__
@@ -92,9 +93,10 @@ def _copy(error: BaseException, seen: list[BaseException]) -> ErrorCopy:
         before = None  # its text is redacted, but the errors behind it are not
     copied_before = _copy(before, seen) if before is not None and is_wanted(before) else None
     copied_members = [_copy(member, seen) for member in members if is_wanted(member)]
+    kind = type(error)
     return ErrorCopy(
-        module=str(type(error).__module__),
-        name=type(error).__qualname__,
+        module=kind.__module__,
+        name=kind.__qualname__,
         text=_text_of(error),
         frames=_frames_of(error),
         members=copied_members,
@@ -158,8 +160,8 @@ def _new_traceback(frame: FrameCopy, inner: TracebackType | None) -> TracebackTy
         co_firstlineno=frame["line"],
     )
     generator = FunctionType(code, {"__name__": frame["module"]})()
-    no_instruction = -1  # so that the line is not looked up in `code`
-    return TracebackType(inner, generator.gi_frame, no_instruction, frame["line"])
+    first_instruction = 0  # it is on the first line, and has no columns to underline
+    return TracebackType(inner, generator.gi_frame, first_instruction, frame["line"])
 
 
 def _without_variables() -> Iterator[None]:
