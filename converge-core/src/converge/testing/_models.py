@@ -184,7 +184,8 @@ class _UnbuiltProvider:
 
     def __init__(self, table: Mapping[str, object] | str, error: Exception) -> None:
         options = {"use": table} if isinstance(table, str) else table
-        self.model = str(options.get("model") or str(options.get("use")).partition(":")[2])
+        _vendor, _, model_in_name = str(options.get("use")).partition(":")
+        self.model = str(options.get("model", model_in_name))
         self._error = error
 
     def check_ready(self) -> NoReturn:
