@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import re
 import threading
 from typing import TYPE_CHECKING
@@ -155,7 +156,7 @@ async def test_a_coroutine_function_gets_a_span_around_what_it_awaits(exporter: 
         await asyncio.sleep(0)
         return get_current_trace_id()
 
-    assert asyncio.iscoroutinefunction(step)
+    assert inspect.iscoroutinefunction(step)
     assert await step() == exporter.spans[0].trace_id
     assert get_current_trace_id() is None
 

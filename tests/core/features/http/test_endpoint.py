@@ -86,7 +86,8 @@ class Site:
             with urllib.request.urlopen(self.url + path, timeout=PATIENCE_SEC) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
-            return error.code, error.read().decode()
+            with error:
+                return error.code, error.read().decode()
 
     async def becomes(self, path: str, status: int, *texts: str) -> str:
         """What `path` answers once it is of this status and has all `texts`."""

@@ -174,4 +174,5 @@ def read(url: str) -> str:
         with urllib.request.urlopen(url, timeout=PATIENCE_SEC) as answer:
             return str(answer.read().decode())
     except urllib.error.HTTPError as error:
-        return error.read().decode()
+        with error:
+            return error.read().decode()

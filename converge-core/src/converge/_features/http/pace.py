@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +15,7 @@ MIN_BYTES_PER_SEC: Final = 1_000
 MAX_PAUSE_SEC: Final = 30.0
 """The most time that a client can save up. Without it, a quick megabyte would buy a quarter of an hour of silence."""
 _PART_BYTES: Final = 16_384  # takes less than the longest pause at the minimum rate
+_LINUX_NOTSENT_LOWAT: Final = 25 if sys.platform == "linux" else None  # conda-forge's Python lacks the name
 
 
 @asynccontextmanager
@@ -45,6 +47,6 @@ async def send_paced(writer: asyncio.StreamWriter, data: bytes, first_sec: float
 def _keep_buffers_small(writer: asyncio.StreamWriter) -> None:
     """Otherwise the system takes megabytes at once, and a client that reads them steadily seems to have stalled."""
     writer.transport.set_write_buffer_limits(0)
-    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
+    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", _LINUX_NOTSENT_LOWAT)) is not None:
         with suppress(OSError):  # not every kernel has it
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, _PART_BYTES)
