@@ -10,7 +10,6 @@ import attrs
 from attrs import frozen
 
 from converge.core._deprecated import old_arguments
-from converge.core._signatures import signature_of
 from converge.plugins._errors import PluginBroken, PluginOptionsError
 from converge.plugins._options import PLUGIN_KIND, InvalidOptions, InvalidOptionsClass, Secret, structure
 
@@ -191,6 +190,8 @@ def _arguments(options: object) -> dict[str, object]:
 
 
 def _parameters(make: Callable[..., object]) -> _Parameters | None:
+    from converge.core._signatures import signature_of  # `converge --help` builds nothing
+
     try:
         return signature_of(make).parameters
     except (TypeError, ValueError):  # some callables written in C have no signature

@@ -153,4 +153,6 @@ def _are_same(before: list[object], after: list[object]) -> bool:
 
 def _is_same(before: object, after: object) -> bool:
     """Compare numbers and texts by value, since `count += 1` and `count -= 1` may leave another object."""
-    return before is after or (isinstance(before, int | float | str) and before == after)
+    if before is after:
+        return True
+    return isinstance(before, int | float | str) and before == after
