@@ -81,6 +81,14 @@ async def test_each_winner_of_an_auction_takes_its_job(running):
 
 
 @pytest.mark.slow
+async def test_a_winner_with_an_identity_for_each_machine_takes_its_job(running):
+    async with running('name = "van"\nclass = "couriers:Courier"\npools = ["fleet"]\nidentity = "machine"') as app:
+        sale = await app.pool("fleet").auction("books", reverse=True)
+        assert sale.winner.startswith("van@")
+        assert await agent_by_name(sale.winner, app).ask("books") == "van"
+
+
+@pytest.mark.slow
 async def test_a_named_agent_keeps_its_own_capabilities_and_the_tasks_for_anybody(running):
     async with running('name = "truck"\nclass = "couriers:Cooled"') as app:
         assert [await agent_by_name(name, app).ask("fish") for name in ("truck", "frozen")] == ["truck"] * 2

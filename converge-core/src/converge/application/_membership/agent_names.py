@@ -184,6 +184,9 @@ class Naming:
         is_model = bool(entry.pools) and bool(getattr(agent, "answers_by_task", None))
         if is_program and not is_model and name == member.name == entry.name and name in agent.capabilities:
             return Named(name, member, runtime, name)
+        takes_tasks_by_name = not is_program and entry.name in agent.capabilities
+        if takes_tasks_by_name and entry.pools and entry.identity == "machine":
+            agent.capabilities.add(name)  # an auction names its winner like this: `van@9ae1c0de`
         capability = f"seat:{name}"
         may_win = is_program and entry.pools and agent._way_to_answer(BID) != "unable"
         if may_win or (entry.pools and OWN in map(agent._way_to_answer, (VOTE, BID))):
