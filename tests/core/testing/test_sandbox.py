@@ -435,3 +435,15 @@ def test_a_list_of_replies_that_a_replay_uses_up_says_to_script_a_function(conve
     with pytest.raises(AssertionError, match="asks the model again, so script it with a function"):
         converge_sandbox.crash_at_every_step(lambda: scenario(["4", "5"]))
     assert converge_sandbox.crash_at_every_step(lambda: scenario(lambda _: "4"))
+
+
+def test_an_auction_without_bidders_fails_the_test_and_names_the_cure(converge_sandbox):
+    app = App()
+    fleet = app.pool("fleet")
+
+    @app.workflow
+    async def ship() -> None:
+        await fleet.auction("books")
+
+    with pytest.raises(TaskFailed, match=r"no members who could bid.*add them with app\.add"):
+        app.run(ship.submit())
