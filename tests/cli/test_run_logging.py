@@ -293,7 +293,7 @@ def test_django_mails_a_failed_task_to_its_admins(run):
         """,
         tasks=["broken"],
     )
-    assert output.count("Subject: [Django] ERROR") == 1
+    assert len(re.findall(r"Subject:\s+\[Django\] ERROR", output)) == 1
     assert "Exception Type: KeyError" in output
 
 

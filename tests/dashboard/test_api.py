@@ -183,7 +183,7 @@ def test_a_pause_begins_and_ends(api):
         ("POST /tasks/any", {"$args": []}, 400, "reserved"),
         ("POST /tasks/any", {"a": {"$exact": {"$bytes": "AA=="}}}, 400, "reserved"),
         ("POST /tasks/stored/events/e", {"$exact": {"$bytes": "AA=="}}, 400, "reserved"),
-        pytest.param("POST /tasks/any", b"[" * 5_000, 400, "nested deeper", id="deep"),
+        pytest.param("POST /tasks/any", b"[" * 5_000 + b"]" * 5_000, 400, "nested deeper", id="deep"),
         pytest.param("POST /tasks/any", {"a": [0] * 50_001}, 400, "50000 values", id="many"),
         pytest.param("POST /tasks/any", "x" * 2**21, 413, "2 MiB", id="large"),
         ("POST /tasks/stored/cancel", {"raeson": ""}, 400, "raeson"),
