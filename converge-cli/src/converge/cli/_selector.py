@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from contextlib import closing, suppress
+from contextlib import closing, redirect_stdout, suppress
 from functools import wraps
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
@@ -78,7 +78,7 @@ where_option = click.option(
     callback=parsed_by(parse_where),
     help="Tasks with this input, such as customer=c42 or order.id=7.",
 )
-yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask before acting on a selector.")
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask before acting.")
 
 
 def selector_options(*statuses: Status) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -266,12 +266,12 @@ def _is_confirmed(
     if action == "forget" and (session := whole_session(selector)):  # its history outlives its tasks
         tasks = counted(preview.count, "task")
         click.echo(printable(f"This would erase the conversation {session!r}: its history and {tasks}."), err=True)
-        return _ask_to_go_ahead()
+        return ask_to_go_ahead()
     if action == "forget" and (user := whole_user(selector)):  # as above
         tasks = counted(preview.count, "task")
         what = f"{tasks}, the histories of the user's conversations, and the user's facts, totals and schedules"
         click.echo(printable(f"This would erase the user {user!r}: {what}."), err=True)
-        return _ask_to_go_ahead()
+        return ask_to_go_ahead()
     if not preview.count and action == "forget":  # to list the open tasks, which it leaves
         return True
     if not preview.count:
@@ -286,13 +286,16 @@ def _is_confirmed(
     ]
     click.echo(f"This would {action} {counted(preview.count, 'task')}{note}. For example:", err=True)
     click.echo(table(("id", "task", "state", "why"), rows), err=True)
-    return _ask_to_go_ahead()
+    return ask_to_go_ahead()
 
 
-def _ask_to_go_ahead() -> bool:
+def ask_to_go_ahead(question: str = "Go ahead?") -> bool:
+    """Ask on standard error, and return True. Exits if the answer is no, or if there is no terminal."""
     if sys.stdin is None or not sys.stdin.isatty():
         fail("nothing was changed; add --yes to go ahead without a terminal", 2)
-    if not click.confirm("Go ahead?", err=True):
+    with redirect_stdout(sys.stderr):  # click prints the last space of a question to standard output
+        is_confirmed = click.confirm(question, err=True)
+    if not is_confirmed:
         fail("nothing was changed")
     return True
 

@@ -1,0 +1,45 @@
+"""What `converge retry --redo` checks and asks before it changes anything."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from converge.cli._output import printable, shell_quoted
+from converge.cli._selector import ask_to_go_ahead
+from converge.coordination.errors import InvalidTransition
+from converge.core.text import shorten_ids
+from converge.inspection import StoreView
+
+if TYPE_CHECKING:
+    from converge.coordination.task_manager import TaskManager
+
+
+def redo_options(steps: tuple[str, ...]) -> str:
+    """Return the options that name `steps`, as they are typed."""
+    return " ".join(f"--redo {shell_quoted(step)}" for step in steps)
+
+
+def confirm_redo(manager: TaskManager, task_id: str, steps: tuple[str, ...], *, yes: bool) -> None:
+    """List the effects that new results could repeat, and ask unless `yes`. Exits if the answer is no.
+
+    Raises `InvalidTransition` before it asks, if the steps cannot be redone.
+    """
+    view = StoreView(manager.store)
+    latest = view.latest_retry(task_id)
+    if latest is not None and latest.state in ("failed", "cancelled"):
+        command = f"converge retry {latest.id} {redo_options(steps)}"
+        raise InvalidTransition(f"task {task_id} was already retried without success; run `{command}`", task_id)
+
+    later_effects = manager._plan_redo(task_id, steps)
+    task = view.task(task_id)
+    if task is not None and (warning := view.retry_warning(task)):
+        click.echo(printable(shorten_ids(f"warning: task {task_id}: {warning}")), err=True)
+    if later_effects:
+        text = f"These came later, and run AGAIN if their arguments change: {', '.join(later_effects)}."
+    else:
+        text = "No later effect stands."
+    click.echo(printable(text), err=True)
+    if not yes:
+        ask_to_go_ahead("Go on?")
