@@ -38,5 +38,10 @@ def update_attachment(store: Store, task: Task | TaskRecord, name: str, change: 
     return update(versioned(store), attachment_key(task, name), change)
 
 
+def delete_attachments(store: Store, task: Task) -> None:
+    """Delete what was attached to `task` after the task itself had been deleted. Blocks."""
+    versioned(store).delete_many(store.list(_prefix(task)))
+
+
 def _prefix(task: Task | TaskRecord) -> str:
     return owned(MEMO, once_key_of(task.id, task.constraints))

@@ -114,13 +114,12 @@ def test_a_turn_is_told_of_the_tool_call_of_a_stopped_turn(shop):
     assert requests == [["desk", "user: Hello.", OLD_ANSWER, asked, stopped, "user: Well?"]]
 
 
-def test_the_turns_after_a_deleted_stopped_turn_are_skipped(shop):
+def test_the_turn_just_after_a_deleted_stopped_turn_is_skipped(shop):
     stopped_ids = []
 
     async def conversation(ann):
         stopped_ids.append(await stop_a_refund(shop, ann))
-        await ann.ask("Well?")
-        return ann.submit("And now?")
+        return ann.submit("Well?")
 
     task_id = record(shop, conversation)
     shop.tasks.forget_work(stopped_ids)

@@ -1,8 +1,10 @@
 """What a turn of a chat has seen of its session. The store keeps only the latest history, so older ones are rebuilt.
 
-The journal of each turn names the turn that had last saved the history. Those turns are replayed from the first one on,
-with their recorded replies, and each saves its history again: into a cache here. A turn that was stopped or has failed
-saved nothing, and needs no replay: its journal has all that later turns were told of it.
+A turn's history may still be stored: in a snapshot, or at the start of the present history. See
+`converge.coordination._snapshots`. Otherwise its journal names the turn that had last saved the history. Those turns
+are replayed with their recorded replies, from the latest one whose history is stored, and each saves its history again:
+into a cache here. A turn that was stopped or has failed saved nothing, and needs no replay: its journal has all that
+later turns were told of it.
 """
 
 from __future__ import annotations
@@ -10,12 +12,14 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from converge._features.backtest.past import Skipped
+from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import read_marks
 from converge.coordination._replacements import Replacement
-from converge.coordination._sessions import Session
+from converge.coordination._sessions import Session, notes_of, stored_states
+from converge.coordination._snapshots import FOUND_MARK, SNAPSHOT, find_by_fingerprint
 from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
 from converge.coordination._unfinished_turns import TURN_MARK, UnfinishedTurn, as_unfinished_turn
 from converge.core._lineage import journal_id
@@ -26,13 +30,14 @@ if TYPE_CHECKING:
     from converge._features.backtest.past import PastReader, PastTask
     from converge._features.backtest.trial import Trial
     from converge.coordination._journal import Entry
+    from converge.coordination._snapshots import Snapshot
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.task import Task
 
 _CACHED: Final = 64  # histories; the chosen turns of a session are tried in their order, so each needs only the last
-_DELETED: Final = "an earlier turn of its chat has been deleted"
+_DELETED: Final = "an earlier turn of its chat has been deleted, and no snapshot has the history that it saw"
 _T = TypeVar("_T")
 
 
@@ -41,6 +46,15 @@ class History(NamedTuple):
 
     state: Plain
     notes: dict[str, Plain]
+
+
+class Found(NamedTuple):
+    """What a turn has found in its session."""
+
+    session: Session
+    notes: dict[str, Plain]
+    unfinished_exchanges: Plain = None
+    """From its snapshot. If None, the tasks of the unfinished turns are still there to be read."""
 
 
 _EMPTY: Final = History(None, {})
@@ -55,12 +69,14 @@ class Histories:
         self._rebuild = rebuild
         self._cache: OrderedDict[str, History | str] = OrderedDict()  # by journal; a text says why it is unknown
 
-    async def before(self, turn: PastTask) -> tuple[Session, dict[str, Plain]]:
+    async def before(self, turn: PastTask) -> Found:
         """Return the session and its notes as `turn` has found them."""
         mark = turn.turn_mark
         assert mark is not None  # without it, nothing says what came before
-        history = await self.saved_by(mark["after"])
-        return await asyncio.to_thread(self._session_of, turn.task, mark, history.state), history.notes
+        history = await asyncio.to_thread(self._stored_history, turn.task, mark)
+        if history is None:
+            history = await self.saved_by(mark["after"])
+        return await asyncio.to_thread(self._found_by, turn.task, mark, history)
 
     async def saved_by(self, journal: str | None) -> History:
         """Return the history that the turn with this journal has saved."""
@@ -95,11 +111,47 @@ class Histories:
             self._cache.popitem(last=False)
 
     def _saver_before(self, journal: str) -> str | None:
-        self._record_of(journal)
+        """Return the turn that has to be replayed before that of `journal`, if any."""
+        task = self._record_of(journal).to_task()
         if (mark := read_marks(self.tasks.store, journal).get(TURN_MARK)) is None:
             raise Skipped("an earlier turn of its chat has not recorded what came before it")
         saver: str | None = mark["after"]
-        return saver
+        return saver if self._stored_history(task, mark) is None else None
+
+    def _stored_history(self, task: Task, mark: Entry) -> History | None:
+        """Return the history that a turn has found, if that takes no replay. `mark` is its `TURN_MARK`."""
+        is_replaced_whole = task.constraints.get(REPLACES_HISTORY) is True
+        if mark["after"] is None or is_replaced_whole:
+            return _EMPTY
+        found = read_marks(self.tasks.store, journal_id(task.id, task.constraints)).get(FOUND_MARK)
+        if found is None or found["after"] != mark["after"]:  # 0.6 has run the turn, or its latest retry
+            return None
+
+        # The unfinished turns just before it have found the same history.
+        unfinished = self.tasks._tasks.read_without_outcomes(_unfinished_ids(mark))
+        turns: list[Task | TaskRecord] = [task, *(record for record, _ in unfinished)]
+        snapshots = [snapshot for snapshot in map(self._snapshot_of, turns) if snapshot is not None]
+        try:
+            states = [*(snapshot["state"] for snapshot in snapshots), *stored_states(self.tasks, task)]
+            history = History(find_by_fingerprint(found["state"], states), {})
+            for name, wanted in found["notes"].items():
+                notes = [*(snapshot["notes"].get(name) for snapshot in snapshots), notes_of(self.tasks, task).get(name)]
+                history.notes[name] = find_by_fingerprint(wanted, notes)
+        except LookupError:
+            return None
+        return history
+
+    def _snapshot_of(self, turn: Task | TaskRecord) -> Snapshot | None:
+        return cast("Snapshot | None", self.tasks.store.get(attachment_key(turn, SNAPSHOT)))
+
+    def _found_by(self, task: Task, mark: Entry, history: History) -> Found:
+        unfinished_ids = _unfinished_ids(mark)
+        snapshot = self._snapshot_of(task) if unfinished_ids and "replacement" not in mark else None
+        unfinished = [] if snapshot is None else snapshot.get("unfinished", [])
+        if snapshot is None or [turn["task"] for turn in unfinished] != unfinished_ids:
+            return Found(self._session_of(task, mark, history.state), history.notes)
+        session = Session(mark["session"], history.state, unfinished, mark["after"], False, None, [])
+        return Found(session, history.notes, snapshot["unfinished_exchanges"])
 
     def _read_turn(self, journal: str) -> PastTask:
         record = self._record_of(journal)
@@ -116,7 +168,7 @@ class Histories:
 
     def _session_of(self, task: Task, mark: Entry, state: Plain) -> Session:
         since = mark.get("since") or {}
-        turns = [*map(self._unfinished_turn, since.get("turns", ()))]
+        turns = [*map(self._unfinished_turn, _unfinished_ids(mark))]
         if "replacement" not in mark:
             return Session(mark["session"], state, turns, mark["after"], False, None, [])
 
@@ -138,6 +190,12 @@ class Histories:
         return as_unfinished_turn(store, found[0], marks)
 
 
+def _unfinished_ids(mark: Entry) -> list[str]:
+    """Return the ids of the turns that had saved nothing when the turn with this `TURN_MARK` began."""
+    since = mark.get("since") or {}
+    return [*since.get("turns", ())]
+
+
 class PastSession:
     """The `SessionAccess` of a rerun. It reads the past, and keeps what is saved to itself."""
 
@@ -151,17 +209,19 @@ class PastSession:
         self._turn = turn
         self._trial = trial
         self._notes: dict[str, Plain] = {}
+        self._unfinished_exchanges: Plain = None
 
-    async def load(self) -> Session:
+    async def load(self, *, takes_snapshots: bool) -> Session:
         if self.is_of_workflow:
             self._trial.skip("it reads the state of its session, of which only the latest is kept")
             raise asyncio.CancelledError
         if self._turn is None or self._turn.turn_mark is None:
             self.is_unknown = self._turn is not None
             return Session("", None, [], None, False, None, [])
-        session, notes = await self._outside_body(self._histories.before(self._turn))
-        self._notes = {**notes}
-        return session
+        found = await self._outside_body(self._histories.before(self._turn))
+        self._notes = {**found.notes}
+        self._unfinished_exchanges = found.unfinished_exchanges
+        return found.session
 
     async def load_other(self, task: Task) -> Plain:
         """Return what a specialist has saved in this turn. That decides only what this turn saves."""
@@ -180,6 +240,10 @@ class PastSession:
 
     async def read(self, read: Callable[[TaskManager], Any]) -> Any:  # noqa: ANN401  # its result
         return await self._outside_body(asyncio.to_thread(read, self._histories.tasks))
+
+    async def read_unfinished(self, read: Callable[[TaskManager], Plain]) -> Plain:
+        exchanges: Plain = await self.read(read) if self._unfinished_exchanges is None else self._unfinished_exchanges
+        return exchanges
 
     async def save(self, state: Plain) -> None:
         self.saved = History(state, self._notes)

@@ -15,6 +15,7 @@ from converge._features.durable.session_access import StoredSession
 from converge._features.streams.pages import HANDOFF, RESULT, note_handoff
 from converge.app._current_replay import current_replay, replay_id
 from converge.app._endings import GiveUp
+from converge.coordination._snapshots import FOUND_MARK, fingerprint
 from converge.coordination._tasks.rules import REPLACES_HISTORY
 from converge.coordination._unfinished_turns import CALL_MARK, HANDOFF_MARK, TURN_MARK
 from converge.coordination.errors import TaskConflict
@@ -48,16 +49,21 @@ class SessionTurn:
             StoredSession(replay.writer) if replay.interceptor is None else replay.interceptor.sessions
         )
         self._session: Session | None = None
+        self._is_for_backtests = False
         self._shown: set[tuple[str, str]] = set()  # the id of a call, and "begun" or a status
         self._open: set[str] = set()  # the calls that have not ended
         self._entered: set[str] = set()  # see `enter_call`
 
     # -- the session
 
-    async def load_session(self) -> Session:
-        """Return what the earlier turns have left. Raises `GiveUp` if they have worked for another user."""
+    async def load_session(self, *, for_backtests: bool = False) -> Session:
+        """Return what the earlier turns have left. Raises `GiveUp` if they have worked for another user.
+
+        An agent that backtests can run says `for_backtests`; see `converge.coordination._snapshots`.
+        """
+        self._is_for_backtests = for_backtests and not self._replay.is_dry
         try:
-            self._session = await self.sessions.load()
+            self._session = await self.sessions.load(takes_snapshots=self._is_for_backtests)
         except TaskConflict as conflict:
             raise GiveUp(str(conflict)) from None
         return self._session
@@ -68,7 +74,18 @@ class SessionTurn:
 
     async def load_note(self, name: str) -> Any:  # noqa: ANN401  # as stored
         """Return a note of the session, or None."""
-        return await self.sessions.load_note(name)
+        note = await self.sessions.load_note(name)
+        session = self._session
+        if session is not None and session.replacement is None:  # a replacement brings its own files
+            self._mark_found_note(session, name, note)
+        return note
+
+    def _mark_found_note(self, session: Session, name: str, note: Plain) -> None:
+        """Add `note` to the `FOUND_MARK`, unless an earlier attempt has. That one may have replaced the note since."""
+        found = self._replay.marks.get(FOUND_MARK)
+        if found is not None and found["after"] == session.saved_by and name not in found["notes"]:
+            notes = found["notes"] | {name: fingerprint(note)}
+            self._set_mark(FOUND_MARK, {"notes": notes})
 
     async def save_note(self, name: str, value: Plain) -> None:
         """Replace a note of the session, unless this attempt is over, in which case the session may be erased."""
@@ -87,6 +104,12 @@ class SessionTurn:
             if (since := self._since_saved(session)) is not None:
                 fields["since"] = since
             self._set_mark(TURN_MARK, fields)
+            # A first turn needs no such mark. A retry needs a new one if other turns have come between.
+            has_found_mark = self._replay.marks.get(FOUND_MARK, {}).get("after") == session.saved_by
+            if self._is_for_backtests and not has_found_mark:
+                self._set_mark(
+                    FOUND_MARK, {"after": session.saved_by, "state": fingerprint(session.state), "notes": {}}
+                )
 
     def _since_saved(self, session: Session) -> Plain:
         """For backtests, return what else has made the history of this turn since it was saved. Mostly None."""

@@ -40,7 +40,7 @@ def note_of(history: list[Exchange]) -> list[Any]:
     note = []
     for exchange in history:
         if exchange.files or _REFERENCE in exchange.question:
-            files = [[file.data, file.media_type] for file in exchange.files]
+            files = plain_files(exchange.files)
             note.append([_digest(exchange), files])
     return note
 
@@ -49,12 +49,22 @@ def with_noted_files(history: list[Exchange], note: list[Any]) -> list[Exchange]
     """Return `history` with the files in `note`."""
     by_digest: defaultdict[str, list[tuple[Attachment, ...]]] = defaultdict(list)
     for digest, files in note:
-        by_digest[digest].append(tuple(Attachment(data, media_type) for data, media_type in files))
+        by_digest[digest].append(files_from_plain(files))
     restored = [*history]
     for place in reversed(range(len(restored))):  # from the end, since equal exchanges at the start may be gone
         if found := by_digest.get(_digest(restored[place])):
             restored[place] = restored[place]._replace(files=found.pop())
     return restored
+
+
+def plain_files(files: tuple[Attachment, ...]) -> list[Any]:
+    """Return `files` as they are stored."""
+    return [[file.data, file.media_type] for file in files]
+
+
+def files_from_plain(files: list[Any]) -> tuple[Attachment, ...]:
+    """Return the attachments that `plain_files` has stored."""
+    return tuple(Attachment(data, media_type) for data, media_type in files)
 
 
 def _digest(exchange: Exchange) -> str:

@@ -11,13 +11,22 @@ import msgspec
 from converge.app import current_journal
 from converge.extensions.llm._agent.prompt import HISTORY_INPUT, task_message
 from converge.extensions.llm._history.exchanges import Exchange, without_middle
-from converge.extensions.llm._history.files import FILES_NOTE, note_of, with_latest_files, with_noted_files
+from converge.extensions.llm._history.files import (
+    FILES_NOTE,
+    files_from_plain,
+    note_of,
+    plain_files,
+    with_latest_files,
+    with_noted_files,
+)
 from converge.extensions.llm._history.given import exchanges_of, given_messages
 from converge.extensions.llm._history.unfinished import Objection, Said, Unfinished, is_stuck, read_exchanges
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.extensions.llm._agent.memory import MemoryWindow
     from converge.extensions.llm._history.replacement import Rebuilder
@@ -46,11 +55,14 @@ class History:
         self._files_note: list[Any] = []
         self._said: Said | None = None
 
-    async def load(self) -> Any:  # noqa: ANN401  # as its agent has saved it
-        """Return the state of the session; None at its first turn, and without a session."""
+    async def load(self, *, for_backtests: bool = True) -> Any:  # noqa: ANN401  # as its agent has saved it
+        """Return the state of the session; None at its first turn, and without a session.
+
+        An agent that no backtest can run turns `for_backtests` off, and then stores no snapshots.
+        """
         if not self._has_session:
             return None
-        session = await self._turn.load_session()
+        session = await self._turn.load_session(for_backtests=for_backtests)
         self._unfinished = msgspec.convert(session.unfinished, list[Unfinished])
         if session.replacement is not None:
             self._replacement = session.replacement
@@ -91,7 +103,7 @@ class History:
             _log.warning(_STUCK)
         elif self._files_note:
             saved = with_noted_files(saved, self._files_note)
-        return with_latest_files(saved + await self._exchanges_of(self._unfinished), self._window.files)
+        return with_latest_files(saved + await self._unfinished_exchanges(), self._window.files)
 
     async def replaced(self, saved: list[Exchange], rebuilder: Rebuilder) -> list[Exchange]:
         """Return the exchanges that take the place of the `saved` ones, and the unfinished turns since."""
@@ -107,9 +119,23 @@ class History:
     async def _exchanges_of(self, turns: list[Unfinished]) -> list[Exchange]:
         if not turns:
             return []
-        read = partial(read_exchanges, turns, self._hidden, keeps_results=self._window.tool_calls is not False)
-        exchanges: list[Exchange] = await self._turn.read(read)
+        exchanges: list[Exchange] = await self._turn.read(partial(self._read_exchanges, turns))
         return exchanges
+
+    async def _unfinished_exchanges(self) -> list[Exchange]:
+        """Like `_exchanges_of` the unfinished turns, by way of plain data, which a snapshot can keep."""
+        if not self._unfinished:
+            return []
+
+        def read(tasks: TaskManager) -> Plain:
+            exchanges = self._read_exchanges(self._unfinished, tasks)
+            return [[exchange.question, exchange.answer, plain_files(exchange.files)] for exchange in exchanges]
+
+        plain: Any = await self._turn.sessions.read_unfinished(read)
+        return [Exchange(question, answer, files=files_from_plain(files)) for question, answer, files in plain]
+
+    def _read_exchanges(self, turns: list[Unfinished], tasks: TaskManager) -> list[Exchange]:
+        return read_exchanges(turns, self._hidden, tasks, keeps_results=self._window.tool_calls is not False)
 
     async def save_files(self, history: list[Exchange]) -> None:
         """Store the files of the history that is about to be saved."""
