@@ -45,6 +45,16 @@ async def cancel(text: str) -> str:
     return note_effect("cancel", text)
 
 
+async def notify(text: float, by_mail: bool = not IS_CHANGED) -> str:
+    """Tell the customer a sum. The changed program has flipped the default."""
+    return note_effect("notify", text)
+
+
+async def tip(text: float, currency: str = "EUR") -> str:
+    """Give a tip."""
+    return note_effect("tip", text)
+
+
 @tool(read_only=True)
 def search(text: str) -> str:
     """Search the help pages."""
@@ -94,6 +104,7 @@ def add_pydantic_ai_agents():
         return definition
 
     tools = [pay, search, Tool(refund, requires_approval=True), Tool(cancel, requires_approval=not IS_CHANGED)]
+    tools += [notify, tip]
     add("pydantic-desk", Agent(model, instructions=PROMPT, tools=[*tools, Tool(ring, prepare=mark_not_durable)]))
     add("pydantic-shipper", Agent(model, instructions=PROMPT, output_type=ship))
     if find_spec("fastmcp"):
@@ -152,6 +163,8 @@ def add_openai_agents():
     tools = [
         agents.function_tool(pay),
         agents.function_tool(search),
+        agents.function_tool(notify, strict_mode=False),
+        agents.function_tool(tip, strict_mode=False),
         agents.function_tool(refund, needs_approval=True),
         agents.function_tool(cancel, needs_approval=not IS_CHANGED),
     ]

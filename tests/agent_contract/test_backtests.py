@@ -55,6 +55,8 @@ def jobs_of_framework(kind):
         f"{kind}-chat-3": Job(desk, [("pay", "20")], [("pay", "30")], session=kind),
         f"{kind}-lookup": Job(desk, [("search", "old"), ("pay", "tea")], [("search", kind), ("pay", "tea")]),
         f"{kind}-approval": Job(desk, [("cancel", "tea")]),
+        f"{kind}-spelled": Job(desk, [("tip", "20")], [("tip", "20.0")]),
+        f"{kind}-flipped": Job(desk, [("notify", "20")]),
         f"{kind}-swapped": Job(desk, [both], [both[::-1]]),
         f"{kind}-parallel": Job(desk, [both], [[("pay", "tea"), ("pay", "yacht")]]),
     }
@@ -260,6 +262,13 @@ def test_a_changed_one_of_parallel_calls_is_found(changed, kind):
     verdict, notes = changed.verdict(f"{kind}-parallel")
     assert verdict == "calls"
     assert "pay(text='yacht') in place of pay(text='jam')" in notes
+
+
+@for_frameworks
+def test_calls_are_compared_by_their_validated_arguments_and_defaults(changed, kind):
+    assert changed.verdict(f"{kind}-spelled") == ("same", "")
+    flipped = "would call notify(text='20') with another default for by_mail"
+    assert changed.verdict(f"{kind}-flipped") == ("calls", flipped)
 
 
 @for_frameworks

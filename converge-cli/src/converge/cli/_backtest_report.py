@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from difflib import SequenceMatcher
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TextIO
 
@@ -30,11 +30,22 @@ _MAX_COMPARED_WORDS: Final = 3_000  # the comparison takes quadratic time
 _MAX_CHANGE_CHARS: Final = 1_000
 _MAX_NOTE_CHARS: Final = 1_000
 _MAX_NOTES: Final = 20
+_EXAMPLES: Final = 3  # of a group
+_MAX_IDS: Final = 10  # of the other tasks of a group
 
 
 class _Piece(NamedTuple):
     text: str
     is_changed: bool
+
+
+class _Findings(NamedTuple):
+    """What the tasks of one group have in common."""
+
+    verdict: str
+    headlines: tuple[str, ...]
+    ending: str | None
+    """How the tasks would end, if the verdict is about their answers."""
 
 
 class Report:
@@ -44,7 +55,7 @@ class Report:
         self.counts: Counter[str] = Counter()
         self._out = out
         self._as_json = as_json
-        self._kept: list[dict[str, Any]] = []  # only those that are printed
+        self._groups: defaultdict[_Findings, list[dict[str, Any]]] = defaultdict(list)  # only what is printed
         self._chosen_count: int | None = None
         self._totals: Any = None
         self._untried: Collection[str] = ()
@@ -65,19 +76,33 @@ class Report:
     def add(self, verdict: dict[str, Any]) -> None:
         """Take the verdict on one task."""
         self.counts[verdict["verdict"]] += 1
+        headlines = verdict.pop("headlines")
         if self._as_json:
             click.echo(json.dumps(verdict, default=_as_json_text), self._out)
         elif verdict["notes"] or verdict["verdict"] not in ("same", "accepted"):
-            self._kept.append(verdict)
+            self._groups[_findings_of(verdict, headlines)].append(verdict)
 
     def finish(self) -> None:
         """Print what has not been printed. Beside JSON, the totals go to standard error."""
         order = [*_VERDICTS]
-        for verdict in sorted(self._kept, key=lambda verdict: order.index(verdict["verdict"])):
-            for line in self._lines_of(verdict):
+        for findings in sorted(self._groups, key=lambda findings: order.index(findings.verdict)):
+            for line in self._lines_of_group(findings):
                 click.echo(line, self._out)
         for line in self._summary():
             click.echo(printable(line), None if self._as_json else self._out, err=self._as_json)
+
+    def _lines_of_group(self, findings: _Findings) -> Iterator[str]:
+        verdicts = self._groups[findings]
+        if len(verdicts) == 1:
+            yield from self._lines_of(verdicts[0])
+            return
+        heading = f"{len(verdicts):,} tasks {_cut(_heading_of(findings), _MAX_NOTE_CHARS)}"
+        yield click.style(printable(heading), bold=True, underline=True)
+        for verdict in verdicts[:_EXAMPLES]:
+            yield from (f"  {line}" for line in self._lines_of(verdict))
+        if others := verdicts[_EXAMPLES:]:
+            ids = " ".join(shorten_ids(verdict["id"]) for verdict in others[:_MAX_IDS])
+            yield printable(f"  and {len(others):,} more: {ids}{' …; --json has all' if others[_MAX_IDS:] else ''}")
 
     def _lines_of(self, verdict: dict[str, Any]) -> Iterator[str]:
         yield click.style(printable(f"{shorten_ids(verdict['id'])} {verdict['title']}"), bold=True)
@@ -120,8 +145,27 @@ class Report:
             yield f"Models: {counted(totals.requests, 'request')} {_cost_of(totals)}; {unsent} not sent."
         if totals is not None and totals.not_run:
             yield f"Not run, so changes in them are not tested: {', '.join(sorted(totals.not_run))}."
+        for reason, terms in sorted(totals.not_compared.items()) if totals is not None else ():
+            yield f"Not compared, so changes in them are not tested: {', '.join(sorted(terms))} ({reason})."
         if self._untried:
             yield f"Not tried: the tasks of {', '.join(sorted(self._untried))}. With --name, the report says why."
+
+
+def _findings_of(verdict: dict[str, Any], headlines: list[str]) -> _Findings:
+    """Return the group of a task. A task whose answer differs is grouped only with those of the same new answer."""
+    kind = verdict["verdict"]
+    has_other_ending = verdict["after"] is not None and verdict["after"] != verdict["before"]
+    shows_ending = has_other_ending and kind in ("words", "answer")
+    return _Findings(kind, tuple(headlines), _as_text(verdict["after"]) if shows_ending else None)
+
+
+def _heading_of(findings: _Findings) -> str:
+    """Return the words that follow the number of tasks."""
+    if findings.verdict == "skipped":
+        return "are skipped for one reason"
+    if findings.ending is not None:
+        return f"would end alike: {findings.ending}"
+    return ", and ".join(findings.headlines)
 
 
 def _cost_of(totals: Any) -> str:  # noqa: ANN401  # core's `Totals`

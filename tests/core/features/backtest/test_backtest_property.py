@@ -1,6 +1,9 @@
 """Generated workflows and chats are recorded with crashes, and backtested with and without a planted change."""
 
 import asyncio
+import json
+import subprocess
+import sys
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +14,7 @@ import pytest
 from converge.coordination.approvals import Approvals
 from converge.core.task import TaskState
 from converge.testing.simulation import run_in_virtual_time
+from tests.core.features.backtest import generated_edits
 from tests.core.features.backtest.generated_notes import CHANGES, FOLDER_VARIABLE, take_notes
 from tests.core.features.backtest.generated_recording import Deployment
 from tests.thorough import examples
@@ -188,3 +192,33 @@ def test_a_turn_is_the_same_unless_a_call_is_changed_and_sees_its_history_and_no
     assert unchanged_requests
     assert [request for request in unchanged_requests if request not in recorded] == []
     assert take_notes(folder, "effects") == []
+
+
+@pytest.mark.parametrize("seed", range(examples(100) // 5))
+def test_no_changed_hook_wait_or_default_is_the_same_and_each_refactoring_is(tmp_path, seed):
+    parts = generated_edits.generate(seed)
+
+    def run(name, versions, *command):
+        program = generated_edits.write_program(tmp_path / name, parts, versions, f"{seed} {name}")
+        arguments = [sys.executable, *(program if word == "PROGRAM" else word for word in command)]
+        return subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False)
+
+    recorded = run("recorded", [generated_edits.RECORDED] * len(parts), "PROGRAM")
+    assert recorded.returncode == 0, recorded.stderr
+
+    # Each part is changed in one of the two backtests, and refactored in the other.
+    halves = Random(seed).choices(["first", "second"], k=len(parts))
+    for name in ("first", "second"):
+        versions = [generated_edits.CHANGED if half == name else generated_edits.REFACTORED for half in halves]
+        tried = run(name, versions, "-m", "converge.cli", "backtest", "PROGRAM", "--json", "--limit", "100")
+        verdicts = {line["title"].removesuffix("()"): line for line in map(json.loads, tried.stdout.splitlines())}
+        assert len(verdicts) == len(parts), tried.stderr
+        wrong = []
+        for number, part in enumerate(parts):
+            verdict = verdicts[f"part_{number}"]
+            expected = part.verdict_if_changed if halves[number] == name else "same"
+            is_skip_for_change = verdict["verdict"] != "skipped" or "has changed" in verdict["notes"][0]
+            if verdict["verdict"] != expected or not is_skip_for_change:
+                wrong.append(f"{part.label}: not {expected}, but {verdict['verdict']} {verdict['notes']}")
+        assert not wrong, "\n".join(wrong)
+        assert "Not compared" not in tried.stderr

@@ -104,7 +104,7 @@ def test_each_turn_sees_the_facts_of_its_time_and_stores_none(shop):
     verdicts = backtest(shop, new="shouts")
     assert "Lyon" in verdicts["First"]["after"]["result"]
     assert "Oslo" in verdicts["Second"]["after"]["result"]
-    assert verdicts["I live in Oslo"]["verdict"] == "calls"
+    assert verdicts["I live in Oslo"]["verdict"] == "words"
     assert verdicts["Rain?"]["notes"][-1].startswith("code that really runs has called recall")
     assert run(shop, "shop.py", "facts:").stdout == "{'city': 'Oslo'}\n"
 

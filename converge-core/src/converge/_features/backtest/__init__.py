@@ -13,6 +13,8 @@ The files, in the order of their use:
 - `isolation` cuts the program off from its store, `workers` starts its agents, and `selection` chooses the tasks.
 - `past` reads a finished task, and `histories` rebuilds what a turn of a chat has seen.
 - `trial` holds the findings. `rerun` answers the calls, with `matcher` and `race_order`, and `scratch` runs its task.
+- `equal_calls` says which calls are the same, and `term_changes` compares hooks and waits. `remember_calls` answers
+  the calls that store other facts.
 - `model_calls` decides which requests are sent. `call_texts` words a call, and `verdicts` judges a trial.
 
 The workflow engine knows only `converge._features.durable.interceptor`.

@@ -11,9 +11,16 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.task import Task
 
-VERBS: Final = {"step": "call", "task": "submit", "approval": "ask for approval of", "event": "wait for the event"}
+VERBS: Final = {
+    "step": "call",
+    "task": "submit",
+    "approval": "ask for approval of",
+    "event": "wait for the event",
+    "sleep": "wait in the sleep",
+}
 """By the kind of a call."""
 _MAX_VALUE_CHARS: Final = 200
+_UNITS: Final = {"day": 86_400, "hour": 3_600, "minute": 60}
 
 
 def describe_call(name: str, arguments: Plain, hidden: HiddenValues) -> str:
@@ -30,6 +37,21 @@ def describe_subtask(task: Task, hidden: HiddenValues) -> str:
     name = task.required_capabilities[0]
     request = {} if task.objective == name else {"request": task.objective}
     return describe_call(name, request | task.inputs, hidden)
+
+
+def describe_duration(seconds: float | None) -> str:
+    """Return an exact text such as `3 days` or `90 s`. None is the duration of a wait without a timeout."""
+    if seconds is None:
+        return "without end"
+    for unit, length in _UNITS.items():
+        if seconds >= length and seconds % length == 0:
+            return f"{seconds // length:.0f} {unit}{'s' if seconds > length else ''}"
+    return f"{seconds:.10g} s"
+
+
+def live_option_advice(name: str) -> str:
+    """Return how to try a task that is skipped because `name` has not run."""
+    return f"if that does no harm, add --live {name}"
 
 
 def _short_repr(value: object) -> str:

@@ -9,7 +9,7 @@ from converge.core._grants.chain import GRANTS, user_of
 from converge.core._store.task_layout import HANDOFF
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from converge._features.backtest.past import PastCall
     from converge.core.task import Task
@@ -35,21 +35,23 @@ class Matcher:
         self._taken: list[_Taken] = []
         self._latest_ended: PastCall | None = None
 
-    def take(self, identities: Iterable[str], branch: str, number: int) -> PastCall | None:
-        """Return the first call left that has one of these identities. `number` orders the new calls."""
+    def take(
+        self, identities: Iterable[str], branch: str, number: int, fits: Callable[[PastCall], bool]
+    ) -> PastCall | None:
+        """Return the first call left that has one of these identities, and `fits`. `number` orders the new calls."""
         for identity in identities:
-            left = [call for call in self._by_identity.get(identity, ()) if call in self._left]
+            left = [call for call in self._by_identity.get(identity, ()) if call in self._left and fits(call)]
             # What the last try has made comes first. Sleeps of one name differ only in their branches.
             left.sort(key=lambda call: (call.made is None, call.kind == "sleep" and call.branch != branch))
             if left:
-                return self._taken_as(left[0], number)
+                return self.take_as(left[0], number)
         return None
 
     def take_reworded(self, task: Task, number: int) -> PastCall | None:
         """Return the first subtask left that was asked of the same agent or workflow, in any words."""
         for call in self._left:
             if call.subtask is not None and _addressee_of(call.subtask.task) == _addressee_of(task):
-                return self._taken_as(call, number)
+                return self.take_as(call, number)
         return None
 
     def earlier(self, identity: str) -> PastCall | None:
@@ -93,7 +95,8 @@ class Matcher:
         assert self._taken[-1].call is call  # it was just taken
         self._taken.pop()
 
-    def _taken_as(self, call: PastCall, number: int) -> PastCall:
+    def take_as(self, call: PastCall, number: int) -> PastCall:
+        """Count a call that is left as the `number`th of the new ones, and return it."""
         del self._left[call]
         self._taken.append(_Taken(number, call, self._latest_ended))
         return call
@@ -101,7 +104,8 @@ class Matcher:
 
 def _has_order(call: PastCall) -> bool:
     """Return whether it matters when a call is made. An event counts: a step must not move ahead of a confirmation."""
-    return call.made is not None and call.purpose == "effect" and call.kind != "sleep"
+    is_compared = call.kind != "sleep" or "seconds" in call.terms
+    return call.made is not None and call.purpose == "effect" and is_compared
 
 
 def _came_before(call: PastCall, other: PastCall) -> bool:

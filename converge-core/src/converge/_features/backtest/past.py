@@ -13,6 +13,7 @@ from converge._features.backtest.call_texts import describe_call, describe_subta
 from converge._features.durable.call_identity import Request, digest_in, identity_of
 from converge.coordination._journal import MARK, Entry, JournalLog
 from converge.coordination._unfinished_turns import TURN_MARK
+from converge.core._exact_form import plain_inputs
 from converge.core._hidden import HiddenValues
 from converge.core._lineage import journal_id
 from converge.core.task import Task, TaskState
@@ -28,6 +29,7 @@ FROM_0_5: Final = "a worker of 0.5 has recorded it, without the arguments of som
 RECALL: Final = identity_of(Request("step", "recall", content={}))
 """The identity of a call that reads the facts about a user, as a tool and as a step."""
 _OUTCOME_FIELDS: Final = ("result", "error", "final", "state", "types", "cause")
+_TERMS: Final = ("code", "seconds", "defaults", "default_digests")
 _RETRY_FIELDS: Final = frozenset({"again", "undone", "loose", "guarded"})
 _NEVER: Final = [math.inf]
 
@@ -56,6 +58,10 @@ class PastCall:
     compensation: str | None
     task_fields: Entry
     """For a subtask, the fields of its entry that name it."""
+    terms: Entry
+    """The fields of its entry that `call_terms` describes. A worker of 0.6 has recorded none."""
+    arguments: dict[str, Any] | None
+    """Known only for a call that a model has written, and for a subtask."""
     subtask: PastTask | None = None
     """Set if the subtask is a finished one of a workflow or a model agent, and so can be rerun."""
 
@@ -94,6 +100,8 @@ class PastTask:
     turn_mark: Entry | None
     timers: list[PastTimer]
     is_workflow: bool = False
+    is_from_0_6: bool = False
+    """Whether a worker of 0.6 has recorded at least a part of it."""
     has_replied: bool = False
     """Whether it has answered a question of a caller."""
     calls: list[PastCall] = Factory(list)
@@ -149,6 +157,7 @@ class PastReader:
         shown_id = log.shown_id()
         past = PastTask(task, record.failures, log.salt, shown_id, log.marks.get(TURN_MARK), _timers_in(log))
         past.is_workflow = MARK + "workflow" in log.marks
+        past.is_from_0_6 = log.has_pages_of_0_6
         hidden = self.hidden_in([task])
         asked: list[dict[str, Any]] = []  # the calls in the replies of its models
         last_entry_key = next(reversed(log.calls), None)
@@ -174,12 +183,13 @@ class PastReader:
         if "identity" not in entry and kind not in ("sleep", "event") and not may_lack_key:
             raise Skipped(FROM_0_5)
         identity = entry.get("identity") or digest_in(entry_key)
+        arguments = _arguments_of(identity, entry, asked)
         call = PastCall(
             identity=identity,
             kind=kind,
             name=entry["name"],
             purpose="recall" if identity == RECALL else entry.get("purpose", "effect"),
-            text=describe_call(entry["name"], _arguments_of(identity, entry, asked), hidden),
+            text=describe_call(entry["name"], _only_call(entry, asked) if arguments is None else arguments, hidden),
             branch=entry.get("branch", ""),
             made=None if entry.get("loose") else entry.get("place"),
             seen=entry.get("seen") or _NEVER,
@@ -187,6 +197,8 @@ class PastReader:
             outcome=_outcome_in(entry),
             compensation=entry["compensation"][0] if "compensation" in entry else None,
             task_fields={name: entry[name] for name in ("task", "joined") if name in entry},
+            terms={name: entry[name] for name in _TERMS if name in entry},
+            arguments=arguments if isinstance(arguments, dict) else None,
         )
         if kind == "task":
             self._add_subtask(call, hidden, was_cancelled=bool(entry.get("cancelled")))
@@ -204,6 +216,7 @@ class PastReader:
 
         subtask = self.tasks._tasks.one_whole(record).to_task()
         call.text = describe_subtask(subtask, hidden.plus(self.hidden_in([subtask])))
+        call.arguments = plain_inputs(subtask.inputs)
         if was_cancelled or record.is_open:
             return
         if not has_outcome and record.state != "cancelled":
@@ -334,4 +347,10 @@ def _arguments_of(identity: str, entry: Entry, asked: list[dict[str, Any]]) -> A
     for arguments in candidates:
         if identity_of(Request(entry["kind"], name, content=arguments)) == identity:
             return arguments
-    return candidates[0] if len(candidates) == 1 else None  # its agent may have converted the arguments
+    return None
+
+
+def _only_call(entry: Entry, asked: list[dict[str, Any]]) -> Any:  # noqa: ANN401  # plain data
+    """Return the arguments of the only call of this name that a model has `asked` for. Its agent may convert them."""
+    candidates = [call["arguments"] or {} for call in asked if call["name"] == entry["name"]]
+    return candidates[0] if len(candidates) == 1 else None

@@ -36,6 +36,8 @@ class RaceOrder:
     """Serves one attempt. `on_stuck` gets a call that the body waits for, although it had never ended."""
 
     def __init__(self, replay: Replay, timers: list[PastTimer], on_stuck: Callable[[PastCall], None]) -> None:
+        self.has_seen_timer = False
+        """Whether the body has used a timeout or a sleep of asyncio. No journal has the duration of those."""
         self._replay = replay
         self._past_timers = [*timers]
         self._on_stuck = on_stuck
@@ -47,6 +49,7 @@ class RaceOrder:
     async def wait_until_next(self, call: PastCall | None, subtask: asyncio.Future[object] | None = None) -> None:
         """Return when the body may see the outcome of a call."""
         replay = self._replay
+        self.has_seen_timer |= bool(replay.body.timers.pending)
         has_rivals = replay.may_race or bool(replay.body.timers.pending)
         can_end = call is None or call.outcome is not None or call.kind == "sleep"
         if can_end and subtask is None and not has_rivals:
@@ -63,6 +66,7 @@ class RaceOrder:
         replay = self._replay
         while not replay.is_closing:
             self._changed.clear()
+            self.has_seen_timer |= bool(replay.body.timers.pending)
             has_work = bool(self._waiters or replay.body.timers.pending)
             if has_work and await self._let_one_go_on(is_resting=await self._wait_for_rest()):
                 continue

@@ -13,14 +13,23 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from attrs import evolve
 
-from converge._features.backtest.call_texts import VERBS, describe_call, describe_subtask
+from converge._features.backtest.call_texts import VERBS, describe_call, describe_subtask, live_option_advice
+from converge._features.backtest.equal_calls import (
+    changed_defaults,
+    entry_key_of_approved,
+    finding_on_new,
+    identities_of,
+)
 from converge._features.backtest.histories import PastSession
 from converge._features.backtest.matcher import Matcher
 from converge._features.backtest.model_calls import ModelCalls
 from converge._features.backtest.past import FROM_0_5, RECALL, PastCall, outcome_of, uses_other_tasks
 from converge._features.backtest.race_order import RaceOrder
+from converge._features.backtest.remember_calls import find_reworded, is_remember, usual_outcome
+from converge._features.backtest.term_changes import TermChanges
 from converge._features.backtest.trial import Mode
-from converge._features.durable.call_identity import entry_key_digest, identity_of
+from converge._features.durable.call_identity import entry_key_digest
+from converge._features.durable.call_terms import WaitTerms
 from converge.app._endings import GiveUp
 from converge.coordination._grants import ending_of
 from converge.coordination._unfinished_turns import TURN_MARK
@@ -88,6 +97,7 @@ class Rerun:
         self._matcher = Matcher(past.calls if past else [])
         requests = past.requests if past else []
         self._models = ModelCalls(requests, trial, shared.totals, shared.request_limit, resends="model" in self._live)
+        self._terms = TermChanges(trial, shared.totals, is_from_0_6=past is not None and past.is_from_0_6)
         self._key_salt = os.urandom(8).hex()
         self._race: RaceOrder | None = None
         self._made: dict[str, _Made] = {}  # by entry key, as are the next two
@@ -205,11 +215,12 @@ class Rerun:
         if call.kind == "task":
             return await self._answer_subtask(call)
         if purpose == "permit" and not self._is_live(call):
-            self._skip(f"the tool {call.name} runs outside of any step; {_live_option_advice(call.name)}")
+            self._skip(f"the tool {call.name} runs outside of any step; {live_option_advice(call.name)}")
         if self._is_live(call) and self.trial.mode is Mode.COMPARE:
             return await self._perform_live(call, perform)
         if (match := self._match(call)) is not None:
             self._accept(call, match)
+            self._leave_if_stopped()  # the code of a hook may have changed
             self._note_not_run(call)
             return await self._recorded_outcome(call, match)
         return await self._answer_new(call, perform)
@@ -218,7 +229,7 @@ class Rerun:
         self._shared.totals.seen_names.update(tools.functions, tools.hosted)
         for name in tools.hosted if self.trial.mode is Mode.COMPARE else ():
             if name not in self._live:
-                self._skip(f"its model has the tool {name}, which the vendor runs; {_live_option_advice(name)}")
+                self._skip(f"its model has the tool {name}, which the vendor runs; {live_option_advice(name)}")
         self._models.reuse_reply(call, request_digest)
         if tools.hosted and self._grant_ending is not None:
             self._skip(f"its model is not asked, as the vendor could run {min(tools.hosted)}: {self._grant_ending}")
@@ -263,12 +274,14 @@ class Rerun:
         request = self._made[call.entry_key].request
         mode = self.trial.mode
         if call.kind == "sleep":
+            if self._past is not None and isinstance(request.terms, WaitTerms) and mode is Mode.COMPARE:
+                self._terms.note_added_sleep(call.name, request.terms.seconds)
             if self._race is not None:
                 await self._race.wait_until_next(None)
             return {**_SLEPT}
         if request.purpose == "hook":
             if not self._is_live(call):
-                self._skip(f"{call.name} has no recorded answer for it; {_live_option_advice(call.name)}")
+                self._skip(f"{call.name} has no recorded answer for it; {live_option_advice(call.name)}")
             return await self._perform_live(call, perform)
         if call.kind == "approval" and mode is not Mode.COMPARE:  # the call behind it still needs its own outcome
             return {"result": "backtest"}
@@ -279,14 +292,31 @@ class Rerun:
 
         arguments = request.arguments if request.content is None else request.content
         text = describe_call(call.name, self._without_hidden(arguments), self.trial.hidden)
+        may_remember = is_remember(request) and self._past is not None and mode is Mode.COMPARE
+        if may_remember and (outcome := self._answer_remember(call, text)) is not None:
+            return outcome
         if not self._is_lookup(call) or mode is not Mode.COMPARE:
             self._stop_at_new(call, text, remark=self._remark_on_grant(request, arguments))
             raise asyncio.CancelledError
-        self.trial.remarks.append(f"would also look up {text}")
+        self.trial.add_remark(f"would also look up {text}", f"would also look up {call.name}")
         earlier = self._matcher.earlier(next(self._identities_of(request)))
-        if earlier is not None and earlier.outcome is not None:
+        if earlier is not None and earlier.outcome is not None and not changed_defaults(request, earlier):
             return {**earlier.outcome}
         return await self._perform_live(call, perform)
+
+    def _answer_remember(self, call: Call, text: str) -> Entry | None:
+        """Note a call of `remember` that the past lacks, and return its outcome. None if the trial has to stop."""
+        request, number = self._made[call.entry_key]
+        if (reworded := find_reworded(request, self._matcher.left_out())) is not None:
+            self._matcher.ignore_order_of(self._matcher.take_as(reworded, number))
+            self.trial.has_reworded_fact = True
+            self.trial.add_remark(f"would call {text} in place of {reworded.text}", "would remember in other words")
+            return {**(reworded.outcome or {})}
+        is_of_framework = self._replay.attempt.agent.foreign_tools is not None or self._replay.is_strict
+        if request.content is not None and is_of_framework:  # each framework stores a result in a form of its own
+            return None
+        self.trial.add_difference(*self._finding_on_new(call, text))
+        return usual_outcome(request)
 
     async def _perform_live(self, call: Call, perform: _Perform) -> Entry:
         self._skip_unless_allowed(call)
@@ -325,26 +355,32 @@ class Rerun:
         return call.kind == "step" and call.name in self._lookups
 
     def _identities_of(self, request: Request) -> Iterator[str]:
-        """Yield the identity of a call, and those that it had before a deploy added defaults to it."""
-        hidden = self._replay.attempt.agent._hidden_inputs
-        yield identity_of(request, hidden)
-        for arguments in request.earlier():
-            yield identity_of(request._replace(arguments=arguments), hidden)
+        """Yield the identity of a call, and those of its other spellings."""
+        recorded = [] if self._past is None else self._past.calls
+        step = self._made.get(entry_key_of_approved(request))
+        return identities_of(request, step and step.request, recorded, self._replay.attempt.agent._hidden_inputs)
 
     def _match(self, call: Call) -> PastCall | None:
         """Return the recorded call that `call` repeats. A later try of an agent may make a call once more."""
         request, number = self._made[call.entry_key]
         known = self._matches.get(call.entry_key)
-        return known or self._matcher.take(self._identities_of(request), call.branch.name, number)
+
+        def has_same_defaults(past: PastCall) -> bool:
+            return self.trial.mode is not Mode.COMPARE or not changed_defaults(request, past)
+
+        return known or self._matcher.take(self._identities_of(request), call.branch.name, number, has_same_defaults)
 
     def _accept(self, call: Call, match: PastCall) -> None:
         if call.entry_key in self._matches:
             return
         self._matches[call.entry_key] = match
-        if self._is_lookup(call) or match.was_refused:
+        is_sleep_of_sibling = call.kind == "sleep" and match.branch != call.branch.name  # branches share their names
+        if self._is_lookup(call) or match.was_refused or is_sleep_of_sibling:
             self._matcher.ignore_order_of(match)
         if call.compensation is not None:
             self._compensations[call.compensation[0]] += 1
+        if self.trial.mode is Mode.COMPARE:
+            self._terms.compare(self._made[call.entry_key].request, match)
 
     def _note_not_run(self, call: Call) -> None:
         if self.trial.mode is Mode.COMPARE and call.kind in ("step", "task"):
@@ -369,21 +405,22 @@ class Rerun:
 
     def _stop_at_new(self, call: Call, text: str, remark: str = "") -> None:
         """Stop at a call that the past lacks."""
-        verb = VERBS[call.kind]
         if self._past is None:
-            self.trial.skip(f"an agent that really runs would {verb} {text}")
+            self.trial.skip(f"an agent that really runs would {VERBS[call.kind]} {text}")
             return
-        alike = [past for past in self._matcher.left_out() if (past.kind, past.name) == (call.kind, call.name)]
-        if alike:
-            replaced = alike[0]
-            self._matcher.take([replaced.identity], replaced.branch, self._made[call.entry_key].number)
-            is_telling = replaced.text not in (text, call.name)
-            text += f" in place of {replaced.text}" if is_telling else ", which had other arguments"
-            text += ", which was refused" if is_telling and replaced.was_refused else ""
-        self.trial.stop_at(f"would {verb} {text}{remark}")
+        finding, headline = self._finding_on_new(call, text)
+        self.trial.stop_at(finding + remark, headline)
+
+    def _finding_on_new(self, call: Call, text: str) -> tuple[str, str]:
+        """Return the finding on a call that the past lacks, and its headline. The call replaces one of its name."""
+        request, number = self._made[call.entry_key]
+        alike = (past for past in self._matcher.left_out() if (past.kind, past.name) == (call.kind, call.name))
+        if (replaced := next(alike, None)) is not None:
+            self._matcher.take_as(replaced, number)
+        return finding_on_new(request, text, replaced, self._replay.attempt.agent._hidden_inputs)
 
     def _stop_at_unended(self, call: PastCall) -> None:
-        self.trial.stop_at(f"would wait for {call.text}, which had not ended")
+        self.trial.stop_at(f"would wait for {call.text}, which had not ended", f"would wait for {call.name}")
 
     def _effects_left_out(self) -> Iterator[PastCall]:
         """Yield the recorded effects that the new code has not made, with those of the subtasks among them."""
@@ -404,10 +441,19 @@ class Rerun:
         if past.has_replied:
             self._shared.totals.not_run.add("the replies to questions")
         for call, other in self._matcher.reordered(across_branches=self._race is None):
-            trial.differences.append(f"would {VERBS[call.kind]} {call.text} after {other.text}, not before")
-        trial.differences += [f"would no longer {VERBS[call.kind]} {call.text}" for call in self._effects_left_out()]
-        lookups = [call for call in self._matcher.left_out() if self._is_lookup(call) and call.name not in self._live]
-        trial.remarks += [f"would no longer look up {call.text}" for call in lookups]
+            would = f"would {VERBS[call.kind]}"
+            headline = f"{would} {call.name} after {other.name}, not before"
+            trial.add_difference(f"{would} {call.text} after {other.text}, not before", headline)
+        for call in self._effects_left_out():
+            would = f"would no longer {VERBS[call.kind]}"
+            trial.add_difference(f"{would} {call.text}", f"{would} {call.name}")
+        for call in self._matcher.left_out():
+            if call.kind == "sleep":
+                self._terms.note_dropped_sleep(call)
+            elif self._is_lookup(call) and call.name not in self._live:
+                trial.add_remark(f"would no longer look up {call.text}", f"would no longer look up {call.name}")
+        if self._race is not None and self._race.has_seen_timer:
+            self._terms.note_timers()
         self._compare_compensations(past, ended)
         self._matcher = Matcher([])  # a later stop of the trial does not name its calls again
 
@@ -416,8 +462,10 @@ class Rerun:
         if past.task.state is TaskState.COMPLETED:
             before.clear()
         after = Counter[str]() if ended.state is TaskState.COMPLETED else self._compensations
-        self.trial.differences += [f"would run the compensation {name}" for name in after - before]
-        self.trial.differences += [f"would no longer run the compensation {name}" for name in before - after]
+        added = [f"would run the compensation {name}" for name in after - before]
+        dropped = [f"would no longer run the compensation {name}" for name in before - after]
+        for finding in added + dropped:
+            self.trial.add_difference(finding, finding)
 
     def _skip(self, problem: str) -> NoReturn:
         self.trial.skip(problem)
@@ -426,7 +474,3 @@ class Rerun:
     def _leave_if_stopped(self) -> None:
         if self.trial.is_stopped:
             raise asyncio.CancelledError
-
-
-def _live_option_advice(name: str) -> str:
-    return f"if that does no harm, add --live {name}"

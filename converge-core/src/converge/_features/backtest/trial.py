@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,8 @@ class Totals:
     cost: float = 0.0
     has_unknown_cost: bool = False
     not_run: set[str] = Factory(set)
+    not_compared: defaultdict[str, set[str]] = Factory(lambda: defaultdict(set))
+    """By the reason: what may have changed unnoticed."""
     seen_names: set[str] = Factory(set)
     """The steps, tools and checks that the program has called or has offered to a model."""
 
@@ -50,6 +53,9 @@ class Trial:
         """How the effects would differ."""
         self.remarks: list[str] = []
         """The differences that fail nothing."""
+        self.headlines: list[str] = []
+        """Both kinds of difference without their values, so that other tasks may have the same."""
+        self.has_reworded_fact = False
         self.problem: str | None = None
         """Why the task cannot be compared."""
         self.is_stopped = False
@@ -58,11 +64,21 @@ class Trial:
         """For each rerun, a function that names the recorded effects which it has not made."""
         self.replays: list[Replay] = []
 
-    def stop_at(self, difference: str) -> None:
+    def add_difference(self, difference: str, headline: str) -> None:
+        """Add a finding about the effects, and go on."""
+        self.differences.append(difference)
+        self.headlines.append(headline)
+
+    def add_remark(self, remark: str, headline: str) -> None:
+        """Add a finding that fails nothing."""
+        self.remarks.append(remark)
+        self.headlines.append(headline)
+
+    def stop_at(self, difference: str, headline: str) -> None:
         """Stop with a finding, since nobody knows what the world would have answered."""
         if self.is_stopped:
             return
-        self.differences.append(difference)
+        self.add_difference(difference, headline)
         if unreached := [text for listing in reversed(self.list_unreached) for text in listing()]:
             self.differences.append(f"stopped there; the past went on to {', '.join(unreached)}")
         self.stop()

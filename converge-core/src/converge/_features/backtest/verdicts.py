@@ -27,7 +27,7 @@ Kind: TypeAlias = Literal["same", "accepted", "words", "answer", "calls", "skipp
 
 
 class Verdict(TypedDict):
-    """A line of `converge backtest --json`."""
+    """A line of `converge backtest --json`, and the `headlines`, which that line lacks."""
 
     id: str
     title: str
@@ -36,6 +36,8 @@ class Verdict(TypedDict):
     before: dict[str, object] | None
     after: dict[str, object] | None
     """None if the new code has not come to its end."""
+    headlines: list[str]
+    """The notes without their values. The report groups the tasks that have the same."""
 
 
 class Evaluator:
@@ -75,28 +77,32 @@ async def verdict_on(trial: Trial, before: Task, after: Task | None, evaluator: 
     if trial.problem is not None and not trial.differences:
         return skipped(before, trial.problem, trial.hidden)
     notes = [*trial.remarks, *trial.differences]
+    headlines = [*trial.headlines]
     kind: Kind
     if trial.differences or after is None:
         kind = "calls"
     elif _ending_of(before) == _ending_of(after):
-        kind = "same"
+        kind = "words" if trial.has_reworded_fact else "same"
     elif before.state is not TaskState.COMPLETED or after.state is not TaskState.COMPLETED:
         kind = "answer"
     elif evaluator is not None:
         kind, objections = await evaluator.judge(before, after)
         notes += objections
+        headlines += objections
     else:
         are_texts = isinstance(before.result, str) and isinstance(after.result, str)
         kind = "words" if are_texts and trial.has_sent_request else "answer"
-    return _verdict(kind, notes, before, after, trial.hidden)
+    return _verdict(kind, notes, headlines, before, after, trial.hidden)
 
 
 def skipped(task: Task, problem: str, hidden: HiddenValues) -> Verdict:
     """Return the verdict on a task that cannot be compared."""
-    return _verdict("skipped", [problem], task, None, hidden)
+    return _verdict("skipped", [problem], [problem], task, None, hidden)
 
 
-def _verdict(kind: Kind, notes: list[str], before: Task, after: Task | None, hidden: HiddenValues) -> Verdict:
+def _verdict(
+    kind: Kind, notes: list[str], headlines: list[str], before: Task, after: Task | None, hidden: HiddenValues
+) -> Verdict:
     def shown(task: Task | None) -> dict[str, object] | None:
         return None if task is None or not task.state.is_final else hidden.redact_inputs(_ending_of(task))
 
@@ -108,6 +114,7 @@ def _verdict(kind: Kind, notes: list[str], before: Task, after: Task | None, hid
         notes=[hidden.redact(note) for note in notes],
         before=shown(before),
         after=shown(after),
+        headlines=[hidden.redact(headline) for headline in dict.fromkeys(headlines)],
     )
 
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from converge._features.durable.branches import Branch
     from converge._features.durable.call_sites import Site
+    from converge._features.durable.call_terms import Terms
     from converge._features.durable.facts import Facts
     from converge.coordination._journal import Entry
     from converge.core.plain import Plain
@@ -59,6 +60,8 @@ class Request(NamedTuple):
     purpose: Purpose = "effect"
     content: Plain = None
     """What an agent's call asks for, if its `key` only says where in the conversation the call stands."""
+    terms: Terms | None = None
+    """What decides the outcome of the call, beside its arguments."""
 
     def parts(self) -> dict[str, str]:
         """Return a digest of each of the `named` arguments."""
@@ -208,6 +211,8 @@ def fields_for_backtests(request: Request, hidden: Collection[str]) -> Entry:
     is_matched_by_arguments = request.purpose not in ("model", "bookkeeping")
     if is_matched_by_arguments and (request.key is not None or request.content is not None):
         fields["identity"] = identity_of(request, hidden)
+    if request.terms is not None:
+        fields |= request.terms.fields(hidden)
     return fields
 
 

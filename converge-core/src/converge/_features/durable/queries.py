@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from converge._features.durable.answers import OpenQuestion, is_binding
 from converge._features.durable.call_identity import Call, Request
+from converge._features.durable.call_terms import WaitTerms
 from converge._features.durable.journal import Journal, current_journal
 from converge._features.durable.mismatch import JournalMismatch
 from converge._features.streams.handles import _Done, exact_value
@@ -66,7 +67,7 @@ def answer(
     journal = current_journal()
     typed = TypedFunction(function)
     seconds = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}")
-    wait = journal._replay.identify(Request("event", event_for(name)))
+    wait = journal._replay.identify(Request("event", event_for(name), terms=WaitTerms(seconds)))
     journal._replay.describe_if_new(wait, lambda: {"parameters": typed.describe()})  # for `converge ask`
     return _answer(journal, wait, name, typed, seconds)
 
