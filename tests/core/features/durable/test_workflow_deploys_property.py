@@ -1,9 +1,10 @@
 """Whatever a deploy changes in a workflow, it causes no wrong effect.
 
 Each seed has a random program, one random edit, and a few orders: tasks of that program. The old and the new program
-are deployed in turn until all orders have ended, amid crashes, cancels, deadlines and retries. These rules must hold:
+are deployed in turn until all orders have ended, amid crashes, cancels, deadlines and retries.
+Some retries redo a step. These rules must hold:
 
-1. No effect happens under two once_keys, unless it was compensated in between.
+1. No effect happens under two once_keys, unless it was compensated in between, or a retry has named it to redo.
 2. A task that does not fit the code runs nothing but compensations.
 3. A task that has only waited ends, after a rollback, as if there had been no deploy.
 4. `check_workflows` names exactly the tasks that wait for other code once they are woken.
@@ -67,6 +68,7 @@ class Order:
     events: set[str] = field(default_factory=set)  # that it was sent
     is_interrupted: bool = False  # by a cancel or a deadline
     may_fail: bool = False
+    redos: Counter = field(default_factory=Counter)  # how many calls were named and have not run anew, by label
 
 
 @dataclass
@@ -170,6 +172,7 @@ class Scenario(Shop):
     ):
         super().__init__(folder)
         self.seed, self.random, self.new_store = seed, Random(seed), new_store
+        self.operator = Random(f"redo {seed}")  # its own, so that its choices change no other
         author = Author(self.random, functions, talks=talks)
         self.old = author.program(decorator)
         self.edit = author.edit(self.old, EDITS[seed % len(EDITS)])
@@ -294,10 +297,28 @@ class Scenario(Shop):
     def requeue(self, order):
         self.judge_ending(order)
         with suppress(InvalidTransition):  # its cleanup has failed
-            order.task_ids.append(self.tasks.requeue(order.task_ids[-1]))
+            order.task_ids.append(self.redo(order) or self.tasks.requeue(order.task_ids[-1]))
             order.failures.clear()
             self.tell(f"order {order.number} is requeued")
             self.met["requeues"] += 1
+
+    def redo(self, order):
+        """Retry an order as `converge retry --redo` does, with any of its calls. Return the retry's id, or None."""
+        calls = sorted({effect.what for effect in self.effects_of(order) if not effect.is_compensation})
+        if not calls or self.operator.random() < 0.3:
+            return None
+        label = self.operator.choice(calls)[1]
+        count = sum(call[1] == label for call in calls)
+        step = f"{self.statements[label].function.name}:{self.operator.randint(1, count)}"
+        try:
+            retry_id = self.tasks._redo(order.task_ids[-1], [step])
+        except InvalidTransition as refusal:
+            self.tell(f"order {order.number} cannot redo {step}: {refusal}")
+            return None
+        self.tell(f"order {order.number} redoes {step}")
+        order.redos[label] += 1
+        order.may_fail = True  # as after a failure, the retry is free to leave out what has followed the call
+        return retry_id
 
     async def cancel_in_time(self, orders, seconds):
         for order in orders:
@@ -410,7 +431,11 @@ class Scenario(Shop):
             is_other_call = earlier.copy < effect.copy and earlier.value != effect.value
             if earlier.key == effect.key or is_other_call:
                 continue
-            if earlier.is_unrecorded:  # the documented gap
+            redos = self.orders[effect.what[0]].redos
+            if redos[effect.what[1]] > 0 and earlier.copy < effect.copy and not effect.is_compensation:
+                redos[effect.what[1]] -= 1
+                self.met["redone calls"] += 1
+            elif earlier.is_unrecorded:  # the documented gap
                 self.met["unrecorded steps repeated"] += 1
             else:
                 self.faults.append(f"1: two keys: {earlier}; {effect}")
@@ -539,6 +564,7 @@ def test_no_deploy_causes_a_wrong_effect(folder):
     met = judge(folder, range(len(EDITS)))  # one seed for each kind of edit
     wanted = {"misfits", "rollbacks", "compensations", "crashes", "requeues", "failed", "cancelled", "overdue"}
     assert wanted <= met.keys()
+    assert met["redone calls"]
 
 
 def test_nor_in_workflows_that_talk(folder):

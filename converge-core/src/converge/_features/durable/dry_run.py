@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 from itertools import combinations, islice
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -115,6 +116,17 @@ class _Fits(Exception):
     """Ends a dry run in which all recorded facts have recurred."""
 
 
+def _end_as_fitting(replay: ClientCalls) -> None:
+    """End a dry run at the next `await` of its body.
+
+    After a redo, the facts may end among the arguments of a `gather`. If the next of those calls raised, Python would
+    warn that the earlier ones were never awaited.
+    """
+    replay.error = replay.error or _Fits()
+    asyncio.get_running_loop().call_soon(replay.fail, replay.error)
+    replay.main.cancel()
+
+
 class _DryWriter(JournalWriter):
     """Changes only `log`, and stores nothing."""
 
@@ -203,7 +215,7 @@ class _DryRun(BodyRun):
             replay.close()
             return None
 
-        replay.facts.on_end = lambda: replay.fail(_Fits())
+        replay.facts.on_end = partial(_end_as_fitting, replay)
         self._start(work)
         try:
             while replay.error is None and not replay.main.done():
