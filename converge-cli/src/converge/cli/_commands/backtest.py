@@ -40,7 +40,8 @@ def _parse_budget(text: str) -> object:
     "--live",
     multiple=True,
     metavar="NAME",
-    help="Really run this harmless tool, step or check; may be repeated. `model` resends unchanged requests.",
+    help="Really run this harmless tool, step or check; may be repeated. `model` resends unchanged requests, and "
+    "`around_task` lets those hooks connect.",
 )
 @click.option(
     "--budget",
@@ -74,8 +75,9 @@ def backtest(
     PROGRAM is as for `converge run`. Its workflows, models and read-only tools run. Each other step, tool and approval
     gets its recorded answer, and the store is only read. Customers' words go to the model's vendor and to the terminal.
 
-    Code outside of steps and tools runs too: imports, `around_task`, MCP servers, and the bodies of workflows. A body
-    that opens a connection or starts a process is stopped. One that writes a file or uses an open connection is not.
+    Code outside of steps and tools runs too: imports, set-up, `around_task`, MCP servers, and the bodies of workflows.
+    A body that opens a connection, starts a process, or calls a tool or a task function directly is stopped. One that
+    writes a file or uses an open connection is not. Log records go to standard error, and to no handler of PROGRAM.
 
     Exit codes: 0 no effect or result differs, 1 one does, 2 wrong usage, or a task was skipped, or none was found.
     """

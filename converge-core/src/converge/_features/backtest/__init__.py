@@ -10,7 +10,7 @@ Each step, tool, event and approval gets the outcome of the recorded call with t
 The files, in the order of their use:
 
 - `runner` is what `converge backtest` calls. No run of a deployment imports this folder.
-- `isolation` cuts the program off from its store, `workers` starts its agents, and `selection` chooses the tasks.
+- `isolation` installs the `guards`, `workers` starts the program's agents, and `selection` chooses the tasks.
 - `past` reads a finished task, and `histories` rebuilds what a turn of a chat has seen.
 - `trial` holds the findings. `rerun` answers the calls, with `matcher` and `race_order`, and `scratch` runs its task.
 - `equal_calls` says which calls are the same, and `term_changes` compares hooks and waits. `remember_calls` answers

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from converge._features.backtest import selection
 from converge._features.backtest.histories import Histories
-from converge._features.backtest.isolation import guard_bodies, guard_facts, redirect_apps
+from converge._features.backtest.isolation import Isolation
 from converge._features.backtest.past import PastReader, Skipped
 from converge._features.backtest.rerun import Rerun, Shared
 from converge._features.backtest.scratch import Scratch
@@ -32,6 +32,7 @@ from converge.runtime.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
+    from converge._features.backtest.guards.hand_overs import HandOvers
     from converge._features.backtest.histories import History
     from converge._features.backtest.past import PastTask
     from converge._features.backtest.selection import Chosen
@@ -57,6 +58,9 @@ async def open_backtest(
         check_budget(budget)
     except ValueError as error:
         raise ConfigError("--budget", str(error)) from None
+    scratch = Scratch(budget)
+    isolation = Isolation(scratch, live)
+    isolation.before_import()
     config, programs = config_of_target(program, [named_store(store).setting] if store else [], os.environ)
     async with AsyncExitStack() as stack:
         real = config.given_store or stack.enter_context(NamedStore.of(config).open(create=False, read_only=True))
@@ -64,30 +68,35 @@ async def open_backtest(
             raise ConfigError(
                 program, "its store is in memory, and has no tasks; name that of your workers with --store"
             )
-        scratch = Scratch(budget)
         judge = None if evaluator is None else Evaluator(evaluator, config.folder, scratch.budgets)
-        workers = Workers(config, scratch, live)
-        redirect_apps(programs, scratch)  # now that all modules of the program are imported
-        guard_bodies()
-        guard_facts(scratch)
+        workers = Workers(config, scratch, live, isolation.direct_calls)
+        isolation.after_import(programs)  # building the agents may have imported more of the program
         await stack.enter_async_context(workers.running())
+        isolation.after_set_up()
         workers.refuse_harmful_live()
         strays = asyncio.create_task(_fail_strays(scratch))
         stack.callback(strays.cancel)
-        yield Backtest(real, scratch, workers, live, judge)
+        yield Backtest(real, scratch, workers, live, judge, isolation.hand_overs)
 
 
 class Backtest:
     """Reads tasks from the `real` store, and tries them on `scratch`."""
 
     def __init__(
-        self, real: Store, scratch: Scratch, workers: Workers, live: Collection[str], evaluator: Evaluator | None
+        self,
+        real: Store,
+        scratch: Scratch,
+        workers: Workers,
+        live: Collection[str],
+        evaluator: Evaluator | None,
+        hand_overs: HandOvers,
     ) -> None:
         self.totals = Totals()
         self.obstacles = workers.obstacles
         self._view = StoreView(real)
         self._workers = workers
         self._evaluator = evaluator
+        self._hand_overs = hand_overs
         hidden_names = frozenset[str]().union(*scratch.tasks._terms.hidden.names.values())
         self._reader = PastReader(TaskManager(real), workers.rerun_names, hidden_names)
         self._shared = Shared(
@@ -159,6 +168,7 @@ class Backtest:
         try:
             async with asyncio.timeout(_TRIAL_SEC):
                 ended = await rerun.run(past.task)
+            await self._hand_overs.wait_for(trial)
         except TimeoutError:
             trial.skip(f"it has not ended within {_TRIAL_SEC:.0f} s")
             return None
@@ -185,19 +195,21 @@ class Backtest:
 
     async def _require_known_live(self, tasks: list[Chosen]) -> None:
         """Raise `ConfigError` for an unknown live name. Some tools show only in a request, so this may run tasks."""
-        known = self._workers.known_names()
         for chosen in reversed(tasks):
-            if (known | self.totals.seen_names).issuperset(self._shared.live):
+            if self._known_names().issuperset(self._shared.live):
                 return
             try:
                 past = await self._read(chosen)
             except Skipped:
                 continue
             await self._run(self._rerun_of(past, Mode.LIST_NAMES), past)
-        known |= self.totals.seen_names
+        known = self._known_names()
         for name in self._shared.live:
             if name not in known and tasks:
                 raise ConfigError("--live", f"no tool, step or check is named {name!r}.{did_you_mean(name, known)}")
+
+    def _known_names(self) -> set[str]:
+        return self._workers.known_names() | self.totals.seen_names  # both grow, as a body may import a tool
 
 
 async def _fail_strays(scratch: Scratch) -> NoReturn:

@@ -17,6 +17,7 @@ from converge.app._worker import Worker
 from converge.application._builder import RuntimeBuilder
 from converge.application._keys import Member
 from converge.application._program_config import ProgramAgent
+from converge.core._user_code import call_in_thread
 from converge.core.decisions import InvokeTool
 from converge.core.identity import Identity
 from converge.core.tools import FunctionTool
@@ -26,10 +27,12 @@ from converge.runtime.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection
 
+    from converge._features.backtest.guards.direct_calls import DirectCalls
     from converge._features.backtest.scratch import Scratch
     from converge.application._program_config import ProgramConfig
     from converge.application.config import AgentConfig
     from converge.core.agent import Agent
+    from converge.core.tools import Tool
 
 _HOOKS: Final = ("instructions", "check_question", "check_answer", "summarize")
 _CONCURRENCY: Final = 10_000  # a rerun keeps its slot while it waits for a subtask; requests have a limit of their own
@@ -38,10 +41,13 @@ _CONCURRENCY: Final = 10_000  # a rerun keeps its slot while it waits for a subt
 class Workers:
     """Builds the agents of `config` on the scratch store. Raises `ConfigError` or a `PluginError`."""
 
-    def __init__(self, config: ProgramConfig, scratch: Scratch, live: Collection[str]) -> None:
+    def __init__(
+        self, config: ProgramConfig, scratch: Scratch, live: Collection[str], direct_calls: DirectCalls
+    ) -> None:
         self._config = _for_scratch(config, scratch)
         self._builder = RuntimeBuilder(self._config, scratch.store, tasks=scratch.tasks)
         self._live = live
+        self._direct_calls = direct_calls
         self._started: dict[Agent, Member] = {}
         self.rerun_names: set[str] = set()
         """The names under which workflows and model agents take tasks."""
@@ -56,6 +62,7 @@ class Workers:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the agents during the block."""
+        await self._run_start_hooks()
         builder = self._builder
         async with builder, AsyncExitStack() as stack:
             runtimes = [builder._runtime(member, agent) for agent, member in self._started.items()]
@@ -63,6 +70,8 @@ class Workers:
             for runtime in runtimes:
                 stack.push_async_callback(runtime.stop)
                 await runtime.start()
+            for agent in self._started:
+                self._direct_calls.guard_tools(_tools_of(agent))
             yield
 
     @staticmethod
@@ -70,13 +79,11 @@ class Workers:
         """Return the names of the read-only tools of a running agent."""
         if agent.foreign_tools is not None:
             return agent._foreign_read_only  # no copy: the agent removes a name that it finds on another tool too
-        registry = agent.context.tools
-        tools = [registry.get(name) for name in registry.list_names()]
-        return {tool.name for tool in tools if isinstance(tool, FunctionTool) and tool.read_only}
+        return {tool.name for tool in _tools_of(agent) if isinstance(tool, FunctionTool) and tool.read_only}
 
     def known_names(self) -> set[str]:
         """Return what `--live` can name, as far as the running agents say without a task."""
-        names = {"model", *_HOOKS, *self._functions}
+        names = {"model", "around_task", *_HOOKS, *self._functions, *self._direct_calls.names}
         for agent in self._started:
             names.update(agent.context.tools.list_names(), agent.foreign_tools or (), agent._step_names)
         return names
@@ -95,8 +102,19 @@ class Workers:
                 raise ConfigError(
                     "--live", f"{name} has a compensation or an undo, or is one; a backtest never runs it"
                 )
-            if any(_needs_approval(agent, name) for agent in self._started):
+            is_marked = name in self._direct_calls.names_to_approve
+            if is_marked or any(_needs_approval(agent, name) for agent in self._started):
                 raise ConfigError("--live", f"{name} needs approval, so a backtest never runs it")
+
+    async def _run_start_hooks(self) -> None:
+        """Run `on_process_start` now. The worker of a workflow would run it within the first body, which is guarded."""
+        for agent in self._started:
+            of_function = [agent._hooks] if isinstance(agent, FunctionWorker) else []
+            for hooks in [*of_function, *agent._start_hooks]:
+                try:
+                    await call_in_thread("converge-start", hooks.start)
+                except Exception as error:  # it is the user's code
+                    raise ConfigError(agent.name, str(error)) from error
 
     def _add(self, entry: AgentConfig) -> None:
         source = entry.source if isinstance(entry, ProgramAgent) else None
@@ -171,6 +189,12 @@ def _for_scratch(config: ProgramConfig, scratch: Scratch) -> ProgramConfig:
         transport={"use": "local"},
         plugins=evolve(config.plugins, hooks=[]),
     )
+
+
+def _tools_of(agent: Agent) -> list[Tool]:
+    registry = agent.context.tools
+    tools = map(registry.get, registry.list_names())
+    return [tool for tool in tools if tool is not None]
 
 
 def _can_rerun(agent: Agent) -> bool:
