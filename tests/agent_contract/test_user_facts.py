@@ -43,3 +43,23 @@ async def test_a_fact_reaches_the_next_chat_of_its_user_alone(framework):
             assert "no nuts" not in await call("bob", "recall")
             assert "deleted" in await call("ann", "remember", about="diet", fact=None)
             assert "no nuts" not in await call("ann", "recall")
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_a_model_sees_the_fact_that_it_replaces_if_it_may_recall(framework):
+    app = App("memory")
+    kind = FRAMEWORKS[framework]
+    with Model() as model:
+        desk = kind.add(app, "desk", kind.build(f"{model.root}/v1", "Help.", [remember], ()))
+
+        def call(about, fact, **grant):
+            question = json.dumps(["remember", {"about": about, "fact": fact}])
+            return desk.options(user="ann", retries=0, **grant).ask(question)
+
+        async with app:
+            assert await call("diet", "no nuts") == "got stored"
+            assert "no nuts" in await call("diet", "vegan")
+            blind = await call("diet", "no milk", may=["remember"])
+            assert blind == "got stored. It has replaced another fact with this label"
+            assert "not deleted" in await call("allergy", None)
+            assert "no milk" in await call("diet", None)
