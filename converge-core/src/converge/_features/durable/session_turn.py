@@ -83,7 +83,9 @@ class SessionTurn:
     def _mark_found_note(self, session: Session, name: str, note: Plain) -> None:
         """Add `note` to the `FOUND_MARK`, unless an earlier attempt has. That one may have replaced the note since."""
         found = self._replay.marks.get(FOUND_MARK)
-        if found is not None and found["after"] == session.saved_by and name not in found["notes"]:
+        if found is None or found["after"] != session.saved_by:
+            return
+        if name not in found["notes"]:
             notes = found["notes"] | {name: fingerprint(note)}
             self._set_mark(FOUND_MARK, {"notes": notes})
 
@@ -107,9 +109,8 @@ class SessionTurn:
             # A first turn needs no such mark. A retry needs a new one if other turns have come between.
             has_found_mark = self._replay.marks.get(FOUND_MARK, {}).get("after") == session.saved_by
             if self._is_for_backtests and not has_found_mark:
-                self._set_mark(
-                    FOUND_MARK, {"after": session.saved_by, "state": fingerprint(session.state), "notes": {}}
-                )
+                found = {"after": session.saved_by, "state": fingerprint(session.state), "notes": {}}
+                self._set_mark(FOUND_MARK, found)
 
     def _since_saved(self, session: Session) -> Plain:
         """For backtests, return what else has made the history of this turn since it was saved. Mostly None."""
