@@ -160,9 +160,10 @@ def _fewest_changes_first(choices: list[list[Plain]]) -> Iterator[tuple[Plain, .
     changeable = [place for place, values in enumerate(choices) if len(values) > 1]
     for count in range(len(changeable) + 1):
         for changed in combinations(changeable, count):
-            yield from product(
-                *(values[1:] if place in changed else values[:1] for place, values in enumerate(choices))
-            )
+            allowed = [values[:1] for values in choices]
+            for place in changed:
+                allowed[place] = choices[place][1:]
+            yield from product(*allowed)
 
 
 def _with_numbers_as(kind: type[int | float], value: Plain) -> Plain:

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_ENTER: Final = "converge_enter"  # the stand-in's only variable, and the constant that holds the place of its value
+_ENTER: Final = (
+    "enter_guarded_function"  # the stand-in's only variable, and the constant that holds the place of its value
+)
 
 
 def check_entry(function: FunctionType, enter: Callable[..., object]) -> None:
