@@ -118,6 +118,7 @@ def test_the_turn_just_after_a_deleted_stopped_turn_is_skipped(shop):
     stopped_ids = []
 
     async def conversation(ann):
+        await ann.ask("Hello.")
         stopped_ids.append(await stop_a_refund(shop, ann))
         return ann.submit("Well?")
 
