@@ -237,7 +237,8 @@ async def serve_turns(window: str, *, counts_calls: bool) -> None:
                     provider.asked.clear()
                 print((used() - began) / int(turns), flush=True)
             store = app.tasks.store
-            print(sum(len(key) + len(repack(store.get(key))) for key in store.list()))
+            records = {key: store.get(key) for key in store.list()}
+            print(len(repack(records)))
 
 
 class Server:
