@@ -67,7 +67,7 @@ if __name__ == "__main__":
 READS = {
     "literal": ("", "{v}"),
     "constant": ("LIMIT_{n} = {v}", "LIMIT_{n}"),
-    "dict": ("TABLE_{n} = dict(gold=[1, {v}])", 'TABLE_{n}["gold"][1]'),
+    "dict": ("TABLE_{n} = dict(gold=[1, {v}], process=os.getpid())", 'TABLE_{n}["gold"][1]'),
     "set": ('WORDS_{n} = frozenset(["a", "b", "c", "word {v}"])', "len(WORDS_{n})"),
     "pattern": ('PATTERN_{n} = re.compile("x{v}")', "len(PATTERN_{n}.pattern)"),
     "duration": ("PERIOD_{n} = timedelta(days={v})", "PERIOD_{n}.days"),

@@ -13,7 +13,8 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 
 from converge.app import App, receive, remember, sleep, tool
-from converge.extensions.llm import Blocked, LLMAgent, Reply, ScriptedProvider, ToolCall
+from converge.coordination.approvals import Approvals
+from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 
 NEW = os.environ.get("NEW", "")
 EUROS = 90 if NEW == "generous" else 20
@@ -56,6 +57,23 @@ async def ask_judge(question):
 
 
 judged = app.add("judged", LLMAgent, scripted(lambda *_: []), check_question=ask_judge)
+
+
+
+def mask(question):
+    return question.replace("4111", "4111" if NEW == "broken" else "****")
+
+
+masked = app.add("masked", LLMAgent, scripted(lambda *_: []), check_question=None if NEW == "unchecked" else mask)
+
+
+@tool(approval=NEW != "unasked")
+async def cancel(order: int) -> str:
+    """Cancel."""
+    return "cancelled"
+
+
+careful = app.add("careful", LLMAgent, scripted(lambda *_: [("cancel", {"order": 4})]), tools=[cancel])
 exec("def unseen(question): return None")
 sourceless = app.add("sourceless", LLMAgent, scripted(lambda *_: []), check_question=unseen)
 
@@ -128,6 +146,14 @@ async def main():
     for question in ("diet", "nothing"):
         await noter.options(user="ann").ask(question)
     await sign_up.options(user="ann").submit()
+    await masked.options(user="ann", session="ann").ask("Card 4111")
+    await asyncio.gather(masked.options(user="bob", session="ann").ask("Mine now"), return_exceptions=True)
+    asked = careful.submit("Cancel")
+    approvals = Approvals(app.tasks.store)
+    while not approvals.waiting():
+        await asyncio.sleep(0.05)
+    approvals.deny(approvals.waiting()[0].id, by="carol")
+    await asked
 
 
 if __name__ == "__main__":
@@ -148,9 +174,9 @@ def backtest(folder, name, *options, new=""):
     return subprocess.run(command, cwd=folder, env=os.environ | {"NEW": new}, capture_output=True, text=True)
 
 
-def verdicts_of(folder, name, new):
+def verdicts_of(folder, name, new, *options):
     """Return the verdict and the notes on each task, by its title."""
-    lines = map(json.loads, backtest(folder, name, "--json", new=new).stdout.splitlines())
+    lines = map(json.loads, backtest(folder, name, "--json", *options, new=new).stdout.splitlines())
     return {line["title"]: (line["verdict"], *line["notes"]) for line in lines}
 
 
@@ -181,6 +207,25 @@ def test_a_check_has_changed_if_the_prompt_of_its_judge_has(shop):
     verdict, note = verdicts_of(shop, "judged", "strict")["Hi"]
     assert verdict == "skipped"
     assert note.endswith("--live check_question")
+
+
+@pytest.mark.parametrize(("new", "options"), [("unchecked", []), ("broken", ["--live", "check_question"])])
+def test_a_check_that_no_longer_masks_a_text_is_a_finding_although_the_answer_is_the_same(shop, new, options):
+    finding = "would show its model another text than check_question had let through"
+    assert verdicts_of(shop, "masked", new, *options)["Card 4111"] == ("calls", finding)
+
+
+def test_a_live_check_that_masks_as_before_is_the_same_and_a_refused_turn_names_its_cause(shop):
+    verdicts = verdicts_of(shop, "masked", "", "--live", "check_question")
+    assert verdicts["Card 4111"] == ("same",)
+    verdict, note = verdicts["Mine now"]
+    assert verdict == "skipped"
+    assert note.startswith("it has not begun: ")
+
+
+def test_a_dropped_approval_says_that_the_past_did_not_get_it(shop):
+    went_on = "stopped there; the past went on to ask for approval of cancel(order=4), which was not given"
+    assert verdicts_of(shop, "careful", "unasked")["Cancel"] == ("calls", "would call cancel(order=4)", went_on)
 
 
 def test_a_function_without_source_is_named_as_not_tested(shop):

@@ -31,6 +31,7 @@ RECALL: Final = identity_of(Request("step", "recall", content={}))
 _OUTCOME_FIELDS: Final = ("result", "error", "final", "state", "types", "cause")
 _TERMS: Final = ("code", "seconds", "defaults", "default_digests")
 _RETRY_FIELDS: Final = frozenset({"again", "undone", "loose", "guarded"})
+_REFUSALS_TO_BEGIN: Final = ("the grant of this task", "its session has the history of another user")
 _NEVER: Final = [math.inf]
 
 
@@ -151,7 +152,7 @@ class PastReader:
         log = _last_try(self.tasks.store, journal_id(task.id, task.constraints), has_failed=record.has_failed)
         if uses_other_tasks(log):
             raise Skipped("it has used the handle of another task")
-        if not log.calls and str(task.error).startswith("the grant of this task"):
+        if not log.calls and str(task.error).startswith(_REFUSALS_TO_BEGIN):
             raise Skipped(f"it has not begun: {task.error}")
 
         shown_id = log.shown_id()

@@ -106,7 +106,7 @@ class Rerun:
         self._compensations: Counter[str] = Counter()  # those that a failure would run
         self._ends_as_before = False
         self._grant_ending: str | None = None
-        trial.list_unreached.append(lambda: [call.text for call in self._effects_left_out()])
+        trial.list_unreached.append(lambda: [*map(_describe_unreached, self._effects_left_out())])
 
     async def run(self, task: Task) -> Task:
         """Run `task`, which asks for what the past did, or for that in other words. Return it as it has ended."""
@@ -217,7 +217,10 @@ class Rerun:
         if purpose == "permit" and not self._is_live(call):
             self._skip(f"the tool {call.name} runs outside of any step; {live_option_advice(call.name)}")
         if self._is_live(call) and self.trial.mode is Mode.COMPARE:
-            return await self._perform_live(call, perform)
+            outcome = await self._perform_live(call, perform)
+            if purpose == "hook" and (match := self._match(call)) is not None:
+                self._terms.compare_checked_text(match, outcome)
+            return outcome
         if (match := self._match(call)) is not None:
             self._accept(call, match)
             self._leave_if_stopped()  # the code of a hook may have changed
@@ -447,9 +450,12 @@ class Rerun:
         for call in self._effects_left_out():
             would = f"would no longer {VERBS[call.kind]}"
             trial.add_difference(f"{would} {call.text}", f"{would} {call.name}")
+        called_names = {made.request.name for made in self._made.values()}
         for call in self._matcher.left_out():
             if call.kind == "sleep":
                 self._terms.note_dropped_sleep(call)
+            elif call.purpose == "hook" and call.name not in called_names:
+                self._terms.compare_checked_text(call, None)
             elif self._is_lookup(call) and call.name not in self._live:
                 trial.add_remark(f"would no longer look up {call.text}", f"would no longer look up {call.name}")
         if self._race is not None and self._race.has_seen_timer:
@@ -474,3 +480,11 @@ class Rerun:
     def _leave_if_stopped(self) -> None:
         if self.trial.is_stopped:
             raise asyncio.CancelledError
+
+
+def _describe_unreached(call: PastCall) -> str:
+    """Word a recorded call that a stopped rerun has not come to. A request for approval must not read like a call."""
+    if call.kind != "approval":
+        return call.text
+    was_denied = call.outcome is not None and "error" in call.outcome
+    return f"ask for approval of {call.text}{', which was not given' if was_denied else ''}"

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from converge._features.backtest.past import PastCall
     from converge._features.backtest.trial import Totals, Trial
     from converge._features.durable.call_identity import Request
+    from converge.coordination._journal import Entry
 
 # Why a term cannot be compared.
 _FROM_0_6: Final = "recorded by a worker of 0.6"
@@ -43,6 +44,17 @@ class TermChanges:
             self._compare_code(past, request.terms.code)
         elif may_lack_defaults and left_at_default(request):
             self._not_compared[_FROM_0_6].add(f"the defaults of {past.name}")
+
+    def compare_checked_text(self, hook: PastCall, outcome: Entry | None) -> None:
+        """Take the `outcome` of a hook that has really run, or None for a hook that the new program lacks.
+
+        A model may give the same answer, although it now reads the card number that `check_question` had masked.
+        """
+        if hook.name != "check_question" or _replacement_in(hook.outcome) == _replacement_in(outcome):
+            return
+        change = "would show its model another text than check_question had let through"
+        if change not in self._trial.differences:  # a turn may check many texts
+            self._trial.add_difference(change, change)
 
     def _compare_code(self, hook: PastCall, code: str | None) -> None:
         recorded = hook.terms.get("code")
@@ -90,6 +102,12 @@ class TermChanges:
 
     def _note_not_compared(self, reason: str, name: str) -> None:
         self._not_compared[reason].add(f"the duration of {name}")
+
+
+def _replacement_in(outcome: Entry | None) -> object:
+    """Return the text that a check of `LLMAgent` has put in place of the given one, if any."""
+    verdict = (outcome or {}).get("result")
+    return verdict.get("replaced") if isinstance(verdict, dict) else None
 
 
 def _may_be_same_code(recorded: float, seconds: float) -> bool:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from converge.extensions.llm._agent.specialists import AddedAgent
 from converge.extensions.llm._function_digest.constants import describe_constant
-from converge.extensions.llm._function_digest.source import SourceFile, assigned_names, dotted_name, global_names
+from converge.extensions.llm._function_digest.source import Key, SourceFile, access_path, assigned_names, global_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -86,19 +86,27 @@ class _Program:
         self._described += [value, owner]
         return self._describe_parts(value, owner)
 
-    def describe_attributes(self, value: object, names: list[str]) -> object:
-        """Describe `value.a.b` for these `names`. Of the program's settings, only the one that is read counts."""
-        while names and self._shows_attributes(value):
-            attribute = _attribute_of(value, names[0])
-            if attribute is _UNKNOWN:
-                return ["unknown", *names]
-            if isinstance(value, ModuleType) and self._is_variable_in(value, names[0]):
+    def describe_part(self, value: object, steps: list[str | Key]) -> object:
+        """Describe `value.a["b"]` for these `steps`. Of the program's settings, only the one that is read counts."""
+        while steps:
+            step = steps[0]
+            if isinstance(step, Key) and type(value) is dict and step.value in value:
+                value = value[step.value]
+            elif isinstance(step, Key) or not self._shows_attributes(value):
+                break
+            elif isinstance(value, ModuleType) and self._is_variable_in(value, step):
                 return ["variable"]
-            value = attribute
-            names = names[1:]
+            elif (attribute := _attribute_of(value, step)) is _UNKNOWN:
+                return ["unknown", *map(str, steps)]
+            else:
+                value = attribute
+            steps = steps[1:]
         description = self.describe(value)
-        for name in names:
-            description = ["Attribute", ["value", description], ["attr", name]]  # as for a literal
+        for step in steps:  # as for a literal
+            if isinstance(step, Key):
+                description = ["Subscript", ["value", description], ["slice", self.describe(step.value)]]
+            else:
+                description = ["Attribute", ["value", description], ["attr", step]]
         return description
 
     def file_of(self, function: FunctionType) -> SourceFile:
@@ -231,8 +239,8 @@ class _Function:
             return node
         if isinstance(node, ast.Constant):
             return self._program.describe(node.value)
-        if (parts := dotted_name(node)) is not None and parts[0] in self._outer_values:
-            return self._describe_outer(parts)
+        if (path := access_path(node)) is not None and path[0] in self._outer_values:
+            return self._describe_outer(*path)
         if isinstance(node, ast.Name) and node.id in self._local_variables:
             return ["local", self._local_numbers.setdefault(node.id, len(self._local_numbers))]
         return self._describe_fields(_normalize(node))
@@ -245,15 +253,15 @@ class _Function:
                 description.append([name, self._describe_syntax(value)])
         return description
 
-    def _describe_outer(self, parts: list[str]) -> object:
-        name, *attributes = parts
+    def _describe_outer(self, name: str, steps: list[str | Key]) -> object:
+        parts = [name, *map(str, steps)]
         value = self._outer_values[name]
         shortest = 2 if isinstance(value, ModuleType) else 1  # `os.remove(…)` does not change `os`
         prefixes = (".".join(parts[:length]) for length in range(shortest, len(parts) + 1))
         is_of_process = name in ("__file__", "__name__")
         if is_of_process or not self._file.variables.isdisjoint(prefixes):
             return ["variable"]
-        return self._program.describe_attributes(value, attributes)
+        return self._program.describe_part(value, steps)
 
 
 def _does_nothing(node: object) -> bool:

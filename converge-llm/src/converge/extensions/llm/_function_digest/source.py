@@ -8,7 +8,7 @@ import linecache
 import warnings
 from functools import cached_property
 from types import CodeType
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,6 +20,12 @@ _Place: TypeAlias = tuple[int, int]  # a line and a column
 _CHANGING_METHODS: Final = frozenset(
     {"add", "append", "appendleft", "clear", "discard", "extend", "insert", "pop", "remove", "setdefault", "update"}
 )
+
+
+class Key(NamedTuple):
+    """A constant in square brackets."""
+
+    value: object
 
 
 class NoSource(Exception):
@@ -74,13 +80,28 @@ def assigned_names(definition: Definition) -> set[str]:
     return {name.id for name in names if isinstance(name.ctx, ast.Store)}
 
 
-def dotted_name(node: ast.AST) -> list[str] | None:
+def _dotted_name(node: ast.AST) -> list[str] | None:
     """Return the parts of an expression such as `settings.limit`, or None for any other expression."""
     if isinstance(node, ast.Name):
         return [node.id]
-    if isinstance(node, ast.Attribute) and (owner := dotted_name(node.value)) is not None:
+    if isinstance(node, ast.Attribute) and (owner := _dotted_name(node.value)) is not None:
         return [*owner, node.attr]
     return None
+
+
+def access_path(node: ast.AST) -> tuple[str, list[str | Key]] | None:
+    """Return the name and the steps of an expression such as `config["shop"].limit`, or None for any other."""
+    match node:
+        case ast.Name(id=name):
+            return name, []
+        case ast.Attribute(value=owner, attr=attribute):
+            step: str | Key = attribute
+        case ast.Subscript(value=owner, slice=ast.Constant(value=key)):
+            step = Key(key)
+        case _:
+            return None
+    path = access_path(owner)
+    return None if path is None else (path[0], [*path[1], step])
 
 
 def _begins_like(node: Definition, code: CodeType) -> bool:
@@ -125,7 +146,7 @@ def _target_of(node: ast.AST) -> list[str] | None:
     """Return the dotted name of the value that `node` changes, if it changes one."""
     match node:
         case ast.Attribute(ctx=ast.Store() | ast.Del()):
-            return dotted_name(node)
+            return _dotted_name(node)
         case ast.Subscript(value=container, ctx=ast.Store() | ast.Del()):
             return _container_of(container)
         case ast.Call(func=ast.Attribute(value=container, attr=method)) if method in _CHANGING_METHODS:
@@ -135,4 +156,4 @@ def _target_of(node: ast.AST) -> list[str] | None:
 
 def _container_of(node: ast.AST) -> list[str] | None:
     """Return the dotted name in front of any subscripts: `orders` for `orders[user][0]`."""
-    return _container_of(node.value) if isinstance(node, ast.Subscript) else dotted_name(node)
+    return _container_of(node.value) if isinstance(node, ast.Subscript) else _dotted_name(node)
