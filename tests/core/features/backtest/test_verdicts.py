@@ -231,7 +231,8 @@ def test_a_dropped_approval_says_that_the_past_did_not_get_it(shop):
 def test_a_function_without_source_is_named_as_not_tested(shop):
     ended = backtest(shop, "sourceless")
     assert ended.returncode == 0
-    assert "are not tested: the code of check_question (without source code)." in ended.stdout
+    not_compared = "are not tested: the code of check_question (without source code, or with very large constants)."
+    assert not_compared in ended.stdout
 
 
 def test_durations_that_vary_by_themselves_are_no_finding_and_are_named_as_not_tested(shop):

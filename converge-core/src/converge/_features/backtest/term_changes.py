@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 # Why a term cannot be compared.
 _FROM_0_6: Final = "recorded by a worker of 0.6"
 _COMPUTED: Final = "computed from the clock or from chance"
-_NO_SOURCE: Final = "without source code"
+_NO_DIGEST: Final = "without source code, or with very large constants"
 _NOT_RECORDED: Final = "not recorded"
 
 _PLACES: Final = {"sleep": "in the sleep", "event": "for the event"}
@@ -59,7 +59,7 @@ class TermChanges:
     def _compare_code(self, hook: PastCall, code: str | None) -> None:
         recorded = hook.terms.get("code")
         if recorded is None or code is None:
-            reason = _NO_SOURCE if "code" in hook.terms else _FROM_0_6
+            reason = _NO_DIGEST if "code" in hook.terms else _FROM_0_6
             self._not_compared[reason].add(f"the code of {hook.name}")
         elif recorded != code:
             advice = live_option_advice(hook.name)

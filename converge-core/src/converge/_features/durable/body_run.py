@@ -25,7 +25,7 @@ from converge._features.durable.branch_scheduler import CANCEL
 from converge._features.durable.branch_states import Body, BranchWait, this_task
 from converge._features.durable.client_calls import ClientCalls
 from converge._features.durable.compensations import owed, to_carry
-from converge._features.durable.facts import SEEN, facts_since
+from converge._features.durable.facts import SEEN
 from converge._features.durable.idleness import branches_of, gather_of
 from converge._features.durable.log_filter import filter_handlers
 from converge._features.durable.loop_events import follow_branches
@@ -36,7 +36,7 @@ from converge._features.streams.questions import store_reply
 from converge.app._current_replay import current_replay
 from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
 from converge.app._handle import StepFailed
-from converge.coordination._journal import MARK, WARNING
+from converge.coordination._journal import MARK, WARNING, facts_since
 from converge.core._digits import DIGITS
 from converge.core._user_code import call_user_code
 from converge.core.errors import CallFailed

@@ -58,7 +58,7 @@ def _call_unless_in_body(what: str, function: Callable[..., object], /, *args: A
 
 
 def _connect_sqlite(sqlite3: ModuleType, connect: Callable[..., Any], /, *args: Any, **kwargs: Any) -> object:
-    """Return a connection that a body can read from, whoever opens it."""
+    """Open a connection that is read-only for bodies, even if an import or the set-up has opened it."""
     if len(args) <= 1:
         kwargs["cached_statements"] = 0  # SQLite does not ask again about a statement that it has prepared
     connection = connect(*args, **kwargs)

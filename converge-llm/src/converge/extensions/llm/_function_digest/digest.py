@@ -44,7 +44,8 @@ _log = logging.getLogger(__name__)
 def function_digest(function: Callable[..., object]) -> str | None:
     """Return 16 hex digits that change with the code of `function`, and with the constants that the code reads.
 
-    Returns None if a part of its source is not available. It calls none of the program's functions.
+    Returns None if a part of its source is not available, or if it reads more than `_MAX_VALUES` values. It calls none
+    of the program's functions.
     """
     try:
         description = _Program(function).describe(function)
