@@ -2,6 +2,7 @@
 
 import sqlite3
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -124,3 +125,18 @@ def test_a_file_that_was_replaced_meanwhile_is_noticed(store, path):
     path.with_name("old.db").replace(path)
     with pytest.raises(StoreReplaced):
         store.get("key")
+
+
+def test_a_store_opens_while_another_thread_uses_a_connection_to_its_file(path):
+    has_begun, may_end = threading.Event(), threading.Event()
+    SQLiteStore(path).close()
+    with closing(apsw.Connection(str(path))) as busy, ThreadPoolExecutor() as pool:
+        busy.create_scalar_function("pause", lambda: has_begun.set() or may_end.wait(60))
+        pool.submit(lambda: busy.execute("SELECT pause()").fetchall())
+        has_begun.wait(60)
+        try:
+            with closing(SQLiteStore(path)) as store:
+                store.put("key", 1)
+                assert store.get("key") == 1
+        finally:
+            may_end.set()

@@ -129,9 +129,13 @@ def _access_modes(real: Path) -> set[int]:
 def _is_open_in_apsw(real: Path) -> bool:
     """Return whether the descriptors may be apsw's own. Another store that has the file was checked already."""
     for connection in apsw.connections():
-        with suppress(apsw.ConnectionClosedError):
+        try:
             if _is_same_file(connection.filename, real):
                 return True
+        except apsw.ConnectionClosedError:
+            continue
+        except apsw.ThreadingViolationError:  # it gives no name while another thread uses it
+            return True
     return False
 
 
