@@ -50,27 +50,27 @@ class File:
         """Decode a file. `where` is its place in the request, for a `Refusal`."""
         name = name or "file"
         if len(name) > _MAX_NAME_CHARS:
-            raise Refusal(f"{where}: the file's name has over {_MAX_NAME_CHARS} characters; shorten it")
+            raise Refusal(f"the name of a file has over {_MAX_NAME_CHARS} characters; shorten it")
         unwrapped = encoded.replace("\r", "").replace("\n", "")  # the `base64` command wraps its lines
         try:
             data = base64.b64decode(unwrapped, validate=True)
         except ValueError:
             raise Refusal(f"{where}: the file is not valid base64; use the standard alphabet, with padding") from None
-        return cls(name, _media_type(data, where), data)
+        return cls(name, _media_type(data), data)
 
     def to_base64(self) -> str:
         """Return the content in base64."""
         return base64.b64encode(self.data).decode()
 
 
-def _media_type(data: bytes, where: str) -> str:
+def _media_type(data: bytes) -> str:
     for media_type, signature in _SIGNATURES.items():
         if re.match(signature, data):
             return media_type
     with suppress(UnicodeDecodeError):
         if "\0" not in data.decode():  # UTF-16 can pass for UTF-8 with zeros
             return _TEXT
-    problem = f"{where}: this type of file is not supported; send a PNG, JPEG, GIF, WebP, PDF or UTF-8 text"
+    problem = "this type of file is not supported; send a PNG, JPEG, GIF, WebP, PDF or UTF-8 text"
     raise Refusal(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
 
 
