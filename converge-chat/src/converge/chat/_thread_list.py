@@ -23,15 +23,25 @@ class ThreadList:
 
     def __init__(self, settings: Settings, user: ChatUser) -> None:
         agent = settings.agent.name
-        self._notes = SessionNotes(settings.app.tasks, agent, f"chats-{digest(agent, user.id)}", user.id)
+        self.notes = SessionNotes(settings.app.tasks, agent, f"chats-{digest(agent, user.id)}", user.id)
+        """They also have the tombstones of `_deletion`."""
 
     def read(self) -> list[str]:
         """Return the ids, the latest first. It blocks."""
-        return cast("list[str]", self._notes.get(_NOTE) or [])
+        return cast("list[str]", self.notes.get(_NOTE) or [])
 
     def move_to_front(self, thread_id: str) -> NoteChange:
         """Return the change for a new message. It is made also for the first thread, as retention counts from it."""
-        return self._notes, _NOTE, partial(_with_first, thread_id)
+        return self.notes, _NOTE, partial(_with_first, thread_id)
+
+    def remove(self, thread_id: str) -> None:
+        """Take a thread off the list, if it is there. It blocks."""
+        self.notes.update(_NOTE, partial(_without, thread_id))
+
+
+def _without(thread_id: str, stored: Plain) -> Plain:
+    listed = cast("list[str]", stored or [])
+    return [other for other in listed if other != thread_id] if thread_id in listed else stored
 
 
 def _with_first(thread_id: str, stored: Plain) -> Plain:

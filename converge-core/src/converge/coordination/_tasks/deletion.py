@@ -238,6 +238,11 @@ class Forgetting:
             if deleted >= len(going):  # else one has changed meanwhile
                 return count, left
 
+    def has_open_cleanup(self, task_ids: Sequence[str]) -> bool:
+        """Return whether a cleanup in these pieces of work has not ended, so that `forget_work` would leave it."""
+        staying = self.read([*self._plan_deletion(task_ids).left])
+        return any(record.is_open and "cleans_up" in record.constraints for record, _ in staying)
+
     def _plan_deletion(self, named: Sequence[str]) -> _Plan:
         """Decide what goes with the `named` tasks, by walking down their trees one level at a time.
 
@@ -464,6 +469,8 @@ class Forgetting:
 
     def _feature_records_of(self, task_ids: Collection[str]) -> list[str]:
         """Return the keys of the records that features have stored for these tasks, such as approvals."""
+        if not task_ids:  # the search reads the records of all users
+            return []
         keys_by_task = self._keys_by_task(self.record_kinds())
         return [key for task_id in task_ids for key in keys_by_task.get(task_id, ())]
 

@@ -1,0 +1,116 @@
+"""Deleting a thread for its user: ending its work, and erasing its session as `converge forget --session` does.
+
+A *tombstone* is what stays of a deleted thread: a note beside the user's list of threads, without any text. It is
+written before the first record is erased. So the list still shows a thread whose deletion a crash has cut short, and a
+late copy of a deleted message is recognised. Retention deletes it after `sessions_sec`, and `forget --user` erases it.
+"""
+
+from __future__ import annotations
+
+import time
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from pydantic import BaseModel
+
+from converge.chat._question import digest
+from converge.chat._refusal import Refusal
+from converge.chat._thread_list import ThreadList
+from converge.chat._turn import stop_task
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.chat._placement import SentMessage
+    from converge.chat._settings import Settings
+    from converge.chat._transcript import Dropped, Transcript, TranscriptEntry
+    from converge.chat._user import ChatUser
+    from converge.core.plain import Plain
+
+TITLE_WHILE_DELETING: Final = "(partly deleted)"
+_MAX_MESSAGES: Final = 1_000
+_NOTICE_SEC: Final = 0.5  # for a worker to notice a stop
+_CLEANUP_SEC: Final = 5.0  # for which a request waits until a stopped answer has undone its work
+_PAUSE_SEC: Final = 0.1
+
+
+class Tombstone(BaseModel):
+    """The note. A thread that was never deleted has these defaults."""
+
+    deletions: int = 0
+    is_erasing: bool = False
+    messages: list[str] = []
+    """A digest of the id and the content of each deleted message, oldest first."""
+
+    def check(self, message: SentMessage) -> None:
+        """Raise `Refusal` if the thread cannot take this message because of a deletion."""
+        if self.is_erasing:
+            raise Refusal("this chat is being deleted; start a new chat", HTTPStatus.CONFLICT)
+        if self.messages and digest(message.id, message.question.digest()) in self.messages:
+            raise Refusal("this message belongs to a chat that was deleted; start a new chat", HTTPStatus.CONFLICT)
+
+
+class Deletion:
+    """The deletion of the thread `thread_id`, whose session is `session`. All methods block."""
+
+    def __init__(self, settings: Settings, user: ChatUser, thread_id: str, session: str) -> None:
+        self._tasks = settings.app.tasks
+        self._agent = settings.agent.name
+        self._list = ThreadList(settings, user)
+        self._thread_id = thread_id
+        self._session = session
+        self._note = f"deleted {session}"
+
+    def tombstone(self) -> Tombstone:
+        """Return what is known of the thread's deletions."""
+        return _decode(self._list.notes.get(self._note))
+
+    def run(self, transcript: Transcript) -> None:
+        """Erase the thread. Raises `Refusal` if a cleanup of its work goes on for longer than a request can wait."""
+        while True:
+            self._end_work()
+            sent: list[TranscriptEntry | Dropped] = [*transcript.read()]
+            if sent:
+                self._begin([*transcript.dropped, *sent])
+            self._tasks.forget_session(self._session, agents=[self._agent])
+            # Another tab may have sent a message just before the tombstone was there.
+            if not self._tasks._forgetting.turns(self._session) and not transcript.read():
+                break
+        self._list.remove(self._thread_id)
+        self._list.notes.update(self._note, _as_erased)
+
+    def _end_work(self) -> None:
+        """Stop the open answers, and wait for their cleanups, which need the journals to undo what was done."""
+        forgetting = self._tasks._forgetting
+        turns = forgetting.turns(self._session)
+        for turn in turns:
+            if turn.is_open and "cleans_up" not in turn.constraints:
+                stop_task(self._tasks, turn.id, "the user has deleted the chat")
+        if any(turn.is_assigned for turn in turns):
+            time.sleep(_NOTICE_SEC)  # until then only its sealed journal keeps the worker from beginning another call
+
+        give_up_at = time.monotonic() + _CLEANUP_SEC
+        while forgetting.has_open_cleanup([turn.id for turn in turns]):
+            if time.monotonic() >= give_up_at:
+                problem = "we are still undoing what this chat had begun; delete it again in a few minutes"
+                raise Refusal(problem, HTTPStatus.CONFLICT)
+            time.sleep(_PAUSE_SEC)
+
+    def _begin(self, sent: Sequence[TranscriptEntry | Dropped]) -> None:
+        """Write the tombstone for these messages."""
+        digests = [digest(message.message_id, message.digest) for message in sent]
+
+        def with_messages(stored: Plain) -> Plain:
+            earlier = _decode(stored)
+            messages = [*dict.fromkeys([*earlier.messages, *digests])][-_MAX_MESSAGES:]
+            return Tombstone(deletions=earlier.deletions + 1, is_erasing=True, messages=messages).model_dump()
+
+        self._list.notes.update(self._note, with_messages)
+
+
+def _as_erased(stored: Plain) -> Plain:
+    return stored | {"is_erasing": False} if isinstance(stored, dict) and stored["is_erasing"] else stored
+
+
+def _decode(stored: Plain) -> Tombstone:
+    return Tombstone.model_validate(stored or {})
