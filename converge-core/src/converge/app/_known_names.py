@@ -25,6 +25,8 @@ class KnownNames:
     """Collects the names of one app."""
 
     names: set[str] = field(default_factory=set)
+    page_tools: set[str] = field(default_factory=set)
+    """Those of the `names` that the page of a chat runs."""
     is_complete: bool = True
     """False if an agent may have further tools once it runs, such as those of an MCP server."""
 
@@ -69,6 +71,8 @@ class KnownNames:
         for tool in tools:
             if hasattr(tool, "name") and not isinstance(tool, ToolSource):
                 self.names.add(tool.name)
+                if getattr(tool, "converge_on_page", False) is True:
+                    self.page_tools.add(tool.name)
                 continue
             self.is_complete = False
             if isinstance(tool, Mapping):  # the table of an MCP server

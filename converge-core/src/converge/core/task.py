@@ -83,7 +83,7 @@ class Task(_WithExactResult):
     seconds from its submission, after which it fails even if it runs). `converge.app` sets `parent`, `detached` and
     `once_key` for subtasks, `TaskManager.requeue` sets `resumes`, and `TaskSubmitter` sets `digits` (see
     `split_digits`). The task that cleans up after a cancelled one has its id in `cleans_up`. A chat lists in
-    `may_approve` the tools about which it will ask its user.
+    `may_approve` the tools about which it will ask its user, and in `page_tools` those that its page can run.
 
     `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have

@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from converge._features.durable.session_access import StoredSession
+from converge._features.streams.page_events import page_event
 from converge._features.streams.pages import HANDOFF, RESULT, note_handoff
 from converge.app._current_replay import current_replay, replay_id
 from converge.app._endings import GiveUp
@@ -132,11 +133,13 @@ class SessionTurn:
         """Return the id that `begin_call` gives a call. Any thread may ask."""
         return f"call_{digest(self._writer.id, key, name):.24}"
 
-    def begin_call(self, key: str, name: str, arguments: Plain, *, handoff: str | None = None) -> str:
+    def begin_call(
+        self, key: str, name: str, arguments: Plain, *, handoff: str | None = None, page: Plain = None
+    ) -> str:
         """Show a call before it is made, and return its id. `key` is unique in the task, and the same in a replay.
 
         A call that begins again, as after an approval, is shown once. `handoff` names the agent to which the call
-        hands over the task; such a call leaves no mark.
+        hands over the task; such a call leaves no mark. `page` is for `begin_page_call`.
         """
         call_id = self.call_id(key, name)
         self._open.add(call_id)
@@ -145,13 +148,19 @@ class SessionTurn:
         if handoff is not None:
             self._emit(item, call_id, "begun", handoff=handoff)
             return call_id
-        self._emit(item, call_id, "begun")
+        self._emit(item, call_id, "begun", **({} if page is None else {"page": page}))
         if self._session is not None and CALL_MARK + call_id not in self._replay.marks:
             kept = _if_small("arguments", arguments) or {"arguments": _LEFT_OUT}
             self._set_mark(CALL_MARK + call_id, {"call": {"name": name, "status": "running", **kept}})
             if current_replay.get() is None:  # a graph calls its tools within a step, so no commit comes first
                 self.push_marks()
         return call_id
+
+    def begin_page_call(self, key: str, name: str, arguments: Plain) -> str:
+        """Like `begin_call`, and ask the page of a chat to run the call. Return the event that brings its answer."""
+        event = page_event(name, key)
+        self.begin_call(key, name, arguments, page={"task": self._task.id, "event": event})
+        return event
 
     def enter_call(self, call_id: str) -> None:
         """Have the next approvals of this branch name a call whose tool has begun, and so may have taken effect."""

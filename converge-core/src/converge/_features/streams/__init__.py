@@ -6,6 +6,7 @@
 - `merger` gives a reader the items of specialists too, and on request the extras of a page.
 - `events` stores events, and `notes` what a server remembers beside them.
 - `questions` are events with a reply, and `state` is what a workflow shows beside them.
+- `page_events` names the events by which the page of a chat answers the calls of its tools.
 - `checks` reads these records for `store check`.
 
 The task store deletes these records with their task. Hooks: records.

@@ -6,6 +6,7 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING
 
 from converge._features.streams.events import _create, _get, check_event, store_event
+from converge._features.streams.page_events import page_tool_in
 from converge._features.streams.questions import question_in
 from converge.coordination._journal import read_calls
 from converge.core._digits import split_digits
@@ -59,4 +60,4 @@ def awaited_events(tasks: TaskManager, task_id: str) -> list[str]:
     calls = read_calls(tasks.store, journal_id(record.id, record.constraints)).values()
     open_calls = (call for call in calls if "ended_at" not in call and not call.get("cancelled"))
     names = dict.fromkeys(call["name"] for call in open_calls if call.get("kind") == "event")
-    return [name for name in names if question_in(name) is None]
+    return [name for name in names if question_in(name) is None and page_tool_in(name) is None]

@@ -10,6 +10,7 @@ from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
 from converge.extensions.llm._agent.hooks import Blocked
 from converge.extensions.llm._agent.memory import MemoryWindow
+from converge.extensions.llm._agent.page_tool import page_tool
 from converge.extensions.llm._agent.prompt import task_message
 from converge.extensions.llm._agent.result import result_schema, result_validator
 from converge.extensions.llm._agent.specialists import AgentTool
@@ -99,6 +100,7 @@ __all__ = [
     "guarded",
     "latest_turns",
     "once",
+    "page_tool",
     "provider_error",
     "relay",
     "result_schema",

@@ -15,6 +15,7 @@ from converge.extensions.llm._agent.audience import explain
 from converge.extensions.llm._agent.long.reader import READER, read
 from converge.extensions.llm._agent.long.repeats import FailedCalls, ToolUse, key_of
 from converge.extensions.llm._agent.long.together import group_calls, is_lookup
+from converge.extensions.llm._agent.page_calls import PageCalls
 from converge.extensions.llm._agent.prompt import without
 from converge.extensions.llm._agent.reply_reader import ENDINGS
 from converge.extensions.llm._agent.specialists import AgentTool, Handoff
@@ -66,6 +67,7 @@ class Execution:
         self._save_spending = save_spending
         self._prompt_room = prompt_room
         self._journal = current_journal()
+        self._page_calls = PageCalls(agent, task)
 
     def plan(self, calls: Mapping[int, InvokeTool]) -> tuple[dict[str, Repeat], list[list[int]]]:
         """Return the `repeats` and `together` of a new reply, given its `calls` of tools by place."""
@@ -134,6 +136,9 @@ class Execution:
             return await self._delegation.begin(call, step.key)
         if call.tool_name == READER:
             return partial(self._read_result, call, step.key)
+        repeats = None if step.repeat is None else step.repeat.of
+        if self._page_calls.takes(call, step.key):
+            return partial(self._page_calls.call, call, step.key, repeats)
 
         events = self._journal._turn  # writes the items of the stream
         tool = self._tool_of(call)
@@ -146,7 +151,6 @@ class Execution:
         end_call = partial(events.end_call, call_id, call.tool_name)
         # A transfer is done when the specialist begins, so that the stream ends with the answer, as any other does.
         on_handoff = partial(end_call, "done")
-        repeats = None if step.repeat is None else step.repeat.of
         wait = await self._delegation.begin(
             call, step.key, repeats=repeats, is_together=is_together, on_handoff=on_handoff
         )

@@ -1,0 +1,131 @@
+"""Asking the page of a chat to run a tool, and reading its answer.
+
+A page runs whatever it is shown. So the executor first checks the call as any other, and the step records a permit.
+Only then is the call shown. `chat_api` sends the answer as an event, for which the task waits without a worker.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.app import current_journal, receive
+from converge.core.agent import Outcome
+from converge.core.plain import check
+from converge.extensions.llm._agent.page_tool import DEFAULT_TIMEOUT_SEC, PERMIT, PageTool, tools_on_page, with_page
+from converge.extensions.llm._agent.prompt import to_json, without
+
+if TYPE_CHECKING:
+    from converge.core.decisions import InvokeTool
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.extensions.llm._agent.host import Host
+
+_DEPTH_IN_JOURNAL: Final = 8  # the levels around a value in the record of a step, or of a session
+_ASK_STEP: Final = "ask the page"
+_NO_ANSWER: Final = "the user's page did not answer in time. It may or may not have acted, and nothing was confirmed"
+_UNUSABLE: Final = "the user's page has answered, but nothing was confirmed: {}"
+
+
+class PageCalls:
+    """Makes the calls of page tools for one attempt at `task`."""
+
+    def __init__(self, agent: Host, task: Task) -> None:
+        self._agent = agent
+        self._task = task
+        self._journal = current_journal()
+        self._names = tools_on_page(task)
+
+    def takes(self, call: InvokeTool, key: str) -> bool:
+        """Return whether the step `key` is a call for the page. A deploy does not change that once it has begun."""
+        if call.tool_name not in self._names:
+            return False
+        if self._journal._has_begun(_ASK_STEP, key):
+            return True
+        return self._declared(call) is not None and not self._journal._has_begun(call.tool_name, key)
+
+    async def call(self, call: InvokeTool, key: str, repeats: str | None) -> Outcome:
+        """Check a call as the step `key`, show it, and return the page's answer as its outcome."""
+        wait_sec = await self._begin(call, key)
+        with with_page():
+            outcome = await self._journal._call_tool(call, key=key, repeats=repeats)
+
+        events = self._journal._turn
+        if isinstance(outcome.value, dict) and PERMIT in outcome.value:
+            event = events.begin_page_call(key, call.tool_name, outcome.value[PERMIT])
+            outcome = await self._wait_for_answer(call, key, event, wait_sec)
+        else:
+            events.begin_call(key, call.tool_name, without(call.params, self._agent.hidden))
+        events.end_call(events.call_id(key, call.tool_name), call.tool_name, outcome.status, outcome.value)
+        return outcome
+
+    async def _begin(self, call: InvokeTool, key: str) -> float:
+        """Record that this call is for the page, and return how long it may wait."""
+        if not self._journal._has_begun(_ASK_STEP, key):
+            await self._journal._close_to_older_release()  # 0.6 would give its model the permit as the page's answer
+
+        async def wait_sec() -> Plain:
+            tool = self._declared(call)
+            return DEFAULT_TIMEOUT_SEC if tool is None else tool.wait_sec
+
+        recorded: Any = await self._journal._agent_step(_ASK_STEP, wait_sec, key=key, purpose="bookkeeping")
+        return float(recorded)
+
+    async def _wait_for_answer(self, call: InvokeTool, key: str, event: str, wait_sec: float) -> Outcome:
+        try:
+            answer = await receive(event, dict[str, str | int], timeout=wait_sec)
+        except TimeoutError:
+            return Outcome(call, "failed", error=_NO_ANSWER)
+
+        async def read() -> Plain:  # a step, since a deploy may change the type
+            return _read_answer(self._declared(call), answer)
+
+        found: Any = await self._journal._agent_step("read the page's answer", read, key=key, purpose="bookkeeping")
+        if "problem" in found:
+            return Outcome(call, "failed", error=_UNUSABLE.format(found["problem"]))
+        if not found:
+            return Outcome(call, "done", "done")
+
+        said = found["error"] if "error" in found else found["value"]
+        text = said if isinstance(said, str) else to_json(said)
+        checked = await self._agent._hooks.checked_or_none(self._task, text, f"page {key}")
+        if checked is None:
+            return Outcome(call, "failed", error=_UNUSABLE.format("its answer was blocked"))
+        if "error" in found:
+            return Outcome(call, "failed", error=f"the user's page reports an error: {checked}")
+        return Outcome(call, "done", said if checked == text else checked)
+
+    def _declared(self, call: InvokeTool) -> PageTool | None:
+        """Return the tool of `call`, or None if that is no page tool, as after a deploy."""
+        tool = self._agent.context.tools.get(call.tool_name)
+        return tool if isinstance(tool, PageTool) else None
+
+
+def _read_answer(tool: PageTool | None, answer: dict[str, str | int]) -> dict[str, Plain]:
+    """Return the `value` or the `error` in the event of `converge.chat._page_calls`, or else our own `problem` with it.
+
+    A tool that returns None gets nothing, so that no word of the client reaches the model.
+    """
+    if tool is None:
+        return {"problem": "this tool has been removed"}
+    if "too_large" in answer:
+        return {"problem": f"its answer has over {answer['too_large']} bytes"}
+    if "error" in answer:
+        return {"error": answer["error"]}
+    if tool.validate_result is None:
+        return {}
+
+    readings: list[Plain] = [answer["text"]] if "text" in answer else []
+    with suppress(ValueError, RecursionError):
+        readings.append(json.loads(str(answer.get("json", answer.get("text"))), parse_constant=_refuse_constant))
+    for reading in readings:
+        with suppress(TypeError, ValueError, RecursionError):
+            value = tool.validate_result(reading)
+            check(value, depth=_DEPTH_IN_JOURNAL)
+            return {"value": value}
+    return {"problem": "its answer does not have the type that this tool returns"}
+
+
+def _refuse_constant(name: str) -> Plain:
+    raise ValueError(f"{name} is no JSON")
