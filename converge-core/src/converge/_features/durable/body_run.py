@@ -479,6 +479,8 @@ class BodyRun:
             if has_noted_steps:
                 replay.running.report_in_background(self._writer)
             replay.close()
+            if self._writer.attempt.is_lost:
+                await self._writer.delete_late_writes()
 
 
 def _wake_ups(body: Body) -> dict[str, list[str]]:

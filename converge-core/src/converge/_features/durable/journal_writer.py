@@ -277,6 +277,13 @@ class JournalWriter:
             self.on_error = _log.debug  # nobody is left to tell
             self._is_closed = True
 
+    async def delete_late_writes(self) -> None:
+        """After `close`, delete what this attempt has stored between the erasure of its task and noticing that."""
+        try:
+            await self._call(self.tasks._forgetting.delete_own_late_writes, self._task.id, self.id)
+        except Exception as error:  # noqa: BLE001  # retention does the same, an hour later
+            _log.debug("could not look for late writes of task %s: %s", self._task.id, error)
+
     async def append_late(self, page: list[tuple[str, Entry]]) -> None:
         """After `close`, store one more page. Raises `ClaimLost` if a later attempt has begun."""
         await self._append(page)

@@ -379,12 +379,21 @@ class Forgetting:
         for key, late in self.values(store.list(_LATE)):
             if late["at"] > self._clock.time() - _LATE_SEC:
                 continue
-            members = self.members({*map(first_id, late["tasks"])})
-            gone = {task_id for task_id in late["tasks"] if not members[first_id(task_id)]}  # an id can be used again
-            keys = self._feature_records_of(gone)
-            for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM, layout.MEMO):
-                keys += self._keys_with_prefixes(family, [layout.owned(family, task_id) for task_id in gone])
-            store.delete_many([*keys, key])
+            store.delete_many([*self._late_writes_of(late["tasks"]), key])
+
+    def delete_own_late_writes(self, task_id: str, journal: str) -> None:
+        """Like `delete_late_writes`, without its delay, for a worker that has stopped writing for this task."""
+        if not self._tasks.versions([task_id]):
+            self._tasks.store.delete_many(self._late_writes_of([task_id, journal]))
+
+    def _late_writes_of(self, task_ids: Collection[str]) -> list[str]:
+        """Return the keys of what is stored for those of these tasks that are deleted."""
+        members = self.members({*map(first_id, task_ids)})
+        gone = {task_id for task_id in task_ids if not members[first_id(task_id)]}  # an id can be used again
+        keys = self._feature_records_of(gone)
+        for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM, layout.MEMO):
+            keys += self._keys_with_prefixes(family, [layout.owned(family, task_id) for task_id in gone])
+        return keys
 
     # -- sessions
 
