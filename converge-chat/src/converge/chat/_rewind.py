@@ -1,18 +1,28 @@
 """What an agent gets in place of its session's history after a rewind. No I/O.
 
 The texts are as the user has typed them, so the agent's checks see them again.
+
+A rewind is an input of its task, so each edit and each Again stores one. It therefore has only the names of the notes
+that hold the files and the older texts; core's `_kept_turns` reads them. A worker of 0.6 cannot. If one gets such a
+rewind after all, through a rollback, it still finds every call, and so repeats none.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from converge.chat._answer import calls_to_keep
 from converge.chat._question import FILES_INPUT
+from converge.chat._transcript import files_note, texts_note
 
 if TYPE_CHECKING:
     from converge.chat._answer import Answer, AnswerCall
     from converge.chat._question import Question
+    from converge.core.plain import Plain
+
+_MAX_TEXT_CHARS: Final = 8_192  # of the latest turns, whose texts a rewind has itself
+_REFERENCE_CHARS: Final = 128  # about what it takes to name a note
+_LEFT_OUT: Final = "(not kept)"
 
 
 def describe_rewind(kept: list[tuple[Question, Answer]], dropped: list[Answer]) -> dict[str, Any]:
@@ -22,6 +32,30 @@ def describe_rewind(kept: list[tuple[Question, Answer]], dropped: list[Answer]) 
         "dropped_count": len(dropped),
         "dropped_calls": [_describe_call(call) for call in calls_to_keep(dropped)],
     }
+
+
+def refer_to_notes(rewind: dict[str, Any], kept: list[tuple[Question, Answer]]) -> dict[str, Plain]:
+    """Replace the files and the older texts in `rewind` by the names of notes. Return the notes for those texts."""
+    notes: dict[str, Plain] = {}
+    total_chars = 0
+    for turn, (question, answer) in reversed([*zip(rewind["turns"], kept, strict=True)]):
+        task_id = answer.first_id
+        if turn["files"]:
+            stored = [{"name": file.name, "data": file.data} for file in question.files]
+            places = [place for place, file in enumerate(stored) if file in turn["files"]]  # not the text files
+            turn |= {"task": task_id, "files": [], "files_note": files_note(task_id), "file_places": places}
+        chars = len(turn["objective"]) + len(turn["answer"])
+        total_chars += chars
+        if total_chars > _MAX_TEXT_CHARS and chars > _REFERENCE_CHARS:
+            name = texts_note(task_id)
+            notes[name] = {"objective": turn["objective"], "answer": turn["answer"]}
+            turn |= {"task": task_id, "objective": _LEFT_OUT, "answer": _LEFT_OUT, "texts_note": name}
+    return notes
+
+
+def has_references(rewind: dict[str, Any]) -> bool:
+    """Return whether `refer_to_notes` has changed this rewind."""
+    return any("task" in turn for turn in rewind["turns"])
 
 
 def _describe_turn(question: Question, answer: Answer) -> dict[str, Any]:

@@ -211,11 +211,20 @@ class SnapshotTaker:
 
         # Some clients replace the history with each message, and must not pay for a search each time.
         may_have_snapshots = not ledger["is_cleared"] or bool(self._session.replaced)
+        lasting_ids: set[str] = set()  # of the turns that can still be a base
         if may_have_snapshots:
             forgetting = self._tasks._forgetting
             agent = [*self._task.required_capabilities]
             turns = [turn for turn in forgetting.turns(self._session.name) if [*turn.required_capabilities] == agent]
-            snapshots = forgetting.values([attachment_key(turn, SNAPSHOT) for turn in turns])
+            keys = {turn.id: attachment_key(turn, SNAPSHOT) for turn in turns}
+            snapshots = forgetting.values([*keys.values()])
             if outdated := [key for key, snapshot in snapshots if is_whole or snapshot["turns"] > ledger["turns"]]:
                 self._store.delete_many(outdated)
-        ledger.update({"base": None, "notes_base": None, "is_cleared": is_whole or not may_have_snapshots})
+            if not is_whole:
+                lasting_ids = {task_id for task_id, key in keys.items() if key not in outdated}
+        # A base that lasts is kept, or each Again would have the next turn copy the history and its files.
+        if ledger["base"] not in lasting_ids:
+            ledger["base"] = None
+        if ledger["notes_base"] not in lasting_ids:
+            ledger["notes_base"] = None
+        ledger["is_cleared"] = is_whole or not may_have_snapshots

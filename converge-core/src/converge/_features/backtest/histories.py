@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 from converge._features.backtest.past import Skipped
 from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import read_marks
+from converge.coordination._kept_turns import with_whole_turns
 from converge.coordination._replacements import Replacement
 from converge.coordination._sessions import Session, notes_of, stored_states
 from converge.coordination._snapshots import FOUND_MARK, SNAPSHOT, find_by_fingerprint
@@ -176,7 +177,11 @@ class Histories:
         if replacing is None:
             raise Skipped(_DELETED)
         constraints = since.get("replacements") or [replacing.constraints[REPLACES_HISTORY]]
-        replacement = Replacement(mark["replacement"], replacing.inputs.get(HISTORY_INPUT), constraints)
+        notes = notes_of(self.tasks, task)
+        given, lost_ids = with_whole_turns(replacing.inputs.get(HISTORY_INPUT), notes, self.tasks._tasks)
+        if lost_ids:
+            raise Skipped(_DELETED)
+        replacement = Replacement(mark["replacement"], given, constraints)
         replaced = [turn for turn in turns if "replacement" not in turn]
         unfinished = [turn for turn in turns if "replacement" in turn]
         return Session(mark["session"], state, unfinished, mark["after"], False, replacement, replaced)
