@@ -1,14 +1,18 @@
 """The built-in page in Chromium. tests/examples/test_support_page.py covers reloads, files and lost connections."""
 
+import asyncio
 import json
 from uuid import uuid4
 
 import pytest
+from starlette.exceptions import HTTPException
 
+from converge.app import tool
 from converge.chat import ChatUser
-from converge.extensions.llm import LLMAgent, ScriptedProvider
-from tests.chat.pages import PDF, approve_as_staff, file_part
-from tests.chat.shop import PausingModel, Shop
+from converge.coordination.approvals import Approvals
+from converge.extensions.llm import LLMAgent, ScriptedProvider, page_tool
+from tests.chat.pages import PDF, approve_as_staff, assemble, events_in, file_part, question, waiting_request
+from tests.chat.shop import PausingModel, Shop, obey
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.examples.test_support_page import LAST, reload, say, visit
 
@@ -61,6 +65,32 @@ def shop(tmp_path_factory):
     shop = Shop(tmp_path_factory.mktemp("shop"))
     shop.echo = shop.app.add("echo", LLMAgent, PausingModel(last_question, shop.folder / "go-on"), hidden=["customer"])
     shop.writer = shop.app.add("writer", LLMAgent, ScriptedProvider(lambda messages: "All **well**."))
+
+    async def transfer(order):
+        shop.record(f"pay {order}")
+        await asyncio.Event().wait()
+
+    @tool
+    async def pay(order: str) -> None:
+        """Pay, and wait for a bank that never confirms."""
+        await transfer(order)
+
+    @tool(approval=True)
+    async def cancel(order: str) -> None:
+        """Do the same, if the customer agrees."""
+        await transfer(order)
+
+    @tool(approval=True, read_only=True)
+    async def look_up(order: str) -> str:
+        """Read an order. With `long_tasks`, several such calls ask at the same time."""
+        return shop.record(f"look up {order}")
+
+    @page_tool
+    def pick(order: str) -> str:
+        """Let the customer choose in another client."""
+
+    options = {"tools": [pay, cancel, look_up, pick], "hidden": ["customer"], "concurrency": 20, "long_tasks": True}
+    shop.bank = shop.app.add("bank", LLMAgent, ScriptedProvider(obey), **options)
     return shop
 
 
@@ -130,6 +160,36 @@ def edit(browser, number, text):
     browser.press("\r")
 
 
+def settle(browser):
+    wait_until(lambda: browser.count("[aria-busy=false]"), browser.text)
+
+
+def see_all(browser, selector, expected, field="innerText"):
+    wait_until(lambda: of_all(browser, selector, field) == expected, browser.text)
+
+
+def open_answer(client):
+    return assemble(events_in(client.resume()))
+
+
+def attach(browser, path):
+    field = browser.call("Runtime.evaluate", expression="document.querySelector('#files')")["result"]
+    browser.call("DOM.setFileInputFiles", files=[str(path)], objectId=field["objectId"])
+
+
+class Gate:
+    """A login that raises `error` while there is one, as a proxy in front of the chat would respond."""
+
+    def __init__(self):
+        self.user = ChatUser(uuid4().hex, inputs={"customer": "Ann"})
+        self.error = None
+
+    def __call__(self, request):
+        if self.error:
+            raise self.error
+        return self.user
+
+
 def test_a_model_writes_markdown_and_a_user_plain_text(browser, open_page, shop):
     open_page(shop.echo)
     ask(browser, MARKDOWN)
@@ -144,12 +204,38 @@ def test_a_model_writes_markdown_and_a_user_plain_text(browser, open_page, shop)
     assert of_all(browser, ".align-right") == ["Price", "19"]
 
 
-def test_a_model_makes_no_html_no_image_and_only_web_links(browser, open_page, shop):
+def test_a_model_makes_no_html_no_image_and_no_link_to_a_script(browser, open_page, shop):
     open_page(shop.echo)
-    links = "[a](javascript:void(0)) [b](JAVA&#83;CRIPT:0) [c](/chat) [d](//shop.example) <mailto:e@shop.example>"
+    links = "[a](javascript:void(0)) [b](JAVA&#83;CRIPT:0) [c](data:text/html,0) [d](vbscript:0) [e]()"
     ask(browser, f"<script>0</script><img src=x.png> ![a cat](x.png) ![](x.png) {links}")
-    assert browser.text(".markdown") == "<script>0</script><img src=x.png> a cat a b c d mailto:e@shop.example"
+    assert browser.text(".markdown") == "<script>0</script><img src=x.png> a cat a b c d e"
     assert not browser.count(".markdown :not(p, span)")
+
+
+def test_links_lead_to_mail_a_telephone_and_any_site_in_a_new_tab(browser, open_page, shop):
+    client = open_page(shop.echo)
+    site = client.url.rpartition("/")[0]
+    links = {
+        "[a](mailto:help@shop.example?subject=A7)": "mailto:help@shop.example?subject=A7",
+        "<help@shop.example>": "mailto:help@shop.example",
+        "[a](TEL:+4930123)": "tel:+4930123",
+        "[a](/orders/A7#items)": f"{site}/orders/A7#items",
+        "[a](faq.html)": f"{client.url}/faq.html",
+        "[a](../faq)": f"{site}/faq",
+        "[a](//shop.example/faq)": "http://shop.example/faq",
+        "[](/unnamed)": f"{site}/unnamed",
+    }
+    ask(browser, " ".join(links))
+    assert of_all(browser, ".markdown a[target=_blank][rel~=noreferrer]", "href") == [*links.values()]
+    assert browser.text(".markdown") == "a help@shop.example a a a a a /unnamed"
+
+
+def test_any_other_harmless_address_is_shown_as_text_and_opens_no_thread(browser, open_page, shop):
+    open_page(shop.echo)
+    addresses = ["sms:+4930123", "ftp://shop.example/ä", "#x", "./#x", "index.html#x", f"/{'long' * 1001}"]
+    ask(browser, " ".join(f"[a]({address})" for address in addresses) + " <geo:1,2>")
+    assert browser.text(".markdown") == " ".join(f"a ({address})" for address in addresses) + " geo:1,2"
+    assert not browser.count(".markdown a")
 
 
 def test_markdown_is_drawn_while_it_streams_and_keeps_the_selection(browser, open_page, shop):
@@ -326,6 +412,219 @@ def test_a_refused_edit_shows_what_the_server_has_and_gives_the_text_back(browse
     assert of_all(browser, ".user .text") == ["Other"]
 
 
+@pytest.mark.parametrize("button", ["Edit", "Again"])
+def test_a_stale_tab_keeps_and_shows_the_earlier_messages_of_another_device(browser, open_page, button):
+    phone = open_page(rewind=True)
+    phone.say("From the phone")
+    ask(browser, "Second")
+    if button == "Edit":
+        edit(browser, 1, "Changed")
+    else:
+        browser.click(".again:enabled")
+    see_all(browser, ".text", ["From the phone", "Reply 1.", "Changed" if button == "Edit" else "Second", "Reply 2."])
+    assert len(phone.history()) == 4
+
+
+@pytest.mark.parametrize("change", ["a later message", "an edit"])
+def test_again_in_a_stale_tab_replaces_nothing_that_the_tab_has_not_shown(browser, open_page, change):
+    phone = open_page(rewind=True)
+    ask(browser, "First")
+    message = question("From the phone")
+    if change == "an edit":
+        message["id"] = phone.history()[0]["id"]
+    phone.post(message).raise_for_status()
+    before = phone.history()
+    browser.type("#text", "A draft")
+    browser.click(".again:enabled")
+    browser.see("From the phone", "#messages")
+    browser.see("nothing was replaced", "#problem")
+    assert phone.history() == before
+    assert of_all(browser, "#text", "value") == ["A draft"]
+
+
+def test_a_refused_edit_gives_its_text_back_while_the_thread_waits_for_the_staff(browser, open_page, shop):
+    phone = open_page(rewind=True, if_busy="stop")
+    ask(browser, "First")
+    with phone.posting(question("CALL refund:A7")):
+        waiting_request(shop.app, "refund")
+    edit(browser, 1, "Changed")
+    browser.see("Waiting for our staff", "#messages")
+    see_all(browser, "#text", ["Changed"], "value")
+    assert "waits for our staff" in browser.text("#problem")
+    assert of_all(browser, ".user .text") == ["First", "CALL refund:A7"]
+    assert not browser.count(".editor")
+
+
+@pytest.mark.parametrize(("number", "field"), [(1, ".editor textarea"), (2, "#text")])
+def test_again_loses_nothing_that_was_typed_into_an_open_editor(browser, open_page, shop, number, field):
+    open_page(rewind=True)
+    ask(browser, "First")
+    ask(browser, "Second")
+    browser.click(f"article:nth-child({2 * number - 1}) .edit")
+    browser.type(".editor textarea", "A draft")
+    browser.click(f"{LAST} .again")
+    wait_until(lambda: len(shop.model.asked) == 3)
+    settle(browser)
+    assert of_all(browser, field, "value") == ["A draft"]
+
+
+def test_a_call_that_had_begun_at_a_stop_may_have_been_done_also_after_an_edit(browser, open_page, shop):
+    open_page(shop.bank, rewind=True)
+    ask(browser, "CALL cancel:A7")
+    browser.click("#stop")
+    browser.see("Stopped", LAST)
+    say(browser, "CALL pay:B8")
+    wait_until(shop.effects)
+    browser.click("#stop:enabled")
+    browser.see("Stopped", LAST)
+    for look in ("live", "reloaded", "edited", "reloaded"):
+        if look == "reloaded":
+            reload(browser)
+        elif look == "edited":
+            edit(browser, 1, "Hello")
+            browser.see("still stands", LAST)
+        see_all(browser, ".call .state", ["Not completed", "May have been done"])
+        assert len(set(of_all(browser, ".call", "computedStyleMap().get('border-top-color').toString()"))) == 2
+
+
+@pytest.mark.parametrize(("is_approved", "state"), [(False, "Not completed"), (True, "May have been done")])
+def test_a_new_message_shows_how_the_server_has_ended_the_open_answer(browser, open_page, shop, is_approved, state):
+    open_page(shop.bank, if_busy="stop")
+    ask(browser, "CALL cancel:A7")
+    if is_approved:
+        approve_as_staff(shop.app, "cancel")
+        wait_until(shop.effects)
+    ask(browser, "Hello")
+    assert of_all(browser, ".state, .ending") == [state, "Stopped"]
+
+
+def test_a_new_message_does_not_call_an_answer_stopped_that_another_tab_has_completed(browser, open_page):
+    other_tab = open_page()
+    ask(browser, "CALL cancel:A7")
+    other_tab.decide(open_answer(other_tab))
+    ask(browser, "Hello")
+    assert of_all(browser, ".state, .ending") == ["Done"]
+
+
+@pytest.mark.parametrize(
+    ("event", "button", "shown"),
+    [
+        ("approved", ".deny", ["Done"]),
+        ("denied", ".approve", ["Denied"]),
+        ("approved by the staff", ".deny", ["Done"]),
+        ("denied by the staff", ".approve", ["Denied"]),
+        ("stopped", ".approve", ["Not completed", "Stopped"]),
+        ("stopped", ".deny", ["Not completed", "Stopped"]),
+        ("replaced", ".approve", ["Not completed"]),
+    ],
+)
+def test_a_decision_that_comes_too_late_shows_what_has_happened(browser, open_page, shop, event, button, shown):
+    other_tab = open_page(rewind=True)
+    ask(browser, "CALL cancel:A7")
+    match event:
+        case "approved" | "denied":
+            other_tab.decide(open_answer(other_tab), approved=event == "approved")
+        case "approved by the staff":
+            approve_as_staff(shop.app, "cancel")
+        case "denied by the staff":
+            Approvals(shop.app.tasks.store).deny(waiting_request(shop.app, "cancel"), by="Sam")
+        case "stopped":
+            other_tab.stop()
+        case "replaced":
+            other_tab.post(question("Hello"), after=None).raise_for_status()
+    browser.click(button)
+    see_all(browser, ".state, .ending", shown)
+    assert "too late" in browser.text("#problem")
+    assert len(shop.effects()) == shown.count("Done")
+
+
+def test_of_several_decisions_none_is_shown_that_the_server_has_not_taken(browser, open_page, shop):
+    other_tab = open_page(shop.bank, may_approve=["look_up"])
+    ask(browser, "CALL look_up:A7 CALL look_up:B8")
+    wait_until(lambda: len(Approvals(shop.app.tasks.store).waiting()) == 2)
+    reload(browser)
+    wait_until(lambda: browser.count(".deny") == 2)
+    answer = open_answer(other_tab)
+    first_request = next(part for part in answer["parts"] if "approval" in part)
+    Approvals(shop.app.tasks.store).approve(first_request["approval"]["id"], by="Sam")
+    wait_until(shop.effects)
+    browser.click(".deny")
+    assert of_all(browser, ".state") == ["Your no is not sent yet", "Needs your approval"]
+    browser.click(".deny")
+    see_all(browser, "[aria-busy=false] .state", ["Done", "Needs your approval"])
+    assert "too late" in browser.text("#problem")
+    browser.click(".deny")
+    see_all(browser, ".state", ["Done", "Denied"])
+    assert shop.effects() == ["look up A7"]
+
+
+def test_a_refused_decision_can_be_made_again(browser, open_page, shop):
+    gate = Gate()
+    open_page(user=gate)
+    ask(browser, "CALL cancel:A7")
+    gate.error = HTTPException(503)
+    browser.click(".deny")
+    browser.see("Trying again", "#problem")
+    assert of_all(browser, ".state") == ["Your no is not sent yet"]
+    gate.error = HTTPException(401, "Please log in.")
+    browser.see("Please log in.", "#problem")
+    see_all(browser, "[aria-busy=false] .state", ["Needs your approval"])
+    gate.error = None
+    browser.click(".approve")
+    see_all(browser, ".state", ["Done"])
+    assert not browser.text("#problem")
+
+
+@pytest.mark.parametrize(
+    ("status", "media_type", "body", "shown"),
+    [
+        (401, "text/plain", "Your session has ended.", "Your session has ended."),
+        (200, "text/html", "<form>Log in</form>", "You are not logged in."),
+        (401, "application/json", '{"detail": "No token"}', "You are not logged in."),
+        (413, "text/html", "<h1>413 Request Entity Too Large</h1>", "This message is too large."),
+        (400, "text/plain", "$.message.id: Field required", "Sorry, something went wrong."),
+        (409, "text/plain", "conflict in 1b4e28ba-2fa1-11d2-883f-0016d3cca427", "This chat has changed"),
+        (500, "text/plain", "Traceback (most recent call last)", "Sorry, something went wrong."),
+        (429, "text/plain", "", "There were too many requests."),
+    ],
+)
+def test_a_refusal_is_in_plain_words_and_the_text_comes_back(browser, open_page, status, media_type, body, shown):
+    gate = Gate()
+    open_page(user=gate, rewind=True)
+    ask(browser, "First")
+    gate.error = HTTPException(status, body, {"content-type": media_type})
+    say(browser, "Second")
+    see_all(browser, "#text", ["Second"], "value")
+    edit(browser, 1, "Changed")
+    see_all(browser, "#text", ["Changed\n\nSecond"], "value")
+    assert browser.text("#problem").startswith(shown)
+    assert of_all(browser, ".text") == ["First", "Reply 1."]
+
+
+def test_a_file_that_has_gone_since_it_was_chosen_costs_no_text(browser, open_page, tmp_path):
+    open_page()
+    (tmp_path / "lease.pdf").write_bytes(PDF)
+    attach(browser, tmp_path / "lease.pdf")
+    (tmp_path / "lease.pdf").unlink()
+    say(browser, "Look.")
+    browser.see("attach it again", "#problem")
+    assert of_all(browser, "#text", "value") == ["Look."]
+
+
+@pytest.mark.parametrize("way_out", ["Stop", "a new message"])
+def test_a_call_that_waits_for_another_client_is_drawn_once_and_can_be_ended(browser, open_page, shop, way_out):
+    other_client = open_page(shop.bank, page_tools=["pick"])
+    other_client.post(question("CALL pick:A7"), tools=["pick"]).raise_for_status()
+    reload(browser)
+    see_all(browser, "[aria-busy=false] .call :is(.name, .state)", ["Pick", "Waiting"])
+    if way_out == "Stop":
+        browser.click("#stop:enabled")
+    else:
+        ask(browser, "Hello")
+    see_all(browser, ".ending", ["Stopped"])
+    assert browser.count(".call") == browser.count(".call.output-error") == 1
+
+
 def test_earlier_chats_are_listed_and_opened_also_on_a_phone(browser, open_page):
     open_page()
     ask(browser, "<b>First</b>")
@@ -340,6 +639,61 @@ def test_earlier_chats_are_listed_and_opened_also_on_a_phone(browser, open_page)
     assert shown_buttons(browser, "nav a") == 2
     browser.click("nav li:last-child a")
     browser.see("<b>First</b>", ".user")
+
+
+def test_without_may_delete_no_chat_has_a_delete_button(browser, open_page):
+    open_page()
+    ask(browser, "First")
+    browser.see("First", "nav")
+    assert not browser.count("nav button")
+
+
+def test_a_chat_is_deleted_by_keyboard_after_a_confirmation(browser, open_page):
+    client = open_page(may_delete=True)
+    for thread in ("older", "old"):
+        client.post(question("Same title"), id=thread).raise_for_status()
+    ask(browser, "Open")
+    see_all(browser, "nav a", ["Open", "Same title", "Same title"])
+    focus(browser, "nav li:nth-child(2) .delete")
+    for keys in ("\r\r", "\r\x1b"):
+        browser.press(keys)
+        assert has_focus(browser, "nav li:nth-child(2) .delete")
+        assert not browser.count(".confirmation")
+    for left in (["older"], []):
+        focus(browser, "nav li:nth-child(2) .delete")
+        browser.press("\r")
+        focus(browser, ".confirm")
+        browser.press("\r")
+        wait_until(lambda: not browser.count(".confirmation"))
+        assert [thread["id"] for thread in client.request("GET", "/chat").json()] == [client.thread, *left]
+        assert has_focus(browser, "nav a")
+    assert of_all(browser, "nav a, .user .text") == ["Open", "Open"]
+
+
+def test_deleting_the_open_chat_in_mid_answer_leads_to_a_new_one(browser, open_page):
+    client = open_page(may_delete=True)
+    say(browser, "PAUSE")
+    browser.click("nav .delete")
+    browser.click(".confirm")
+    browser.see("How can we help?")
+    wait_until(lambda: client.thread not in browser.evaluate("location.hash"))
+    settle(browser)
+    assert client.history() == []
+    assert not browser.count("nav li, article")
+
+
+def test_on_a_phone_a_refused_deletion_says_why_in_the_list(browser, open_page):
+    browser.emulate(360, 640, "light")
+    browser.call("Emulation.setTouchEmulationEnabled", enabled=True)
+    client = open_page(may_delete=True)
+    browser.type("#text", "CALL refund:A7")
+    browser.click("#send")
+    browser.see("Waiting for our staff")
+    for button in ("#show-chats", "nav .delete", ".confirm"):
+        browser.click(button)
+    browser.see("staff", "nav:popover-open [role=alert]")
+    assert of_all(browser, "nav", "scrollWidth") == of_all(browser, "nav", "clientWidth")
+    assert len(client.history()) == 1
 
 
 def test_a_custom_page_of_release_0_5_still_works(browser, open_page, shop, tmp_path):

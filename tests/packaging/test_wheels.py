@@ -90,7 +90,8 @@ def test_a_wheel_carries_the_modules_of_its_tree_and_nothing_else(one: Built) ->
     if one.name == "converge-cli":
         assets = {f"converge/cli/_templates/{name}.toml" for name in ("package", *GROUPS)}
     if one.name == "converge-chat":
-        scripts = ["calls", "composer", "copy", "dom", "editor", "field", "markdown", "message", "threads"]
+        scripts = ["calls", "composer", "copy", "dom", "editor", "field", "links", "markdown", "message"]
+        scripts += ["request", "threads"]
         names = ("chat.js", "index.html", "page.js", "style.css", "vendor/LICENSES.txt", "vendor/markdown-it-15.2.2.js")
         names += ("builtin/messages.css", *(f"builtin/{name}.js" for name in scripts))
         assets = {f"converge/chat/_static/{name}" for name in names}

@@ -9,6 +9,7 @@ const STATES = {
   "output-denied": "Denied",
   "output-error": "Not completed",
 };
+const UNCERTAIN = "May have been done";  // begins the `errorText` of a call that had begun when its answer ended
 const HIDDEN_RESULT = "done";  // what the server sends for a tool that `tool_results` leaves out
 const MAX_DEPTH = 4;  // deeper values are shown as JSON, because each level takes some of the width
 
@@ -19,6 +20,7 @@ export function drawCall(part, isOpen, chat) {
   const title = element("strong", "name", inWords(name));
   const node = element("div", `call ${state}`, title, element("small", "state", stateLabel(state, part, chat)));
   node.dataset.tool = name;
+  if (state === "output-error" && mayHaveRun(part)) markUncertain(node);
   if (!isEmpty(part.input)) node.append(element("div", "detail arguments", drawValue(part.input)));
   const hasResult = state === "output-available" && part.output !== HIDDEN_RESULT && !isEmpty(part.output);
   if (hasResult) node.append(element("div", "detail result", drawValue(part.output)));
@@ -26,8 +28,25 @@ export function drawCall(part, isOpen, chat) {
   return node;
 }
 
+/** Return whether a call without a result may have had its effect. */
+function mayHaveRun(part) {
+  if (part.state === "output-error") return part.errorText?.startsWith(UNCERTAIN);
+  // The answer has ended, and the server has said nothing about this call.
+  return part.state === "input-available" || part.approval?.approved;
+}
+
+function markUncertain(node) {
+  node.classList.add("uncertain");
+  node.querySelector(".state").textContent = UNCERTAIN;
+  node.append(element("small", "detail", "This had already begun. Please check before you ask for it again."));
+}
+
 function stateLabel(state, part, chat) {
-  if (state === "approval-responded") return part.approval.approved ? "Approved" : "Denied";
+  if (state === "approval-responded") {
+    if (part.isUnsent) return `Your ${part.approval.approved ? "yes" : "no"} is not sent yet`;
+    return part.approval.approved ? "Approved" : "Denied";
+  }
+  if (state === "input-available" && part.providerExecuted === false) return "Waiting";  // for a page that runs tools
   if (state === "input-available" && chat.waitsFor) {
     // The server does not say which of several calls waits.
     const unfinished = chat.messages.at(-1).parts.filter(other => other.state === state);

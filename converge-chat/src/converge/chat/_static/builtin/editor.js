@@ -9,7 +9,7 @@ export function openEditor(article, message, onSend) {
   const files = message.parts.filter(part => part.type === "file");
   const covered = [...article.querySelectorAll(":scope > :is(.text, .actions)")];
   const field = element("textarea", "");
-  Object.assign(field, {value: textOf(message), rows: 1, dir: "auto", ariaLabel: "Edit your message"});
+  Object.assign(field, {defaultValue: textOf(message), rows: 1, dir: "auto", ariaLabel: "Edit your message"});
   const note = element("small", "", "This replaces all that follows, but undoes nothing that was done.");
   const buttons = [button("cancel", "Cancel", close), button("save primary", "Send", send)];
   const editor = element("div", "editor", field, element("div", "", note, ...buttons));
@@ -24,8 +24,8 @@ export function openEditor(article, message, onSend) {
     const text = field.value.trim();
     const isEmpty = !text && !files.length;
     if (isEmpty || editor.querySelector(".save").disabled) return;
-    if (text === textOf(message).trim()) close();
-    else onSend(text ? [...files, {type: "text", text}] : files, text);
+    close();  // if the edit is refused, this article is shown again
+    if (text !== textOf(message).trim()) onSend(text ? [...files, {type: "text", text}] : files, text);
   }
 
   setUpField(field, send);
@@ -36,5 +36,6 @@ export function openEditor(article, message, onSend) {
   article.append(editor);
   fitHeight(field);
   field.focus();
+  field.selectionStart = field.value.length;
   editor.scrollIntoView({block: "nearest"});
 }

@@ -3,19 +3,19 @@
 import MarkdownIt from "../vendor/markdown-it-15.2.2.js";
 import {copyButton} from "./copy.js";
 import {element} from "./dom.js";
+import {drawLink, isHarmless} from "./links.js";
 
 // A text beyond one of these limits is shown as it was written, because it could freeze or crash the tab.
 const MAX_CHARS = 100_000;
 const MAX_TOKENS = 30_000;
 const MAX_PARAGRAPH_TOKENS = 2000;  // the time to lay out a paragraph grows with the square of its nodes
 const MAX_DEPTH = 40;
-const MAX_URL_CHARS = 4000;  // a longer link is only text: references could repeat its address thousands of times
 
 const PLAIN_TAGS = new Set(["blockquote", "em", "li", "p", "s", "strong", "table", "tbody", "thead", "tr", "ul"]);
 
 const tokenizer = new MarkdownIt({html: false, linkify: true});
 tokenizer.linkify.set({fuzzyLink: false, fuzzyEmail: false});  // "setup.py" is not an address
-tokenizer.validateLink = () => true;  // `link` decides, and keeps the label of a link that it refuses
+tokenizer.validateLink = () => true;  // `drawLink` decides, and a link that it refuses keeps its label
 // Short rows of a table are filled up, so a small text can make millions of tokens. Counting afterwards is too late.
 tokenizer.block.State = class extends tokenizer.block.State {
   push(...description) {
@@ -46,6 +46,7 @@ function build(tokens) {
   const root = element("div", "text markdown");
   root.dir = "auto";
   const open = [root];
+  const links = new Map();  // the token of each node that stands for a link
   for (const token of tokens) {
     const parent = open.at(-1);
     if (token.nesting < 0) {
@@ -54,18 +55,33 @@ function build(tokens) {
       const node = container(token);
       parent.append(token.tag === "table" ? element("div", "table", node) : node);  // a wide table scrolls
       open.push(node);
+      if (token.type === "link_open") links.set(node, token);
       if (open.length > MAX_DEPTH) throw new RangeError("nested too deeply");
     } else {
       parent.append(leaf(token));
     }
   }
+  addAddresses(links);
   return root;
+}
+
+/** Write out each harmless address that the user could not get otherwise: it is no link, or its link has no label. */
+function addAddresses(links) {
+  for (const [node, token] of links) {
+    const href = token.attrGet("href");
+    const label = node.textContent;
+    const isClickable = node.matches("a") && label;
+    const isOwnLabel = token.info === "auto";
+    if (!href || isClickable || isOwnLabel || !isHarmless(href)) continue;
+    const address = tokenizer.normalizeLinkText(href);
+    if (address !== label) node.append(label ? ` (${address})` : address);
+  }
 }
 
 function container(token) {
   switch (token.type) {
     case "link_open":
-      return link(token.attrGet("href"));
+      return drawLink(token.attrGet("href"));
     case "heading_open":  // the page has the higher levels
       return element(["h1", "h2"].includes(token.tag) ? "h3" : "h4", "");
     case "ordered_list_open":
@@ -76,12 +92,6 @@ function container(token) {
     default:
       return element(PLAIN_TAGS.has(token.tag) ? token.tag : "span", "");
   }
-}
-
-function link(href) {
-  const isAllowed = href.length <= MAX_URL_CHARS && /^https?:\/\//i.test(href);
-  if (!isAllowed) return element("span", "");
-  return Object.assign(element("a", ""), {href, title: href, target: "_blank", rel: "noopener noreferrer"});
 }
 
 function leaf(token) {

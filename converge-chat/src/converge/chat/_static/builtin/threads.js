@@ -1,11 +1,15 @@
-// The list of the user's earlier chats.
+// The list of the user's earlier chats, in which the user may delete one.
 
-import {element, updateChildren} from "./dom.js";
+import {newId} from "../chat.js";
+import {button, element, updateChildren} from "./dom.js";
+import {explain, request} from "./request.js";
 
 export class ThreadList {
   #node;
   #chat;
-  #latestId;  // of the thread at the top
+  #threads = [];
+  #mayDelete = false;
+  #deletion = null;  // the `id` of the thread whose Delete was pressed, whether it `isSent`, and its `problem`
   #answerId = null;  // of the chat's last answer when the list was last considered
 
   constructor(node, chat) {
@@ -23,25 +27,94 @@ export class ThreadList {
     if (awaitsServer || last?.id === this.#answerId) return;
     this.#answerId = last?.id;
     const mayHaveNewTitle = messages.length <= 2;
-    if (mayHaveNewTitle || this.#latestId !== id) this.#fetch();
+    if (mayHaveNewTitle || this.#threads[0]?.id !== id) this.#fetch();
   }
 
   async #fetch() {
+    let response;
     let threads;
     try {
-      threads = await (await fetch("chat")).json();
+      response = await fetch("chat");
+      threads = await response.json();
     } catch {
       return;  // the chat reports a server in trouble, and its next answer fetches the list again
     }
     if (!Array.isArray(threads)) return;
-    this.#latestId = threads[0]?.id;
-    updateChildren(this.#node, threads.map(thread => this.#draw(thread)));
+    this.#threads = threads;
+    this.#mayDelete = response.headers.get("converge-may-delete") === "true";
+    this.#draw();
   }
 
-  #draw({id, title}) {
+  #draw() {
+    updateChildren(this.#node, this.#threads.map(thread => this.#drawThread(thread)));
+  }
+
+  #drawThread({id, title}) {
     const link = element("a", "", title || "Untitled chat");
     Object.assign(link, {href: `#${encodeURIComponent(id)}`, title, dir: "auto"});
     if (id === this.#chat.id) link.ariaCurrent = "page";
-    return element("li", "", link);
+    if (!this.#mayDelete) return element("li", "", link);
+    const opener = button("delete", "Delete", () => this.#askToConfirm(id));
+    opener.title = `Delete “${link.textContent}”`;
+    opener.ariaLabel = opener.title;
+    const item = element("li", "deletable", link, opener);
+    item.dataset.thread = id;  // so that a button is never reused for another thread
+    if (this.#deletion?.id === id) item.append(this.#drawConfirmation(this.#deletion));
+    return item;
+  }
+
+  #drawConfirmation({id, problem}) {
+    const question = element("p", "", "Delete this chat for good? This undoes nothing that was done in it.");
+    // The refusal stands here, because on a phone the list covers the rest of the page.
+    const refusal = Object.assign(element("p", "refusal", problem), {role: "alert"});
+    const cancel = button("cancel", "Cancel", () => this.#cancel(id));
+    const confirm = button("confirm", "Delete", () => this.#delete(this.#deletion));
+    const node = element("div", "confirmation", question, refusal, cancel, confirm);
+    node.role = "group";
+    node.ariaLabel = question.textContent;
+    node.onkeydown = event => {
+      if (event.key !== "Escape") return;
+      event.preventDefault();  // or the list would close too
+      this.#cancel(id);
+    };
+    return node;
+  }
+
+  #askToConfirm(id) {
+    this.#deletion = {id, isSent: false, problem: ""};
+    this.#draw();
+    this.#itemOf(id).querySelector(".cancel").focus();  // so that a stray Enter deletes nothing
+  }
+
+  #cancel(id) {
+    this.#deletion = null;
+    this.#draw();
+    this.#itemOf(id).querySelector(".delete").focus();
+  }
+
+  async #delete(deletion) {
+    if (deletion.isSent) return;
+    deletion.isSent = true;
+    try {
+      await request(`chat/${encodeURIComponent(deletion.id)}`, {method: "DELETE"});
+    } catch (error) {
+      this.#deletion = {id: deletion.id, isSent: false, problem: `Not deleted: ${explain(error)}`};
+      this.#draw();
+      return;
+    }
+    if (deletion.id === this.#chat.id) location.replace(`#${newId()}`);  // Back must not lead to the deleted chat
+    else this.#remove(deletion.id);
+  }
+
+  #remove(id) {
+    const index = this.#threads.findIndex(thread => thread.id === id);
+    this.#threads = this.#threads.filter(thread => thread.id !== id);
+    this.#draw();
+    const neighbour = this.#node.children[index] ?? this.#node.lastChild;
+    neighbour?.querySelector("a").focus();
+  }
+
+  #itemOf(id) {
+    return [...this.#node.children].find(item => item.dataset.thread === id);
   }
 }
