@@ -34,6 +34,7 @@ def main() -> None:
         may_approve=["cancel_order"],  # `refund` is not listed, so it waits for the staff
         if_busy="stop",  # a new message stops an open answer
         rewind=True,  # the page offers Edit and Again
+        may_delete=True,  # and Delete, in the list of chats
         tool_results=True,
         page=HERE / "page",
         port=arguments.port,

@@ -119,6 +119,13 @@ def test_the_project_lets_a_customer_edit_a_message(local):
     assert shown(asked) == ["Good morning"]
 
 
+def test_the_project_lets_a_customer_delete_a_chat(local):
+    page = Page(local.client, local.url)
+    page.say("Hello")
+    assert page.request("DELETE", f"/chat/{page.thread}").status_code == 204
+    assert page.history() == []
+
+
 def test_one_setting_chooses_a_real_model(project, vendor):
     vendor.will(Answer("Good morning."))
     with chatting(project, "python web.py", DESK_MODEL="openai:m", **settings_of(vendor)) as page:
@@ -181,6 +188,7 @@ def test_a_deployment_starts_only_with_a_real_login(project):
         assert page.post(question("refund 30")).status_code == 401
         page.headers = {"Cookie": "session=secret"}
         assert "paid 30 euros to bob" in shown(page.say("refund 30"))[-1]
+        assert page.request("DELETE", f"/chat/{page.thread}").status_code == 204
 
 
 def test_a_chosen_port_that_is_in_use_is_refused(shop):

@@ -111,11 +111,14 @@ login = customer("ann")
 
 def create_web():
     # With `if_busy`, a new message stops an open answer. With `rewind`, customers can edit a message, or ask again.
-    return chat_api(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, page=True)
+    # With `may_delete`, they can delete their chats. Leave it out if you have to keep those.
+    return chat_api(
+        app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, may_delete=True, page=True
+    )
 
 
 if __name__ == "__main__":
-    try_chat(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True)
+    try_chat(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, may_delete=True)
 '''
 
 _TEST = '''\
