@@ -82,6 +82,7 @@ def assemble(chunks, message=None):
             case {"type": "text-end"}:
                 texts.pop(chunk["id"])["state"] = "done"
             case {"type": "tool-input-available", "toolName": name, **fields}:
+                assert fields["toolCallId"] not in calls, "a call comes twice"
                 parts.append({"type": f"tool-{name}", "state": "input-available", **fields})
             case {"type": "tool-approval-request"}:
                 calls[chunk["toolCallId"]].update(state="approval-requested", approval={"id": chunk["approvalId"]})

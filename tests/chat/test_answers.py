@@ -33,7 +33,7 @@ def ag_ui(turn):
 
 def written(make_writer, items, result="Hi."):
     answer = Answer(id="task")
-    writer = make_writer(SimpleNamespace(answer=answer, asked={}))
+    writer = make_writer(SimpleNamespace(answer=answer, asked={}, for_page=[]))
     wire = writer.start()
     for item in items:
         answer.add({"type": "text", "text": item} if isinstance(item, str) else item)

@@ -480,3 +480,30 @@ def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(pa
     shop.app.tasks._forgetting.forget_ended(0, None, None, -math.inf, kept_sec)  # as retention does
     assert shop.app.tasks.get_task(task_id) is None
     assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]
+
+
+@pytest.mark.parametrize("names", ["question", "answer"])
+def test_a_request_that_names_what_it_replaces_spares_the_earlier_messages_of_another_tab(page, shop, names):
+    page.say("From the phone")
+    asked = question("When?")
+    answer = send(page, asked)
+    page.say("Later")
+    replaced_id = (asked if names == "question" else answer)["id"]
+    again = question("When?")
+    assert send(page, again, replaces=replaced_id) == send(page, again, replaces=replaced_id)
+    assert said(page) == ["From the phone", "When?"]
+    assert "From the phone" in repr(shop.model.asked[-1])
+
+    late = page.post(question("When?"), replaces=replaced_id)
+    assert (late.status_code, late.text) == (409, "this chat has changed in the meantime; reload the thread")
+    ag_ui.run(page, "Where?", replaces=again["id"])
+    assert said(page) == ["From the phone", "Where?"]
+
+
+def test_replaces_is_refused_beside_after_with_a_wrong_type_and_without_rewind(page, mount):
+    first_id = page.say("Hello")["id"]
+    assert page.post(question("Hi"), replaces=first_id, after=None).status_code == 400
+    assert page.post(question("Hi"), replaces=7).status_code == 400
+    plain = mount()
+    assert plain.post(question("Hi"), replaces=plain.say("Hello")["id"]).status_code == 409
+    assert plain.post(question("Hi"), replaces="a field of the page").headers["converge-ignored"] == "replaces"

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from converge.app._endings import GiveUp
-from converge.coordination._tasks.rules import REPLACES_HISTORY
+from converge.coordination._tasks.rules import PAGE_TOOLS, REPLACES_HISTORY
 from converge.coordination.task_manager import TaskManager
 from converge.core._budgets import INHERITED
 from converge.core._digits import DIGITS
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 BUDGET_NAME: Final = "backtest"
 """The task that errors name as the holder of `--budget`."""
-_KEPT_CONSTRAINTS: Final = ("session", DIGITS, "budget", REPLACES_HISTORY)  # no time, limit or key of the past applies
+# No time, limit or key of the past applies.
+_KEPT_CONSTRAINTS: Final = ("session", DIGITS, "budget", PAGE_TOOLS, REPLACES_HISTORY)
 _KEPT_OF_GRANTS: Final = ("to", "at", "user", "may", "undoes")  # whether a grant has ended is read from the real store
 _LEASE_SEC: Final = 3_600.0
 _LOOK_SEC: Final = 0.2

@@ -47,39 +47,35 @@ class PageCalls:
 
     async def call(self, call: InvokeTool, key: str, repeats: str | None) -> Outcome:
         """Check a call as the step `key`, show it, and return the page's answer as its outcome."""
-        wait_sec = await self._begin(call, key)
+        await self._record_beginning(key)
         with with_page():
             outcome = await self._journal._call_tool(call, key=key, repeats=repeats)
 
         events = self._journal._turn
         if isinstance(outcome.value, dict) and PERMIT in outcome.value:
             event = events.begin_page_call(key, call.tool_name, outcome.value[PERMIT])
-            outcome = await self._wait_for_answer(call, key, event, wait_sec)
+            outcome = await self._wait_for_answer(call, key, event)
         else:
             events.begin_call(key, call.tool_name, without(call.params, self._agent.hidden))
         events.end_call(events.call_id(key, call.tool_name), call.tool_name, outcome.status, outcome.value)
         return outcome
 
-    async def _begin(self, call: InvokeTool, key: str) -> float:
-        """Record that this call is for the page, and return how long it may wait."""
+    async def _record_beginning(self, key: str) -> None:
+        """Record that the step `key` is a call for the page, which a deploy may no longer know."""
         if not self._journal._has_begun(_ASK_STEP, key):
             await self._journal._close_to_older_release()  # 0.6 would give its model the permit as the page's answer
+        await self._journal._agent_step(_ASK_STEP, _do_nothing, key=key, purpose="bookkeeping")
 
-        async def wait_sec() -> Plain:
-            tool = self._declared(call)
-            return DEFAULT_TIMEOUT_SEC if tool is None else tool.wait_sec
-
-        recorded: Any = await self._journal._agent_step(_ASK_STEP, wait_sec, key=key, purpose="bookkeeping")
-        return float(recorded)
-
-    async def _wait_for_answer(self, call: InvokeTool, key: str, event: str, wait_sec: float) -> Outcome:
+    async def _wait_for_answer(self, call: InvokeTool, key: str, event: str) -> Outcome:
+        tool = self._declared(call)
+        wait_sec = DEFAULT_TIMEOUT_SEC if tool is None else tool.wait_sec  # a wait that has begun keeps its end
         try:
             answer = await receive(event, dict[str, str | int], timeout=wait_sec)
         except TimeoutError:
             return Outcome(call, "failed", error=_NO_ANSWER)
 
         async def read() -> Plain:  # a step, since a deploy may change the type
-            return _read_answer(self._declared(call), answer)
+            return _read_answer(tool, answer)
 
         found: Any = await self._journal._agent_step("read the page's answer", read, key=key, purpose="bookkeeping")
         if "problem" in found:
@@ -100,6 +96,10 @@ class PageCalls:
         """Return the tool of `call`, or None if that is no page tool, as after a deploy."""
         tool = self._agent.context.tools.get(call.tool_name)
         return tool if isinstance(tool, PageTool) else None
+
+
+async def _do_nothing() -> None:
+    pass
 
 
 def _read_answer(tool: PageTool | None, answer: dict[str, str | int]) -> dict[str, Plain]:

@@ -60,6 +60,11 @@ class PageTool:
         arguments: dict[str, Any] = self._signature.run(params)
         return arguments
 
+    @property
+    def __name__(self) -> str:
+        # Other frameworks ask for this first, so their users get the reason.
+        raise AttributeError(f"the page tool {self.name!r} works only in the tools of an LLMAgent")
+
     def __repr__(self) -> str:
         return f"<page tool {self.name!r}>"
 

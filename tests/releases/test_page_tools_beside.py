@@ -1,0 +1,90 @@
+"""The previous release leaves a call that waits for a page alone, and shows and erases its thread."""
+
+import json
+import time
+
+import pytest
+
+from tests.releases import test_side_by_side
+from tests.releases.deployment import PATIENCE_SEC
+from tests.releases.test_customers_beside import output_of
+from tests.releases.test_side_by_side import beside_the_previous_release, stored
+
+pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
+address = test_side_by_side.address
+old = test_side_by_side.old
+new = test_side_by_side.new
+
+DESK = """
+def pick_size() -> str:
+    "Let the customer choose."
+
+def desk_model(messages):
+    if messages[-1].role == "tool":
+        return f"{SIDE} got {messages[-1].content}"
+    return Reply("", (ToolCall("1", "pick_size", {}),))
+
+page_tools = []
+if SIDE == "new":
+    from converge.extensions.llm import page_tool
+    page_tools = [page_tool(pick_size)]
+desk = app.add("desk", LLMAgent, ScriptedProvider(desk_model), tools=page_tools)
+"""
+REQUEST = """
+from jobs import *
+from converge.chat import chat_api
+import httpx, json
+
+async def request(message):
+    options = {"page_tools": ["pick_size"]} if page_tools else {}
+    api = chat_api(app, desk, user=lambda request: "ann", **options)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://localhost") as client:
+        if message is None:
+            return await client.get("/chat/t1")
+        body = {"id": "t1", "message": message, "tools": ["pick_size"]}
+        sending = asyncio.create_task(client.post("/chat", json=body))
+        await asyncio.wait([sending], timeout=None if message["role"] == "user" else 5)  # no worker may go on
+        return sending.result() if sending.done() else httpx.Response(202)
+
+response = asyncio.run(request(json.loads(sys.argv[1])))
+print(json.dumps([response.status_code, response.text]))
+"""
+
+
+def request(side, message=None):
+    return json.loads(output_of(side.run("-c", REQUEST, json.dumps(message))).splitlines()[-1])
+
+
+def wait_for(condition):
+    deadline = time.monotonic() + PATIENCE_SEC
+    while not condition():
+        assert time.monotonic() < deadline
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_a_call_of_a_page_waits_for_this_release(old, new, address):
+    for side in (old, new):
+        side.add_to_program(DESK)
+    new.start_worker()
+    _, stream = request(new, {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "A shirt."}]})
+    chunks = [json.loads(line[6:]) for line in stream.splitlines() if line.startswith("data: {")]
+    task_id = chunks[0]["messageId"]
+    [call_id] = [chunk["toolCallId"] for chunk in chunks if chunk.get("providerExecuted") is False]
+    new.end_worker()
+
+    old.start_worker()
+    answer = {"role": "assistant", "parts": [{"toolCallId": call_id, "state": "output-available", "output": "XXL"}]}
+    assert request(old, answer)[0] == 400
+    assert request(new, answer)[0] == 202
+    wait_for(lambda: "Only an agent of the kind" in old.converge("why", task_id).stdout)
+    old.end_worker()
+
+    new.start_worker()
+    wait_for(lambda: "new got" in request(new)[1])
+    assert 'new got \\"XXL\\"' in request(old)[1]
+    new.end_worker()
+
+    output_of(old.converge("store", "check"))
+    assert "XXL" in repr(stored(address, "event:"))
+    output_of(old.converge("forget", "--user", "ann", "--yes"))
+    assert "XXL" not in repr(stored(address, ""))
