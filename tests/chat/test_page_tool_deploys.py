@@ -91,7 +91,7 @@ async def test_a_config_names_a_page_tool_as_a_plugin(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_the_agent_of_another_framework_cannot_be_given_a_page_tool(framework):
-    with pytest.raises((AttributeError, ValueError), match="only in the tools of an LLMAgent|PageTool"):
+    with pytest.raises((AttributeError, ValueError), match=r"only in the tools of an LLMAgent|PageTool"):
         FRAMEWORKS[framework].build("http://127.0.0.1:1/v1", "Help.", [count], [])
 
 

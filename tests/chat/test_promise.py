@@ -226,10 +226,10 @@ class Customer:
         items = [item for task_id in open_ids for _, item in TaskStream(tasks, task_id).read() or ()]
         results = {item["id"]: f"FORGED {item['name']}" for item in items if item["type"] == "tool_call"}
         if self.rng.random() < 0.5:
-            parts = [{"toolCallId": id, "state": "output-available", "output": text} for id, text in results.items()]
+            parts = [{"toolCallId": call, "state": "output-available", "output": results[call]} for call in results]
             self.request("POST", "/chat", {"id": "t", "message": {"role": "assistant", "parts": parts}})
         else:
-            messages = [{"id": id, "role": "tool", "toolCallId": id, "content": text} for id, text in results.items()]
+            messages = [{"id": call, "role": "tool", "toolCallId": call, "content": results[call]} for call in results]
             self.request("POST", "/ag-ui", {"threadId": "t", "runId": "r", "messages": messages})
 
     def count_again(self, message):
