@@ -5,117 +5,11 @@ import json
 import pytest
 
 from tests.chat.clients.deployment import MARKS, deployed
+from tests.chat.clients.tabs import AssistantUi, CopilotKit, UseChat
 from tests.chat.pages import shown
 from tests.dashboard.browser import chromium, wait_until
 
 pytestmark = MARKS
-
-
-class Tab:
-    """A page in the browser. A subclass knows the buttons of one client."""
-
-    name = ""
-    messages = ""  # a selector
-    has_loaded = "performance.getEntriesByType('resource').some(({ name }) => /(stream|ag-ui)$/.test(name))"
-    is_running = ""
-
-    def __init__(self, browser, site, page, *, stock=False):
-        self.browser = browser
-        self._url = f"{site.url}/{self.name}.html?{page.thread}" + ("&stock" if stock else "")
-        self.reload()
-
-    def reload(self):
-        self.browser.evaluate("window.isOld = true")
-        self.browser.open(self._url)
-        self.wait(f"!window.isOld && ({self.has_loaded})")
-
-    def wait(self, condition):
-        wait_until(lambda: self.browser.evaluate(f"Boolean({condition})"), self._describe)
-
-    def texts(self):
-        """Return the words of each message that has any, without its buttons and calls."""
-        texts = self.browser.evaluate(f"""[...document.querySelectorAll({self.messages!r})].map((message) => {{
-            const copy = message.cloneNode(true);
-            const extras = copy.querySelectorAll("button, code, .call, [data-testid=copilot-tool-render]");
-            extras.forEach((node) => node.remove());
-            return copy.textContent.trim();
-        }})""")
-        return [text for text in texts if text]
-
-    def see(self, *texts):
-        """Wait until the thread shows just these texts, and no answer is being written."""
-        wait_until(lambda: "".join(self.texts()) == "".join(texts), self._describe)
-        self.wait(f"!({self.is_running})")
-
-    def press(self, label, place=-1):
-        buttons = "[...document.querySelectorAll('button')]"
-        button = f"{buttons}.filter((button) => (button.ariaLabel ?? button.innerText) === {label!r}).at({place})"
-        self.wait(f"{button}?.disabled === false")
-        self.browser.evaluate(f"{button}.click()")
-
-    def _describe(self):
-        messages = self.browser.evaluate("(window.agent ?? window.chat)?.messages")
-        return f"{self.texts()}\n{self.browser.text()}\n{messages}\n{self.browser.exceptions}"
-
-
-class UseChat(Tab):
-    name = "use_chat"
-    messages = "p"
-    is_running = "chat.status !== 'ready'"
-
-    def say(self, text):
-        self.browser.evaluate(f"void chat.sendMessage({{ text: {text!r} }})")
-
-    def stop(self):
-        self.browser.evaluate("void chat.stop()")
-
-    def edit(self, place, text):
-        self.browser.evaluate(f"void chat.edit(chat.messages[{2 * place}], {text!r})")
-
-    def regenerate(self):
-        self.browser.evaluate("void chat.regenerate()")
-
-
-class AssistantUi(Tab):
-    name = "assistant_ui"
-    messages = "[data-message-id]"
-    has_loaded = f"document.querySelector('textarea') && (location.search.endsWith('stock') || {Tab.has_loaded})"
-    is_running = "[...document.querySelectorAll('button')].some((it) => it.innerText === 'Stop' && !it.disabled)"
-
-    def say(self, text):
-        self.browser.type("[aria-label=Message]", text)
-        self.press("Send")
-
-    def stop(self):
-        self.press("Stop")
-
-    def edit(self, place, text):
-        self.press("Edit", place)
-        self.browser.type("[aria-label='Edited message']", text)
-        self.press("Save")
-
-    def regenerate(self):
-        self.press("Again")
-
-
-class CopilotKit(Tab):
-    name = "copilot_kit"
-    messages = "[data-testid=copilot-user-message], [data-testid=copilot-assistant-message]"
-    is_running = "agent.isRunning"
-
-    def say(self, text):
-        self.browser.type("[data-testid=copilot-chat-textarea]", text)
-        self.browser.click("[data-testid=copilot-send-button]:enabled")
-
-    def stop(self):
-        self.browser.click("[data-testid=copilot-send-button]:has(.lucide-square)")
-
-    def edit(self, place, text):
-        self.browser.evaluate(f"window.prompt = () => {text!r}")
-        self.press("Edit", place)
-
-    def regenerate(self):
-        self.press("Regenerate")
 
 
 @pytest.fixture(scope="module")
@@ -281,3 +175,21 @@ def test_copilot_kit_sends_a_static_suggestion_and_the_context_of_the_page(brows
     browser.click("[data-testid=copilot-suggestion]")
     tab.see("Where is my order?", "Reply 1.")
     assert json.loads((site.shop.folder / "context").read_text()) == [{"description": "order", "value": "A7"}]
+
+
+@pytest.mark.parametrize("action", ["edit", "regenerate"])
+def test_a_stale_tab_replaces_no_message_before_its_own(tab, site, page, action):
+    tab.say("I live in Oslo.")
+    tab.see("I live in Oslo.", "Reply 1.")
+    page.say("From the phone.")
+    tab.say("Size S.")
+    tab.browser.see("Reply 3.")
+    tab.wait(f"!({tab.is_running})")
+    page.say("A later one.")
+    if action == "edit":
+        tab.edit(-1, "Size L.")
+    else:
+        tab.regenerate()
+    questions = ["I live in Oslo.", "From the phone.", "Size L." if action == "edit" else "Size S."]
+    wait_until(lambda: "A later one." not in stored(page) and stored(page)[-1] == "Reply 3.", lambda: stored(page))
+    assert stored(page)[::2] == site.last_prompt()[::2] == questions

@@ -77,6 +77,7 @@ class Deployment:
             for block in blocks_of(ROOT / "docs" / guide):
                 if named := re.match(r"// (\w+\.jsx?)\n", block.text):
                     (folder / named[1]).write_text(block.text)
+        shutil.copy(CLIENTS / "paint.js", folder)
         sources = [shutil.copy(CLIENTS / f"{name}.jsx", folder) for name in pages]
         options = ["--bundle", "--format=esm", "--jsx=automatic", "--outdir=static", "--log-level=error"]
         options += [f"--loader:.{font}=file" for font in ("woff", "woff2", "ttf")]

@@ -2,15 +2,28 @@
 import { validateUIMessages } from "ai";
 import { createRoot } from "react-dom/client";
 import { listThreads, loadThread, useDesk } from "./desk.js";
+import { paint } from "./paint.js";
 
 const id = location.search.slice(1);
 
-function Part({ part, decide }) {
+function PickSize({ part, chat }) {
+  if (part.type !== "tool-pick_size" || part.state !== "input-available") return null;
+  const call = { tool: "pick_size", toolCallId: part.toolCallId };
+  const pick = (output) => chat.addToolOutput({ ...call, output });
+  return part.input.sizes.map((size) => (
+    <button key={size} onClick={() => pick(size)}>{size}</button>
+  ));
+}
+
+function Part({ part, chat }) {
+  const { decide } = chat;
   if (part.type === "step-start") return null;
   const label = part.text ?? part.filename ?? `${part.type} ${part.state}`;
   return (
     <>
       <span className={part.toolCallId && "call"}>{label}</span>
+      {part.state?.startsWith("output-") && <small>{part.state}</small>}
+      <PickSize part={part} chat={chat} />
       {part.state === "approval-requested" && (
         <>
           <button id="yes" onClick={() => decide(part, true)}>Allow</button>
@@ -22,13 +35,22 @@ function Part({ part, decide }) {
 }
 
 function Chat({ messages }) {
-  const chat = useDesk(id, messages);
+  const tools = ["pick_size", "set_color"];
+  const chat = useDesk(id, messages, { tools, onToolCall });
+
+  async function onToolCall({ toolCall: { toolName, toolCallId, input } }) {
+    if (toolName !== "set_color") return;
+    await paint(input.color);
+    chat.addToolOutput({ tool: toolName, toolCallId, output: null }); // never await this
+  }
+
   Object.assign(window, { chat, listThreads });
-  return chat.messages.map((message) => (
+  const thread = chat.messages.map((message) => (
     <p key={message.id}>
-      {message.parts.map((part, index) => <Part key={index} part={part} decide={chat.decide} />)}
+      {message.parts.map((part, index) => <Part key={index} part={part} chat={chat} />)}
     </p>
   ));
+  return <>{thread}<div role="alert">{chat.refusal}</div></>;
 }
 
 const messages = await loadThread(id);
