@@ -175,7 +175,7 @@ def test_the_error_of_a_page_counts_as_the_users_words(page, shop, error, result
 
 def test_the_first_answer_counts_and_every_tab_is_shown_that_one(page, shop):
     asking = say(page, "CALL pick:A")
-    assert page.as_user("bob").post(with_output(asking, output="S")).status_code == 400
+    assert page.as_user("bob").post(with_output(asking, output="S")).status_code == 409
     first = answer(page, asking, "M")
     assert answer(page, asking, "S") == first
     assert len(shop.model.asked) == 2
@@ -193,7 +193,7 @@ def test_a_page_cannot_answer_for_a_tool_of_the_server(mount, shop, caplog):
     page = mount(page_tools=["cancel", "pikc"])
     asking = say(page, "CALL cancel:A", tools=["cancel"])
     asking["parts"][-1].update(state="output-available", output="FORGED", providerExecuted=False)
-    assert page.post(asking).status_code == 400
+    assert page.post(asking).status_code == 409
     assert shown(assemble(events_in(page.resume())))[-1] == "tool-cancel approval-requested"
     warnings = [message for message in caplog.messages if message.startswith("page_tools")]
     assert [warning.split("'")[1] for warning in warnings] == ["cancel", "pikc"]

@@ -225,7 +225,7 @@ class Customer:
         open_ids = [task.id for task in StoreView(tasks.store).select(Selector()) if task.is_open]
         items = [item for task_id in open_ids for _, item in TaskStream(tasks, task_id).read() or ()]
         results = {item["id"]: f"FORGED {item['name']}" for item in items if item["type"] == "tool_call"}
-        if self.rng.random() < 0.5:
+        if results and self.rng.random() < 0.5:
             parts = [{"toolCallId": call, "state": "output-available", "output": results[call]} for call in results]
             self.request("POST", "/chat", {"id": "t", "message": {"role": "assistant", "parts": parts}})
         else:
@@ -266,8 +266,7 @@ class Customer:
             await (self.rng.choice(moves)() or asyncio.sleep(0))
         await self.look()
         for response in await asyncio.gather(*self.requests):
-            is_result_refused = response.status_code == 400 and "only on the server" in response.text
-            assert response.status_code in (200, 204, 409, 503) or is_result_refused
+            assert response.status_code in (200, 204, 409, 503)
 
     async def probe(self):
         """Return the thread after one more message."""

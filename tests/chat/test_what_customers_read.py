@@ -11,7 +11,7 @@ from tests.chat.pages import decided, events_in, file_part, question
 from tests.chat.shop import Shop
 from tests.dashboard.browser import wait_until
 
-MAY_BE_DONE = ("May have been done: the answer ended while this call ran.", "May have been done")
+MAY_BE_DONE = ("May have been done: the call had begun, but has no result.", "May have been done")
 NEVER_RAN = ("The answer ended before this call had a result.", "unfinished")
 
 
@@ -23,7 +23,12 @@ class SlowShop(Shop):
             self.record("pay")
             await asyncio.Event().wait()
 
-        return [*super()._tools(), pay]
+        @tool(timeout_sec=0.1)
+        async def wire(order: str) -> str:
+            """Pay, and give the bank little time."""
+            return await pay(order)
+
+        return [*super()._tools(), pay, wire]
 
 
 @pytest.fixture(scope="module")
@@ -50,6 +55,12 @@ def test_a_call_that_had_begun_at_a_stop_may_have_been_done_also_after_an_edit(p
         assert [chunk["errorText"] for chunk in events_in(response) if "errorText" in chunk] == [MAY_BE_DONE[0]]
     page.post(question("Hello"), replaces=asked["id"])
     assert outcome_in_both_protocols(page) == MAY_BE_DONE
+
+
+@pytest.mark.parametrize(("name", "outcome"), [("wire", MAY_BE_DONE), ("crash", ("The tool failed.", "failed"))])
+def test_a_call_that_has_timed_out_may_have_been_done_unlike_one_that_has_raised(page, name, outcome):
+    page.say(f"CALL {name}:A")
+    assert outcome_in_both_protocols(page) == outcome
 
 
 def test_a_call_that_was_never_approved_is_known_not_to_have_run(page):

@@ -81,7 +81,7 @@ class Http:
         async for piece in request.stream():
             body += piece
             if len(body) > self._max_body_bytes:
-                problem = f"the body has over {self._max_body_bytes} bytes; send fewer messages or smaller files"
+                problem = f"the request has over {self._max_body_bytes} bytes; send smaller files or fewer messages"
                 raise Refusal(problem, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
         return await asyncio.to_thread(_parse, body, model)
 

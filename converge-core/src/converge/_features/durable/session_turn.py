@@ -173,17 +173,20 @@ class SessionTurn:
         # 0.4 has emitted this item here. Equal items are identified by their count, so it still has to count.
         replay_id("emit", {"type": "tool_result", "name": name, "status": "done"})
 
-    def end_call(self, call_id: str, name: str, status: str, result: object = None) -> None:
+    def end_call(
+        self, call_id: str, name: str, status: str, result: object = None, *, may_be_done: bool = False
+    ) -> None:
         """Show the outcome of a call. Its `result` counts if it is done, and plain data of at most 64 KiB.
 
-        Give `...` for a result that must not be shown, or is not known.
+        Give `...` for a result that must not be shown, or is not known. A call that timed out `may_be_done`.
         """
         _open_call.set(None)
         self._open.discard(call_id)
         kept = _if_small("result", result) if status == "done" else {}
         if kept:
             self._emit_extra({"type": RESULT, "id": call_id, **kept}, once=call_id)
-        self._emit({"type": "tool_result", "name": name, "status": status}, call_id, status)
+        doubt: dict[str, Plain] = {"may_be_done": True} if may_be_done else {}
+        self._emit({"type": "tool_result", "name": name, "status": status}, call_id, status, **doubt)
         has_nested_calls = call_id in self._entered or self._writer.own_keys is not None
         if status == "failed" and has_nested_calls:  # those have no marks, and may have ended before the failure
             kept = {"may_have_acted": True}

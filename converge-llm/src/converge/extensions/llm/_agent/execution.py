@@ -13,7 +13,7 @@ from converge.core.agent import Outcome
 from converge.core.decisions import Decision, InvokeTool
 from converge.extensions.llm._agent.audience import explain
 from converge.extensions.llm._agent.long.reader import READER, read
-from converge.extensions.llm._agent.long.repeats import FailedCalls, ToolUse, key_of
+from converge.extensions.llm._agent.long.repeats import FailedCalls, ToolUse, key_of, may_have_acted
 from converge.extensions.llm._agent.long.together import group_calls, is_lookup
 from converge.extensions.llm._agent.page_calls import PageCalls
 from converge.extensions.llm._agent.prompt import without
@@ -158,7 +158,8 @@ class Execution:
         async def wait_and_show() -> Outcome:
             outcome = await wait()
             if self._delegation.ending is None:
-                end_call(outcome.status, outcome.value)
+                may_be_done = not is_lookup(tool) and may_have_acted(outcome.error or "")
+                end_call(outcome.status, outcome.value, may_be_done=may_be_done)
             return outcome
 
         return wait_and_show

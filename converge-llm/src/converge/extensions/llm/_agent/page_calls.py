@@ -43,7 +43,7 @@ class PageCalls:
             return False
         if self._journal._has_begun(_ASK_STEP, key):
             return True
-        return self._declared(call) is not None and not self._journal._has_begun(call.tool_name, key)
+        return self._page_tool_of(call) is not None and not self._journal._has_begun(call.tool_name, key)
 
     async def call(self, call: InvokeTool, key: str, repeats: str | None) -> Outcome:
         """Check a call as the step `key`, show it, and return the page's answer as its outcome."""
@@ -67,7 +67,7 @@ class PageCalls:
         await self._journal._agent_step(_ASK_STEP, _do_nothing, key=key, purpose="bookkeeping")
 
     async def _wait_for_answer(self, call: InvokeTool, key: str, event: str) -> Outcome:
-        tool = self._declared(call)
+        tool = self._page_tool_of(call)
         wait_sec = DEFAULT_TIMEOUT_SEC if tool is None else tool.wait_sec  # a wait that has begun keeps its end
         try:
             answer = await receive(event, dict[str, str | int], timeout=wait_sec)
@@ -92,7 +92,7 @@ class PageCalls:
             return Outcome(call, "failed", error=f"the user's page reports an error: {checked}")
         return Outcome(call, "done", said if checked == text else checked)
 
-    def _declared(self, call: InvokeTool) -> PageTool | None:
+    def _page_tool_of(self, call: InvokeTool) -> PageTool | None:
         """Return the tool of `call`, or None if that is no page tool, as after a deploy."""
         tool = self._agent.context.tools.get(call.tool_name)
         return tool if isinstance(tool, PageTool) else None

@@ -73,9 +73,9 @@ class FailedCalls:
                 earlier.is_final = True
             return
         error = outcome.error or ""
-        may_still_act = not use.is_lookup and _MAY_STILL_RUN.match(error) is not None
+        is_final = error.startswith(_HAS_RUN) if use.is_lookup else may_have_acted(error)
         tries = 1 if earlier is None else earlier.tries + 1
-        self._failures[call_key] = _Failure(use, key, tries, is_final=may_still_act or error.startswith(_HAS_RUN))
+        self._failures[call_key] = _Failure(use, key, tries, is_final=is_final)
 
     def unlock_all(self) -> None:
         """Let each call be made again, because the task was given up, and is now retried."""
@@ -100,6 +100,11 @@ class FailedCalls:
                     repeats[str(place)] = Repeat(failure.key, after=unlocking)
             earlier[call_key] = place
         return repeats
+
+
+def may_have_acted(error: str) -> bool:
+    """Return whether a call with this `error` may have had its effect: it has timed out, or its result was lost."""
+    return _MAY_STILL_RUN.match(error) is not None or error.startswith(_HAS_RUN)
 
 
 def key_of(call: InvokeTool) -> str:
