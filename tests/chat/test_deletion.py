@@ -104,7 +104,9 @@ class Shop:
 
         tools = [look_up, book, order, pay, in_thread, cancel, refund, remember]
         memory = {"files": 10_000, "tool_calls": True}
-        self.agent = app.add("desk", LLMAgent, ScriptedProvider(reply), tools=tools, handoffs=["billing"], memory=memory)
+        self.agent = app.add(
+            "desk", LLMAgent, ScriptedProvider(reply), tools=tools, handoffs=["billing"], memory=memory
+        )
         app.add("billing", LLMAgent, ScriptedProvider(obey), memory=memory)
 
     def keys_with(self, words):
