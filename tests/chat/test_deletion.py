@@ -151,7 +151,9 @@ def listed(page):
 
 
 def check_that_all_is_erased(shop, page, words):
-    page.say(words, file_part(PDF + words.encode()), file_part(words.encode(), f"{words}.txt"))
+    first = page.say(words, file_part(PDF + words.encode()), file_part(words.encode(), f"{words}.txt"))
+    shop.app.tasks.forget(first["id"])  # as retention does, so that the next turn takes a snapshot
+    page.say(f"{words} " * 300)  # so that the edit stores a note with this text
     page.say(f"LOOK_UP {words}")
     page.decide(page.say(f"CANCEL {words}"))
     page.say(f"FAIL {words}")
