@@ -71,7 +71,7 @@ class KnownNames:
         for tool in tools:
             if hasattr(tool, "name") and not isinstance(tool, ToolSource):
                 self.names.add(tool.name)
-                if getattr(tool, "converge_on_page", False) is True:
+                if getattr(tool, "_runs_on_page", False) is True:
                     self.page_tools.add(tool.name)
                 continue
             self.is_complete = False

@@ -28,7 +28,7 @@ class PageTool:
     """What `page_tool` returns. The function gives the name, the description and the types, and is never called."""
 
     converge_inline = True  # `run` only checks a call, so no executor needs to isolate it
-    converge_on_page = True
+    _runs_on_page = True  # core reads this, to warn of the wrong names in `page_tools`
 
     def __init__(self, function: Callable[..., object], wait_sec: float) -> None:
         if not inspect.isfunction(function):
