@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 
 import httpx
 import pytest
+from starlette.testclient import TestClient
 
 from converge.app import App, tool
 from converge.chat import chat_api
@@ -20,7 +21,7 @@ from tests.chat.test_page_tools import with_output
 
 
 def ask_then_repeat(messages):
-    if messages[-1].role == "tool":
+    if messages[-1].role == "tool" and "closed" not in messages[-1].content:
         return f"Got {messages[-1].content}"
     return Reply("", (ToolCall("1", "count", {}),))
 
@@ -67,12 +68,32 @@ async def test_a_waiting_call_outlasts_a_deploy(tmp_path, later_tools, options, 
         assert words in shown(await post(with_output(asking, output=3)))[-1]
 
 
-async def test_the_model_and_the_thread_get_an_answer_as_the_check_leaves_it(tmp_path):
+@pytest.mark.parametrize(
+    ("kind", "output", "words"),
+    [(str, "card 4111", '"card ****"'), (list[str], ["4111"], '["****"]'), (float, 0.4111, "was blocked")],
+)
+async def test_the_model_and_the_thread_get_an_answer_as_the_check_leaves_it(tmp_path, kind, output, words):
     options = {"check_question": lambda text: text.replace("4111", "****")}
-    async with deployed(tmp_path, [page_tool(counting(str))], **options) as post:
-        ended = await post(with_output(await post(question("Go.")), output="card 4111"))
-    assert shown(ended)[-1] == 'Got "card ****"'
-    assert "4111" not in json.dumps(ended)
+    async with deployed(tmp_path, [page_tool(counting(kind))], **options) as post:
+        ended = await post(with_output(await post(question("Go.")), output=output))
+    assert words in shown(ended)[-1]
+    assert "4111" not in str([part for part in ended["parts"] if part.get("state") == "output-available"])
+
+
+async def test_a_model_may_ask_again_after_the_page_has_reported_an_error(tmp_path):
+    async with deployed(tmp_path, [page_tool(counting(int))]) as post:
+        asking = await post(question("Go."))
+        for _ in range(2):
+            asking = await post(with_output(asking, state="output-error", errorText="closed"))
+        assert shown(await post(with_output(asking, output=3)))[-1] == "Got 3"
+
+
+def test_a_test_client_that_would_wait_for_ever_in_the_sandbox_is_told_what_to_do(converge_sandbox):
+    app = App()
+    desk = app.add("desk", LLMAgent, ScriptedProvider(["Hello."]))
+    client = TestClient(chat_api(app, desk, user=lambda request: "ann"))
+    with pytest.raises(RuntimeError, match="call them inside `async with app:`"):
+        client.post("/chat", json={"id": "t", "message": question("Hello")})
 
 
 count = page_tool(counting(int))

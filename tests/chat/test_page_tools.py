@@ -37,6 +37,11 @@ def note(order: str) -> str:
 
 
 @page_tool
+def coupon(order: str) -> str | None:
+    """Ask for a coupon."""
+
+
+@page_tool
 def anything(order: str) -> dict[str, Any]:
     """Read what the page has."""
 
@@ -51,7 +56,7 @@ def hurry(order: str) -> bool:
     """Ask, and do not wait."""
 
 
-TOOLS = [pick, address, note, anything, show, hurry]
+TOOLS = [pick, address, note, coupon, anything, show, hurry]
 NAMES = [tool.name for tool in TOOLS]
 UNUSABLE = "the user's page has answered, but nothing was confirmed: its answer "
 WRONG_TYPE = {"error": UNUSABLE + "does not have the type that this tool returns"}
@@ -173,6 +178,19 @@ def test_the_error_of_a_page_counts_as_the_users_words(page, shop, error, result
     assert last_result(shop.model)["error"].endswith(result)
 
 
+def test_the_log_has_the_place_of_a_mismatch(page, caplog):
+    answer(page, say(page, "CALL address:A"), {"street": "Elm", "number": "5a"})
+    [warning] = [message for message in caplog.messages if "the page's answer to address" in message]
+    assert "$.number" in warning
+
+
+def test_after_again_the_model_is_not_kept_from_asking_the_page_anew(page, shop):
+    ended = answer(page, say(page, "CALL track:A CALL pick:A"), "M")
+    say(page, "Hello", replaces=ended["id"])
+    prompt = " ".join(message.content for message in shop.model.asked[-1].messages)
+    assert ('"track"' in prompt, '"pick"' in prompt) == (True, False)
+
+
 def test_the_first_answer_counts_and_every_tab_is_shown_that_one(page, shop):
     asking = say(page, "CALL pick:A")
     assert page.as_user("bob").post(with_output(asking, output="S")).status_code == 409
@@ -260,6 +278,9 @@ def run_with_tools(page, content=None, **fields):
     [
         ("address", {"content": '{"street": "Elm", "number": 5}'}, {"street": "Elm", "number": 5}),
         ("note", {"content": "12"}, "12"),
+        ("note", {"content": "null"}, "null"),
+        ("coupon", {"content": "null"}, None),
+        ("coupon", {"content": ""}, None),
         ("pick", {"content": '"M"'}, "M"),
         ("pick", {"content": [{"type": "text", "text": "M"}]}, "M"),
         ("anything", {"content": '{"a": NaN}'}, WRONG_TYPE),

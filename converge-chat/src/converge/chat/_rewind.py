@@ -30,7 +30,7 @@ def describe_rewind(kept: list[tuple[Question, Answer]], dropped: list[Answer]) 
     return {
         "turns": [_describe_turn(question, answer) for question, answer in kept],
         "dropped_count": len(dropped),
-        "dropped_calls": [_describe_call(call) for call in calls_to_keep(dropped)],
+        "dropped_calls": _describe_dropped(calls_to_keep(dropped)),
     }
 
 
@@ -66,8 +66,13 @@ def _describe_turn(question: Question, answer: Answer) -> dict[str, Any]:
         "status": answer.status,
         "answer": "" if answer.status == "blocked" else answer.text,
         "calls": [_describe_call(call) for call in calls if not call.is_earlier],
-        "dropped_calls": [_describe_call(call) for call in calls if call.is_earlier],
+        "dropped_calls": _describe_dropped([call for call in calls if call.is_earlier]),
     }
+
+
+def _describe_dropped(calls: list[AnswerCall]) -> list[dict[str, Any]]:
+    """Leave out the calls of the page. The model is told not to repeat the others, but it has to ask the page again."""
+    return [_describe_call(call) for call in calls if call.page is None]
 
 
 def _describe_call(call: AnswerCall) -> dict[str, Any]:

@@ -56,6 +56,8 @@ class AppStore:
         self._store: Store | None = None
         self.run_until_ended: Callable[[Task, float | None], None] | None = None
         """Set by the sandbox, which stands in for the workers of other processes. The number is a timeout."""
+        self.check_chat_can_end: Callable[[], None] = lambda: None
+        """Set by the sandbox, to raise `RuntimeError` where no worker would ever answer the message of a chat."""
         self.forget()
 
     def forget(self) -> None:

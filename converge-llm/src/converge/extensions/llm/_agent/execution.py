@@ -197,6 +197,8 @@ class Execution:
             self._failed.note_success(use)
             if step.repeat is not None and isinstance(step.decision, InvokeTool):
                 self._talk.failed_calls.pop(key_of(step.decision), None)
+        elif self._page_calls.was_answered(step.key):  # the user is there, and may do better at a second try
+            self._talk.failed_calls.pop(key_of(use.call), None)
         # A second subtask could not keep the keys of the first one's calls, so an agent or a task is never asked again.
         elif not isinstance(self._tool_of(step.decision), AgentTool):
             self._failed.note_failure(use, outcome, step.key if step.repeat is None else step.repeat.of)

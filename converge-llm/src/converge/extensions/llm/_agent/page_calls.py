@@ -7,6 +7,7 @@ Only then is the call shown. `chat_api` sends the answer as an event, for which 
 from __future__ import annotations
 
 import json
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 _DEPTH_IN_JOURNAL: Final = 8  # the levels around a value in the record of a step, or of a session
 _ASK_STEP: Final = "ask the page"
 _NO_ANSWER: Final = "the user's page did not answer in time. It may or may not have acted, and nothing was confirmed"
-_UNUSABLE: Final = "the user's page has answered, but nothing was confirmed: {}"
+_log = logging.getLogger(__name__)
 
 
 class PageCalls:
@@ -36,6 +37,11 @@ class PageCalls:
         self._task = task
         self._journal = current_journal()
         self._names = tools_on_page(task)
+        self._answered_keys: set[str] = set()
+
+    def was_answered(self, key: str) -> bool:
+        """Return whether the step `key` is a call that the page has answered, if only with an error."""
+        return key in self._answered_keys
 
     def takes(self, call: InvokeTool, key: str) -> bool:
         """Return whether the step `key` is a call for the page. A deploy does not change that once it has begun."""
@@ -74,12 +80,10 @@ class PageCalls:
         except TimeoutError:
             return Outcome(call, "failed", error=_NO_ANSWER)
 
-        async def read() -> Plain:  # a step, since a deploy may change the type
-            return _read_answer(tool, answer)
-
-        found: Any = await self._journal._agent_step("read the page's answer", read, key=key, purpose="bookkeeping")
+        self._answered_keys.add(key)
+        found = await self._read(tool, answer, key)
         if "problem" in found:
-            return Outcome(call, "failed", error=_UNUSABLE.format(found["problem"]))
+            return _unusable(call, found["problem"])
         if not found:
             return Outcome(call, "done", "done")
 
@@ -87,10 +91,24 @@ class PageCalls:
         text = said if isinstance(said, str) else to_json(said)
         checked = await self._agent._hooks.checked_or_none(self._task, text, f"page {key}")
         if checked is None:
-            return Outcome(call, "failed", error=_UNUSABLE.format("its answer was blocked"))
+            return _unusable(call, "its answer was blocked")
         if "error" in found:
             return Outcome(call, "failed", error=f"the user's page reports an error: {checked}")
-        return Outcome(call, "done", said if checked == text else checked)
+        if checked != text:  # a mask can turn a number into a text
+            form = "text" if isinstance(said, str) else "json"
+            found = await self._read(tool, {form: checked}, f"{key} checked")
+        if "value" not in found:
+            return _unusable(call, "its answer was blocked")
+        return Outcome(call, "done", found["value"])
+
+    async def _read(self, tool: PageTool | None, answer: dict[str, str | int], key: str) -> dict[str, Any]:
+        """Like `_read_answer`, as a step, since a deploy may change the type."""
+
+        async def read() -> Plain:
+            return _read_answer(tool, answer)
+
+        found: Any = await self._journal._agent_step("read the page's answer", read, key=key, purpose="bookkeeping")
+        return dict(found)
 
     def _page_tool_of(self, call: InvokeTool) -> PageTool | None:
         """Return the tool of `call`, or None if that is no page tool, as after a deploy."""
@@ -116,15 +134,33 @@ def _read_answer(tool: PageTool | None, answer: dict[str, str | int]) -> dict[st
     if tool.validate_result is None:
         return {}
 
-    readings: list[Plain] = [answer["text"]] if "text" in answer else []
-    with suppress(ValueError, RecursionError):
-        readings.append(json.loads(str(answer.get("json", answer.get("text"))), parse_constant=_refuse_constant))
-    for reading in readings:
-        with suppress(TypeError, ValueError, RecursionError):
+    mismatch: object = "it is no JSON"
+    for reading in _readings_of(answer):
+        try:
             value = tool.validate_result(reading)
             check(value, depth=_DEPTH_IN_JOURNAL)
+        except (TypeError, ValueError, RecursionError) as error:
+            mismatch = error
+        else:
             return {"value": value}
+    # The cause may quote the client, so the model does not get it.
+    _log.warning("the page's answer to %s does not have the return type: %.300r", tool.name, str(mismatch))
     return {"problem": "its answer does not have the type that this tool returns"}
+
+
+def _readings_of(answer: dict[str, str | int]) -> list[Plain]:
+    """Return the values that an answer may stand for, the likeliest first. AG-UI has only a `text` for them all."""
+    text = answer.get("text")
+    if text in ("", "null"):  # as clients send None
+        return [None, text]
+    readings: list[Plain] = [] if text is None else [text]
+    with suppress(ValueError, RecursionError):
+        readings.append(json.loads(str(answer.get("json", text)), parse_constant=_refuse_constant))
+    return readings
+
+
+def _unusable(call: InvokeTool, problem: str) -> Outcome:
+    return Outcome(call, "failed", error=f"the user's page has answered, but nothing was confirmed: {problem}")
 
 
 def _refuse_constant(name: str) -> Plain:
