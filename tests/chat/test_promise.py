@@ -265,6 +265,8 @@ class Customer:
             await asyncio.sleep(self.rng.choice([0, 0.02, 0.05, 0.1, 0.2]))
             await (self.rng.choice(moves)() or asyncio.sleep(0))
         await self.look()
+        while (await asyncio.wait(self.requests, timeout=2))[1]:  # of two messages at once, the first may ask its page
+            await self.answer_all_calls()
         for response in await asyncio.gather(*self.requests):
             assert response.status_code in (200, 204, 409, 503)
 
