@@ -1,0 +1,1 @@
+"""Submit a task in the transaction of your own database."""
