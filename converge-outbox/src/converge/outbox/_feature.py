@@ -1,0 +1,56 @@
+"""The feature `outbox`: its config table, and the service that runs the relay in each worker."""
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+from attrs import field, frozen, validators
+
+from converge.outbox._problems import PROBLEMS, needs
+from converge.outbox._table import check_url, table_at
+from converge.plugins import Feature, Secret
+
+if TYPE_CHECKING:
+    from converge.application import RunContext
+
+_log = logging.getLogger("converge.outbox")
+
+
+def _reveal(url: str | Secret) -> str:
+    return url.reveal() if isinstance(url, Secret) else url
+
+
+@frozen
+class OutboxOptions:
+    """The table `[outbox]`."""
+
+    url: str | Secret = field(repr=False, validator=lambda _options, _field, url: check_url(_reveal(url)))
+    """The database that has the table `converge_outbox`."""
+    interval_sec: float = field(default=0.25, validator=[validators.gt(0), validators.lt(math.inf)])
+    """How long a worker waits after it has emptied the table."""
+
+
+@asynccontextmanager
+async def serve(run: "RunContext", options: OutboxOptions) -> AsyncIterator[None]:
+    """Run a relay, unless the store is in memory."""
+    from converge.extensions.storage.memory import MemoryStore  # only a run with `[outbox]` needs these
+    from converge.outbox._relay import Relay
+
+    if isinstance(run.store, MemoryStore):
+        # A test in the sandbox has such a store, and the real config. It must not take the real rows.
+        _log.warning("the rows of converge_outbox stay there, because a store in memory would lose their tasks")
+        yield
+        return
+
+    relay = Relay(table_at(_reveal(options.url), run.config_folder), run.tasks)
+    run.every(options.interval_sec, relay.run_round)
+    try:
+        yield
+    finally:
+        await asyncio.to_thread(relay.close)
+
+
+feature = Feature(records=[PROBLEMS], service=serve, options=OutboxOptions, needs=needs)

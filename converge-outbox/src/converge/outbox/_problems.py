@@ -1,0 +1,79 @@
+"""What the relay tells the operators. `needs` gets only the store, so the relay leaves a record there."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from attrs import asdict, frozen
+
+from converge.plugins import RecordKind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.core.store import Store
+    from converge.inspection import Need, StoreView
+
+_PREFIX: Final = "outbox.problem:"
+_REFRESH_SEC: Final = 30.0
+_STALE_SEC: Final = 3 * _REFRESH_SEC
+# A need may be sent to a chat, so these have no error of the database, and nothing of a request.
+_TEXTS: Final = {
+    "table": "A worker cannot use the table converge_outbox, so its tasks wait; the worker's log has the cause.",
+    "rows": (
+        "{count} of the rows in converge_outbox could not become tasks, and later tasks of their sessions go ahead; "
+        "see the column error."
+    ),
+}
+
+
+@frozen
+class Problem:
+    count: int
+    seen_at: float
+
+
+PROBLEMS: Final = RecordKind(_PREFIX, Problem, ended_at="seen_at", keep_sec=3600)
+
+
+class ProblemReporter:
+    """Keeps the record of one of the problems in `_TEXTS` up to date, with few calls of the store."""
+
+    def __init__(self, store: Store, name: str) -> None:
+        self._store = store
+        self._key = _PREFIX + name
+        self._count: int | None = None
+        self._reported_at = -math.inf
+
+    def report(self, count: int) -> None:
+        """Record that the problem exists `count` times, which may be 0."""
+        now = time.time()
+        has_changed = count != self._count
+        if not has_changed and abs(now - self._reported_at) < _REFRESH_SEC:
+            return
+        if count:
+            self._store.put(self._key, asdict(Problem(count, now)))
+        elif (stored := _read_problem(self._store, self._key)) is not None:
+            # Another worker may have a problem that this one has not. It then keeps its record fresh.
+            is_stale = now - stored.seen_at > _STALE_SEC
+            if has_changed or is_stale:
+                self._store.delete(self._key)
+        self._count = count
+        self._reported_at = now
+
+
+def needs(view: StoreView) -> Iterator[Need]:
+    """Yield a need for each recorded problem."""
+    from converge.inspection import Need  # loaded by now, but not when a run imports the feature
+
+    for name, text in _TEXTS.items():
+        if (problem := _read_problem(view.store, _PREFIX + name)) is not None:
+            yield Need(kind="outbox", id=name, text=text.format(count=problem.count), count=problem.count)
+
+
+def _read_problem(store: Store, key: str) -> Problem | None:
+    problem: Problem | None = msgspec.convert(store.get(key), Problem | None)
+    return problem
