@@ -22,7 +22,7 @@ WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm
 DASHBOARD, GUESTS, NATS = "converge-dashboard", "converge-guests", "converge-nats"
 A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
 OPENAI_AGENTS = "converge-openai-agents"
-CHAT = "converge-chat"
+CHAT, OUTBOX, SKILLS = "converge-chat", "converge-outbox", "converge-skills"
 ADAPTERS = {A2A, CHAT, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
 WHEEL: Mode = "wheel"
 EDITABLE: Mode = "editable"
@@ -37,6 +37,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core and otel, wheels": {CORE: WHEEL, OTEL: WHEEL},
     "core and mcp, wheels": {CORE: WHEEL, MCP: WHEEL},
     "core and llm, wheels": {CORE: WHEEL, LLM: WHEEL},
+    "core, cli, outbox and skills, wheels": {CORE: WHEEL, CLI: WHEEL, OUTBOX: WHEEL, SKILLS: WHEEL},
     "core and a2a, wheels": {CORE: WHEEL, A2A: WHEEL},
     "core, llm and chat, wheels": {CORE: WHEEL, LLM: WHEEL, CHAT: WHEEL},
     "core, llm and langgraph, wheels": {CORE: WHEEL, LLM: WHEEL, LANGGRAPH: WHEEL},
@@ -102,6 +103,8 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     LANGGRAPH: {"converge.langgraph": "LangGraphAgent StoreCheckpointer"},
     OPENAI_AGENTS: {"converge.openai_agents": "OpenAIAgent"},
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},
+    OUTBOX: {"converge.outbox": "submit_in"},
+    SKILLS: {"converge.skills": ""},
     DASHBOARD: {"converge.dashboard": ""},
     GUESTS: {"converge.guests": "guest"},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},

@@ -42,10 +42,12 @@ PUBLIC = {
     "converge.observability": ". errors http logging metrics replay tracing",
     "converge.openai_agents": ".",
     "converge.ops": ".",
+    "converge.outbox": ".",
     "converge.plugins": ". processes",
     "converge.policy": ". admission approval errors governance limits safety trust",
     "converge.pydantic_ai": ".",
     "converge.runtime": ". context dead_letters errors executor lifecycle limits loop node scheduler",
+    "converge.skills": ".",
     "converge.testing": ". executor llm simulation store tool transport",
 }
 """Package → its public modules; "." is the package itself. Users import from these. Each is a promise for good, so
