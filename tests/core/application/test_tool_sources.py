@@ -14,6 +14,7 @@ from converge.application import _plugins as sources
 from converge.application._plugins import ToolSources
 from converge.application.application import Application, check
 from converge.application.config import Config, load_config
+from converge.application.tools import ToolRunner
 from converge.core.agent import Agent, AgentState
 from converge.core.decisions import Decision, InvokeTool
 from converge.core.message import Message
@@ -199,3 +200,23 @@ async def test_sources_whose_options_only_look_alike_are_not_shared() -> None:
         shared.register(Source("one", "well"), {"use": "source", "header": header}, ToolRegistry(), "here")
     await shared.open()
     assert EVENTS == ["open one"] * 4
+
+
+async def test_only_a_plugin_that_names_the_config_folder_gets_it(tmp_path: Path) -> None:
+    given: list[object] = []
+
+    def names_it(config_folder: Path) -> Source:
+        given.append(config_folder)
+        return Source("one", "well")
+
+    def takes_anything(**options: object) -> Source:
+        given.append([*options])
+        return Source("two", "well")
+
+    manager = default_manager()
+    with manager.override("tool", "names", names_it), manager.override("tool", "any", takes_anything):
+        assert await run(config(tmp_path, 'tools = ["names", "any"]'))
+        runner = ToolRunner("me", ToolRegistry())
+        runner.add("names")
+        runner.add("any")
+    assert given == [tmp_path, ["agent_id"], Path.cwd(), ["agent_id"]]

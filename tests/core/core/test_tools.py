@@ -438,3 +438,10 @@ async def test_a_method_is_a_tool_of_each_object() -> None:
     registry.register(one.find)
     with pytest.raises(TypeError, match=r"Shelf.find is a method without its object"):
         registry.register(Shelf.find)
+
+
+def test_only_a_read_only_tool_can_be_part_of_the_prompt():
+    with pytest.raises(ValueError, match="part_of_prompt needs read_only=True"):
+        tool(part_of_prompt=True)
+    with pytest.raises(TypeError, match="part_of_prompt must be True or False"):
+        tool(read_only=True, part_of_prompt="yes")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from converge.application._plugins import ToolSources
+from converge.application._plugins import ToolSources, build_tool
 from converge.plugins import default_manager
 from converge.runtime._tools.calls import ToolCalls
 
@@ -34,11 +35,11 @@ class ToolRunner:
     def add(self, plugin: str | Mapping[str, object], *, where: str = "tools") -> None:
         """Add a tool or tool source to the registry before the block, by its name or table as in `converge.toml`.
 
-        Raises `PluginError` or `ConfigError`, which name the place `where`.
+        Its `config_folder` is the current folder. Raises `PluginError` or `ConfigError`, which name the place `where`.
         """
         if self._was_opened:
             raise RuntimeError("add tools before the `async with` block")
-        made = default_manager().build("tool", plugin, where=where, agent_id=self._agent_id)
+        made = build_tool(default_manager(), plugin, where, agent_id=self._agent_id, config_folder=Path.cwd())
         self._sources.register(made, plugin, self._registry, where)
 
     async def invoke(self, decision: InvokeTool) -> object:

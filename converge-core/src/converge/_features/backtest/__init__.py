@@ -6,6 +6,7 @@ Each step, tool, event and approval gets the outcome of the recorded call with t
 - A *trial* is the test of one chosen task. It has a *rerun* of that task, and one of each subtask that is a workflow or
   belongs to a model agent.
 - A *lookup* is a call of a tool with `read_only=True`. A *live* name is one that the user has allowed to run.
+- A *prompt part* is a lookup of a tool with `part_of_prompt=True`. It runs even if its outcome is recorded.
 
 The files, in the order of their use:
 

@@ -70,6 +70,7 @@ class Shared(NamedTuple):
     live: Collection[str]
     rerun_names: Collection[str]
     lookups_of: Callable[[Agent], Collection[str]]
+    prompt_parts: Collection[str]
 
 
 class _Made(NamedTuple):
@@ -216,6 +217,8 @@ class Rerun:
             return await self._answer_subtask(call)
         if purpose == "permit" and not self._is_live(call):
             self._skip(f"the tool {call.name} runs outside of any step; {live_option_advice(call.name)}")
+        if self._is_prompt_part(call) and self.trial.mode is Mode.COMPARE:
+            return await self._answer_prompt_part(call, perform)
         if self._is_live(call) and self.trial.mode is Mode.COMPARE:
             outcome = await self._perform_live(call, perform)
             if purpose == "hook" and (match := self._match(call)) is not None:
@@ -248,6 +251,19 @@ class Rerun:
             self._replay.fail(GiveUp("its model had not replied"))
             raise asyncio.CancelledError
         return {**outcome}
+
+    async def _answer_prompt_part(self, call: Call, perform: _Perform) -> Entry:
+        """Return what the tool returns today, and note it if the past has got something else."""
+        match = self._match(call)
+        if match is not None:
+            self._accept(call, match)
+        outcome = await self._perform_live(call, perform)
+        if match is None:
+            finding = f"would also look up {call.name}"
+            self.trial.add_remark(finding, finding)
+        elif match.outcome is not None and match.outcome.get("result") != outcome.get("result"):
+            self.trial.add_remark(f"{match.text} has changed", f"{call.name} has changed")
+        return outcome
 
     async def _answer_subtask(self, call: Call) -> Entry:
         match = self._matches.get(call.entry_key)
@@ -343,9 +359,10 @@ class Rerun:
         """Skip the trial if a call that would really run is known to have an effect, or its grant has ended."""
         has_asked = self._replay.entries.get(call.entry_key, {}).get("asks")
         is_hook = self._made[call.entry_key].request.purpose == "hook"  # no grant limits those
+        acts_for_user = not is_hook and not self._is_prompt_part(call)
         if has_asked or call.compensation or call.undos or call.undoes:
             self.trial.skip(f"{call.name} is not run, as it needs approval or can be taken back")
-        elif self._grant_ending is not None and not is_hook:
+        elif self._grant_ending is not None and acts_for_user:
             self.trial.skip(f"{call.name} is not run, as {self._grant_ending}")
 
     # -- matching
@@ -356,6 +373,9 @@ class Rerun:
 
     def _is_lookup(self, call: Call | PastCall) -> bool:
         return call.kind == "step" and call.name in self._lookups
+
+    def _is_prompt_part(self, call: Call) -> bool:
+        return self._is_lookup(call) and call.name in self._shared.prompt_parts
 
     def _identities_of(self, request: Request) -> Iterator[str]:
         """Yield the identity of a call, and those of its other spellings."""

@@ -107,6 +107,7 @@ class Backtest:
             live=live,
             rerun_names=workers.rerun_names,
             lookups_of=workers.lookups_of,
+            prompt_parts=workers.prompt_parts,
         )
         scratch.started_names = workers.started_names
         scratch.stranger = lambda trial: Rerun(self._shared, trial or Trial(Mode.COMPARE, HiddenValues()), None)

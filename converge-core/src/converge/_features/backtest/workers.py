@@ -81,6 +81,11 @@ class Workers:
             return agent._foreign_read_only  # no copy: the agent removes a name that it finds on another tool too
         return {tool.name for tool in _tools_of(agent) if isinstance(tool, FunctionTool) and tool.read_only}
 
+    @property
+    def prompt_parts(self) -> Collection[str]:
+        """The names of the tools with `part_of_prompt=True`. It is no copy, as a body may make such a tool."""
+        return self._direct_calls.prompt_parts
+
     def known_names(self) -> set[str]:
         """Return what `--live` can name, as far as the running agents say without a task."""
         names = {"model", "around_task", *_HOOKS, *self._functions, *self._direct_calls.names}

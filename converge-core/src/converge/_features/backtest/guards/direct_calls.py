@@ -54,6 +54,8 @@ class DirectCalls:
     def __init__(self, live: Collection[str]) -> None:
         self._live = live
         self._roles: dict[FunctionType, _Roles] = {}
+        self.prompt_parts: set[str] = set()
+        """The names of the tools with `part_of_prompt=True`, also of those that only a framework has."""
 
     @property
     def names(self) -> set[str]:
@@ -95,6 +97,8 @@ class DirectCalls:
 
     def _add_tool(self, tool: FunctionTool[..., object]) -> None:
         self._add(tool._function, tool.name, "tool", needs_approval=tool.approval)
+        if tool.part_of_prompt:
+            self.prompt_parts.add(tool.name)
         outermost = next(_functions_in(tool._function), None)  # a dry run may have `wraps` of the real function
         if tool.read_only and outermost is not None:
             self._roles[outermost].is_read_only = True
