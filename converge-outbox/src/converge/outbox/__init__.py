@@ -1,7 +1,7 @@
 """Submit a task in the transaction of your own database: the task exists if and only if that commits.
 
-`submit_in` inserts a *request* into the table `converge_outbox`. In each worker, the *relay* submits the requests in
-order, under the ids that they have, and then deletes their rows. So a crash or a second worker only repeats a submit,
+`submit_in` inserts a row into the table `converge_outbox`. In each worker, the *relay* submits the rows in
+order, under the ids that they have, and then deletes them. So a crash or a second worker only repeats a submit,
 which stores nothing.
 """
 

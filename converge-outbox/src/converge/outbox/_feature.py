@@ -19,7 +19,11 @@ if TYPE_CHECKING:
 _log = logging.getLogger("converge.outbox")
 
 
-def _reveal(url: str | Secret) -> str:
+def _reveal(url: str | Secret | dict[str, str]) -> str:
+    if isinstance(url, dict):  # a table that could not be read as a `Secret`; the usual error would not say why
+        if url.keys() != {"env"}:
+            raise ValueError('must be a URL, or { env = "NAME" }')
+        raise ValueError(f"the environment variable {url['env']} is not set, or empty; set it to your database's URL")
     return url.reveal() if isinstance(url, Secret) else url
 
 
@@ -27,7 +31,9 @@ def _reveal(url: str | Secret) -> str:
 class OutboxOptions:
     """The table `[outbox]`."""
 
-    url: str | Secret = field(repr=False, validator=lambda _options, _field, url: check_url(_reveal(url)))
+    url: str | Secret | dict[str, str] = field(
+        repr=False, validator=lambda _options, _field, url: check_url(_reveal(url))
+    )
     """The database that has the table `converge_outbox`."""
     interval_sec: float = field(default=0.25, validator=[validators.gt(0), validators.lt(math.inf)])
     """How long a worker waits after it has emptied the table."""

@@ -40,7 +40,7 @@ def submit_in(
     `connection` is a connection of Django, psycopg, `sqlite3` or SQLAlchemy, or a session of SQLAlchemy. If it is
     async, await the result. This never commits, and never opens the store. `inputs` are the arguments, by name.
 
-    - `key`: calls with the same key share one task.
+    - `key`: calls of `name` with the same key share one task, also with those of `options(key=…)` in an app.
     - `session`: the tasks of one session run one after the other.
     - `user`, `may`: whom the task works for, and what it may call. Neither can be None.
     - `priority`: a higher one goes first.

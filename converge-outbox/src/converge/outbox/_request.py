@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 import msgspec
 
+from converge.coordination.errors import TaskConflict
 from converge.core.plain import parse_json, to_json
 from converge.core.text import did_you_mean
 
@@ -49,10 +50,12 @@ def encode_request(name: str, inputs: Mapping[str, object], options: SubmitOptio
         fields["objective"] = _as_plain(options["objective"], "the objective")
 
     # A trial on an empty store in memory applies all the rules of a submit, and gives the id.
-    task_id = TaskSubmitter(TaskManager()).submit(**fields, by=_SUBMITTED_BY)
+    task_id = _submit(TaskSubmitter(TaskManager()), fields)
+    if options.get("key") is None:  # a key gives the same id by itself
+        fields["task_id"] = task_id
     if "may" in options:
         fields["may"] = _may_as_plain(options["may"])
-    return task_id, json.dumps(to_json({"task_id": task_id, **fields}))
+    return task_id, json.dumps(to_json(fields))
 
 
 def submit_request(submitter: TaskSubmitter, request: str) -> None:
@@ -62,15 +65,30 @@ def submit_request(submitter: TaskSubmitter, request: str) -> None:
         raise TypeError("the request is not a JSON object")
     if unknown := fields.keys() - _FIELDS:
         raise ValueError(f"the request has the unknown field {min(unknown)!r:.60}")
-    if not isinstance(fields.get("name"), str) or not isinstance(fields.get("inputs"), dict):
-        raise TypeError("the request needs a name as text, and inputs as an object")
+    if not isinstance(fields.get("name"), str):
+        raise TypeError("the request needs a name, as text")
+    if not isinstance(fields.get("inputs"), dict):
+        raise TypeError("the request needs inputs, as a JSON object")
     if fields.get("task_id") is None and fields.get("key") is None:
         raise ValueError("the request has neither a task_id nor a key, so a crash could submit it twice")
-    submitter.submit(**fields, by=_SUBMITTED_BY)
+    try:
+        _submit(submitter, fields)
+    except TaskConflict as conflict:
+        if fields.get("key") is None:
+            raise
+        text = f"the key {fields['key']!r} belongs to the task {conflict.task_id}, with other inputs, options or user"
+        raise ValueError(f"{text}; delete this row, or give it another key") from conflict
+
+
+def _submit(submitter: TaskSubmitter, fields: dict[str, Any]) -> str:
+    if fields.get("key") is not None:
+        # As `options(key=…)` in an app: each function has keys of its own, and both ways lead to the same task.
+        fields = fields | {"key": fields["name"] + ":" + fields["key"]}
+    return submitter.submit(**fields, by=_SUBMITTED_BY)
 
 
 def _check_arguments(name: object, inputs: object, options: Mapping[str, object]) -> None:
-    """Raise `TypeError` for the mistakes that `TaskSubmitter.submit` would accept, or report in other words."""
+    """Raise for the mistakes that `TaskSubmitter.submit` would accept, or report in other words."""
     if not isinstance(name, str):
         raise TypeError(
             f"submit_in takes the name of a function or agent as text, not a {type(name).__name__}; "
@@ -82,9 +100,12 @@ def _check_arguments(name: object, inputs: object, options: Mapping[str, object]
         if option not in _OPTIONS:
             known = ", ".join(_OPTIONS)
             raise TypeError(f"submit_in has no option {option!r}; it takes {known}.{did_you_mean(option, _OPTIONS)}")
-    key = options.get("key")
-    if not isinstance(key, str | None):
-        raise TypeError(f'key must be a str, such as "order 7", not a {type(key).__name__}')
+    for option in ("key", "session"):
+        value = options.get(option)
+        if not isinstance(value, str | None):
+            raise TypeError(f'{option} must be a str, such as "order 7", not a {type(value).__name__}')
+        if value == "":  # as from an empty field of a form, which would join unrelated tasks
+            raise ValueError(f"the {option} is empty; for a task without one, leave it out")
 
 
 def _as_plain(value: object, what: str) -> object:
@@ -119,7 +140,10 @@ def _may_as_plain(may: Collection[str] | Mapping[str, Mapping[str, object]]) -> 
     """Return a valid `may` as plain data with the same meaning."""
     if not isinstance(may, Mapping):
         return sorted(may)
-    return {tool: {path: _limit_as_plain(limit) for path, limit in limits.items()} for tool, limits in may.items()}
+    plain = {}
+    for tool, limits in may.items():
+        plain[tool] = {path: _limit_as_plain(limit) for path, limit in limits.items()}
+    return plain
 
 
 def _limit_as_plain(limit: object) -> object:
