@@ -90,7 +90,7 @@ def test_a_backtest_reads_an_edited_skill(shop):
 
     verdict, (remark, finding, *_) = verdicts["Pay 80"]
     assert verdict == "calls"
-    assert re.fullmatch(r"skill_refunds\(.*\) has changed", remark)
+    assert re.fullmatch(r"would read a changed skill_refunds\(.*\)", remark)
     assert finding == "would call refund(euros=69) in place of refund(euros=49)"
     assert verdicts["Pay 20"] == ("same", [remark])  # its model was asked again, and has done the same
     assert verdicts["Hi"] == ("same", [])
@@ -108,7 +108,7 @@ def test_unchanged_skills_cost_no_request_and_an_edited_file_is_read_even_after_
     (shop.skill / "fees.md").write_text("Keep 2 euros.")
     verdict, notes = shop.backtest()["Pay 20"]
     assert verdict == "calls"
-    assert notes[0] == "skill_refunds(path='fees.md') has changed"
+    assert notes[0] == "would read a changed skill_refunds(path='fees.md')"
 
 
 @pytest.mark.slow

@@ -262,7 +262,7 @@ class Rerun:
             finding = f"would also look up {call.name}"
             self.trial.add_remark(finding, finding)
         elif match.outcome is not None and match.outcome.get("result") != outcome.get("result"):
-            self.trial.add_remark(f"{match.text} has changed", f"{call.name} has changed")
+            self.trial.add_remark(f"would read a changed {match.text}", f"would read a changed {call.name}")
         return outcome
 
     async def _answer_subtask(self, call: Call) -> Entry:
