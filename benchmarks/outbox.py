@@ -16,15 +16,18 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
 
 import psycopg
 from _rig import cpu, postgres
 
 from converge.outbox import TABLES, submit_in
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
 
 MIN_ROWS_PER_SEC = 1_000
 MAX_START_SEC = 0.5

@@ -55,12 +55,12 @@ def confirm(app, ran):
     return confirm
 
 
-async def test_only_a_committed_task_runs(app, db, confirm, ran):
+async def test_only_a_committed_task_runs(app, db, confirm, ran, tmp_path):
     submit_in(db, "confirm", {"order": 1})
     db.rollback()
     with db:
         task_id = submit_in(db, "confirm", {"order": 2})
-    assert not Path("tasks.db").exists()
+    assert not (tmp_path / "tasks.db").exists()
     async with app.workers():
         await emptied(db)
         assert await confirm.handle(task_id) == 2
@@ -84,7 +84,7 @@ async def test_type_hints_restore_the_inputs(app, db):
     got = {}
 
     @app.task
-    async def take(  # noqa: PLR0917  # one of each type
+    async def take(
         price: Decimal,
         customer: UUID,
         times: tuple[date, datetime, timedelta],
@@ -165,6 +165,7 @@ async def test_a_task_has_its_options_and_those_of_its_function(app, db):
     for name in ("max_retries", "timeout_sec", "limits", "index", "session"):
         assert task.constraints[name] == expected.constraints[name]
     assert task.constraints["grants"][0]["may"] == expected.constraints["grants"][0]["may"]
+    assert later.constraints["limits"] == expected.constraints["limits"]  # before any worker has claimed it
     assert task.priority == 3
     assert (later.pool_id, later.constraints["delay_sec"], later.attempt) == ("night", 3600, 0)
 
@@ -283,16 +284,16 @@ async def test_rows_wait_while_the_store_is_down(app, db, confirm, ran, monkeypa
         assert await until(lambda: ran) == [7]
 
 
-async def test_a_missing_file_or_table_is_a_need_until_the_migration(app, confirm, ran, caplog):
+async def test_a_missing_file_or_table_is_a_need_until_the_migration(app, confirm, ran, caplog, tmp_path):
     async with app.workers():
         assert "converge_outbox" in (await until(lambda: needs_of(app)))["table"].text
         assert "shop.db" in caplog.text
-        assert not Path("shop.db").exists()
+        assert not (tmp_path / "shop.db").exists()
         for order in (1, 2):  # the second time, a developer starts over with a new file
             with closing(sqlite3.connect("new.db")) as db, db:
                 db.execute(TABLES["sqlite"])
                 submit_in(db, "confirm", {"order": order})
-            Path("new.db").replace("shop.db")
+            (tmp_path / "new.db").replace("shop.db")
             await until(lambda order=order: order in ran and not needs_of(app))
 
         with closing(sqlite3.connect("shop.db")) as db:

@@ -9,6 +9,7 @@ which stores nothing.
 # _request.py   what a row holds, and its JSON
 # _table.py     the table's SQL, and a worker's connection to it
 # _relay.py     from rows to tasks
+# _batch.py     building many tasks for one commit
 # _problems.py  what the relay tells the operators
 # _feature.py   the table `[outbox]`, and the service that runs the relay
 

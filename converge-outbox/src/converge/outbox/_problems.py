@@ -6,7 +6,6 @@ import math
 import time
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from attrs import asdict, frozen
 
 from converge.plugins import RecordKind
@@ -75,5 +74,8 @@ def needs(view: StoreView) -> Iterator[Need]:
 
 
 def _read_problem(store: Store, key: str) -> Problem | None:
-    problem: Problem | None = msgspec.convert(store.get(key), Problem | None)
-    return problem
+    if (stored := store.get(key)) is None:
+        return None
+    import msgspec  # every run and many commands import this package, and most find no problem
+
+    return msgspec.convert(stored, Problem)

@@ -10,10 +10,9 @@ import logging
 import threading
 from typing import TYPE_CHECKING, Final
 
-from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreError
-from converge.core.store import as_of_now
 from converge.inspection import TaskSubmitter
+from converge.outbox._batch import BatchBuilder
 from converge.outbox._problems import ProblemReporter
 from converge.outbox._request import submit_request
 from converge.outbox._table import TableError
@@ -21,7 +20,7 @@ from converge.outbox._table import TableError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from converge.core.task import Task
+    from converge.coordination.task_manager import TaskManager
     from converge.outbox._table import Row, Table
 
 _BATCH_ROWS: Final = 200
@@ -31,22 +30,6 @@ _ROW_ERRORS: Final = (TypeError, ValueError, AttributeError, OverflowError)
 _log = logging.getLogger("converge.outbox")
 
 
-class _TaskCollector(TaskManager):
-    """Keeps the tasks that a `TaskSubmitter` builds, so that one commit can store them all.
-
-    `TaskSubmitter.submit` alone commits each task, which is several times slower; see benchmarks/outbox.py.
-    """
-
-    collected: list[Task]
-
-    def submit(self, task: Task) -> str:
-        self.collected.append(task)
-        return task.id
-
-    def get_task(self, task_id: str) -> None:  # the commit finds the tasks that exist
-        return None
-
-
 class Relay:
     """Moves the rows of `table` to `tasks`. Its methods block, and may be called from different threads."""
 
@@ -54,8 +37,7 @@ class Relay:
         self._table = table
         self._tasks = tasks
         self._submitter = TaskSubmitter(tasks)
-        self._collector = _TaskCollector(tasks.store)
-        self._collecting_submitter = TaskSubmitter(self._collector)
+        self._batches = BatchBuilder(tasks.store)
         self._table_problem = ProblemReporter(tasks.store, "table")
         self._rows_problem = ProblemReporter(tasks.store, "rows")
         self._has_failed = False  # whether the table has failed in the latest round
@@ -95,7 +77,7 @@ class Relay:
                 return
 
     def _move(self, rows: Sequence[Row]) -> None:
-        if as_of_now(self._try_to_submit_together)(rows):  # reads once what the workers publish
+        if self._try_to_submit_together(rows):
             submitted = [row.place for row in rows]
         else:
             submitted = [row.place for row in rows if self._try_to_submit(row)]
@@ -103,11 +85,8 @@ class Relay:
 
     def _try_to_submit_together(self, rows: Sequence[Row]) -> bool:
         """Store the tasks of `rows` in one commit. Return False if one of them needs a closer look."""
-        tasks: list[Task] = []
-        self._collector.collected = tasks
         try:
-            for row in rows:
-                submit_request(self._collecting_submitter, row.request)
+            tasks = self._batches.build(row.request for row in rows)
             self._tasks.submit_many(tasks)
         except StoreError:  # some are a `ValueError` too, but no fault of a row
             raise

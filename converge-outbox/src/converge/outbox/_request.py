@@ -8,8 +8,6 @@ from datetime import timedelta
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
-import msgspec
-
 from converge.coordination.errors import TaskConflict
 from converge.core.plain import parse_json, to_json
 from converge.core.text import did_you_mean
@@ -110,6 +108,8 @@ def _check_arguments(name: object, inputs: object, options: Mapping[str, object]
 
 def _as_plain(value: object, what: str) -> object:
     """Return `value` in the form that a function's type hints turn back into it, such as text for a `Decimal`."""
+    import msgspec  # as in `encode_request`
+
     try:
         return msgspec.to_builtins(value, builtin_types=[bytes], str_keys=True, enc_hook=_convert_other_type)
     except TypeError as error:
@@ -124,6 +124,8 @@ def _convert_other_type(value: Any) -> object:  # noqa: ANN401  # any value that
     if isinstance(value, Mapping):
         return dict(value)
     if hasattr(value, "model_dump"):  # pydantic
+        import msgspec  # as in `encode_request`
+
         msgspec.to_builtins(value.model_dump(), str_keys=True, enc_hook=_refuse_secret)
         return value.model_dump(mode="json", by_alias=True, round_trip=True)
     raise TypeError(f"a {type(value).__name__} has no form in JSON; pass plain data, such as an id")
