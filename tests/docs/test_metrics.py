@@ -18,6 +18,7 @@ NOT_METRICS = {
     "impl",
     "inline",
     "options",
+    "outbox",
     "plugin_kind",
     "probe",
     "recording",

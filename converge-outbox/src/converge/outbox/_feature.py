@@ -60,3 +60,4 @@ async def serve(run: "RunContext", options: OutboxOptions) -> AsyncIterator[None
 
 
 feature = Feature(records=[PROBLEMS], service=serve, options=OutboxOptions, needs=needs)
+"""The plugin `outbox`. With `[outbox]` in the config, each worker moves the rows of the table to the store."""
