@@ -110,6 +110,7 @@ SLOW = (
     "packaging/test_environments.py",
     "packaging/test_features.py",
     "packaging/test_wheels.py",
+    "skills/test_skills_in_programs.py",
     "storage_file/test_crash_states.py",
     "storage_file/test_file_store.py",
     "storage_sqlite/test_care.py",

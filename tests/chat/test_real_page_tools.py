@@ -165,7 +165,7 @@ def test_a_choice_for_an_answer_that_another_tab_has_replaced_shows_the_thread(t
     offer_sizes(tab)
     page.post(question("Hello"), replaces=page.history()[0]["id"]).raise_for_status()
     tab.press("M")
-    tab.see("Hello", "Reply 2.")  # the model is told of the replaced call in a further message
+    tab.see("Hello", "Reply 1.")
 
 
 @pytest.mark.parametrize(

@@ -135,7 +135,6 @@ async def test_type_hints_restore_the_inputs(app, db):
         ({"inputs": {"order": 2**70}}, "order"),
         ({"inputs": {"login": Login(password="secret")}}, "SecretStr"),
     ],
-    ids=str,
 )
 def test_a_wrong_argument_raises_before_the_insert(db, arguments, text):
     with pytest.raises((TypeError, ValueError), match=text):
