@@ -21,8 +21,8 @@ def mount(shop, server):
     """Takes the options of a `chat_api`, and returns a page of it. The tests of a file share the server."""
     shop.model.asked.clear()
     yield server
-    for state in (TaskState.PENDING, TaskState.ASSIGNED):
-        for task in shop.app.tasks.list_tasks(state):
+    for task in shop.app.tasks.list_tasks():  # one list, since a task may move between the open states meanwhile
+        if task.state in (TaskState.PENDING, TaskState.ASSIGNED):
             shop.app.tasks.cancel_task(task.id)
     (shop.folder / "effects").unlink(missing_ok=True)
 
