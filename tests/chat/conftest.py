@@ -21,8 +21,9 @@ def mount(shop, server):
     """Takes the options of a `chat_api`, and returns a page of it. The tests of a file share the server."""
     shop.model.asked.clear()
     yield server
-    for task in shop.app.tasks.list_tasks():  # one list, since a task may move between the open states meanwhile
-        if task.state in (TaskState.PENDING, TaskState.ASSIGNED):
+    # By id, since a list of each state would miss a task that moves between them.
+    for task in map(shop.app.tasks.get_task, shop.app.tasks.find_ids("")):
+        if task is not None and task.state in (TaskState.PENDING, TaskState.ASSIGNED):
             shop.app.tasks.cancel_task(task.id)
     (shop.folder / "effects").unlink(missing_ok=True)
 
