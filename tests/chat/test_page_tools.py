@@ -184,6 +184,11 @@ def test_the_log_has_the_place_of_a_mismatch(page, caplog):
     assert "$.number" in warning
 
 
+def test_the_log_names_the_limit_that_an_answer_exceeds(page, caplog):
+    answer(page, say(page, "CALL note:A"), "x" * 1001)
+    assert "has over 1000 bytes; raise max_text_bytes" in caplog.text
+
+
 def test_after_again_the_model_is_not_kept_from_asking_the_page_anew(page, shop):
     ended = answer(page, say(page, "CALL track:A CALL pick:A"), "M")
     say(page, "Hello", replaces=ended["id"])

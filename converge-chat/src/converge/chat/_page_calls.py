@@ -6,6 +6,7 @@ Its value is never parsed here. The agent knows the type, and has the check for 
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 _MAX_ANSWER_BYTES: Final = 250 * 2**10  # an event holds 256 KiB
+_log = logging.getLogger("converge.chat")
 
 
 class PageAnswer(NamedTuple):
@@ -45,5 +47,7 @@ def send_answer(tasks: TaskManager, wait: PageWait, answer: PageAnswer, max_byte
     event: Plain = {answer.form: answer.content}
     if len(answer.content.encode()) > limit:
         event = {"too_large": limit}
+        remedy = "raise max_text_bytes, up to 250 KiB, or have the page return less"
+        _log.warning("task %s: the answer of a page has over %d bytes; %s", wait.task, limit, remedy)
     with suppress(TaskConflict, InvalidTransition, UnknownTask):  # another answer, or the task's end, has come first
         send_event(tasks, wait.task, wait.event, event, key="answer")

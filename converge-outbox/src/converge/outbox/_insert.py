@@ -85,7 +85,7 @@ def _find_insert(connection: object) -> tuple[Callable[[Any, str], Any], bool]:
 
 
 def _is_instance(value: object, module_name: str, *class_names: str) -> bool:
-    """Like `isinstance`, but imports nothing: whoever has such a value has imported its module."""
+    """Like `isinstance`, but imports nothing: if such a value exists, its module is already imported."""
     module = sys.modules.get(module_name)
     return isinstance(value, tuple(getattr(module, name, ()) for name in class_names))
 
