@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING
 import trustme
 from _rig import HERE, Entrant, cpu, postgres
 from entrants._agents import AGENTS_PER_CLIENT, SILENT_SEC, TALK_SEC, TOKENS_PER_SEC
-from figures import Figure, compare, header, report, summary
+from _figures import Figure, compare, header, report, summary
 from latency import delayed
 
 if TYPE_CHECKING:
@@ -192,7 +192,7 @@ def main() -> int:
     load = os.getloadavg()[0]
     print(header(""))
     with postgres() as server:
-        figures = report(figure for name in names for figure in races[name](server))
+        figures = report("agents", figure for name in names for figure in races[name](server))
     return summary("agents", figures, load=load, cpus=os.cpu_count())
 
 

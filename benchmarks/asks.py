@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psycopg
-from figures import Figure, header, report, summary
+from _figures import Figure, header, report, summary
 
 from converge.app import App
 
@@ -114,7 +114,7 @@ async def measure(url: str, proxy: Proxy, asks: int) -> list[Figure]:
             ("64 at once", 0.5, (64, asks // 20)),
         ]:
             milliseconds, commits, statements, received = await cost(*shape)
-            figures += report([
+            figures += report("asks", [
                 Figure(f"{name}: commits for an ask", 0, 0, commits, bar, at_most=True),
                 Figure(f"{name}: ms for an ask", 0, 0, milliseconds, None),
                 Figure(f"{name}: a bystander's statements for a message", 0, 0, statements / 2, None),

@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from unittest.mock import patch
 
-from figures import Figure, header, report, summary
+from _figures import Figure, header, report, summary
 from grants import NAMES, model, pay
 
 from converge.app import App, tool
@@ -341,7 +341,7 @@ def main() -> int:
         parser.error(f"unknown: {', '.join(unknown)}")
     load = os.getloadavg()[0]
     print(header(""))
-    figures = report(measure(parts, options.before, is_small=options.small))
+    figures = report("backtest", measure(parts, options.before, is_small=options.small))
     return summary("backtest", figures, small=options.small, load=load)
 
 

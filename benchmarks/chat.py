@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 import uvicorn
-from figures import Figure, header, report, summary
+from _figures import Figure, header, report, summary
 
 from converge.app import App
 from converge.chat import chat_api
@@ -146,7 +146,7 @@ def main() -> int:
                 process.kill()
                 process.join()
     print(header("ms"))
-    return summary("chat", report(figures))
+    return summary("chat", report("chat", figures))
 
 
 if __name__ == "__main__":

@@ -36,8 +36,8 @@ from statistics import median
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from _figures import Figure, header, report, summary
 from _rig import HERE, Entrant, own_cpu, postgres, show, tree
-from figures import Figure, header, report, summary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -276,7 +276,7 @@ def main() -> int:
         show(f"{title}, in ms", table)
         results[title] = {name: {column: round(ms, 2) for column, ms in row.items()} for name, row in table.items()}
     print(f"\n{header('')}")
-    return summary("chat_race", report(ratios(results)), results=results, load=load, cpus=os.cpu_count())
+    return summary("chat_race", report("chat_race", ratios(results)), results=results, load=load, cpus=os.cpu_count())
 
 
 if __name__ == "__main__":

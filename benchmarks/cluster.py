@@ -22,8 +22,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from _figures import Figure, header, report, summary
 from _rig import postgres
-from figures import Figure, header, report, summary
 
 from converge.extensions.storage.postgres import PostgresStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
@@ -186,7 +186,7 @@ def main() -> int:
     processes, agents = (4, 20) if options.small else (options.processes, options.agents)
     load = os.getloadavg()[0]
     print(header("kB"))
-    measured = report(figures(processes, agents, replicas=options.replicas))
+    measured = report("cluster", figures(processes, agents, replicas=options.replicas))
     return summary("cluster", measured, small=options.small, load=load)
 
 

@@ -23,8 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from _figures import Figure, compare, header, report, summary
 from _incident import MATCHES, SEARCH, empty, filled
-from figures import Figure, compare, header, report, summary
 
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -173,5 +173,5 @@ def scale(arguments: list[str]) -> Iterator[Figure]:
 if __name__ == "__main__":
     print(header("s"))
     if sys.argv[1:2] == ["scale"]:
-        sys.exit(summary("commands at scale", report(scale(sys.argv[2:]))))
-    sys.exit(summary("commands", report(figures(int(sys.argv[1]) if sys.argv[1:] else 3))))
+        sys.exit(summary("commands at scale", report("commands", scale(sys.argv[2:]))))
+    sys.exit(summary("commands", report("commands", figures(int(sys.argv[1]) if sys.argv[1:] else 3))))

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
+from _figures import Figure, compare, header, report, summary
 from _incident import MATCHES, SEARCH, filled
-from figures import Figure, compare, header, report, summary
 
 from converge.app import App, tool
 from converge.application import named_store
@@ -110,7 +110,7 @@ def work(tasks: TaskManager) -> float:
     began, count = time.perf_counter(), 3_000
     for _ in range(count):
         tasks.claim("worker", task_id := tasks.submit(Task()))
-        tasks.report("worker", task_id, None)
+        tasks.report("dashboard", "worker", task_id, None)
     return (time.perf_counter() - began) * 1000 / count
 
 
@@ -178,7 +178,7 @@ def chat(store: Store) -> None:
             turn = Task(f"turn-{number}", f"Question {number}", constraints={"session": "ann"})
             tasks.forget_work([turn.id])  # of an earlier run on a kept store
             tasks.claim("support", tasks.submit(turn))
-            tasks.report("support", turn.id, f"**Answer** {number}")
+            tasks.report("dashboard", "support", turn.id, f"**Answer** {number}")
 
 
 def research(store: Store) -> None:
@@ -272,7 +272,7 @@ def main() -> int:
     print(header("ms"))
     shown = []
     for part in options.only or parts:
-        shown += report(updates() if part == "updates" else growth(part, options.tasks, options.keep))
+        shown += report("dashboard", updates() if part == "updates" else growth(part, options.tasks, options.keep))
     return summary("dashboard", shown)
 
 

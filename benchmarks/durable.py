@@ -26,8 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from _figures import Figure, compare, header, report, summary
 from _rig import Entrant, memory, minus, postgres
-from figures import Figure, compare, header, report, summary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -192,7 +192,7 @@ def main() -> int:
         for name in options.only.split(","):
             part, full, small = parts[name]
             with Entrant("converge_steps", server) as ours:
-                figures += report(part(ours, small if options.small else full, options.rounds))
+                figures += report("durable", part(ours, small if options.small else full, options.rounds))
     return summary("durable", figures, small=options.small, load=load)
 
 

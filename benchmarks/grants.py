@@ -25,7 +25,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from figures import Figure, header, report, summary
+from _figures import Figure, header, report, summary
 
 from converge.app import App, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
@@ -114,7 +114,7 @@ def main() -> int:
         return 0
     load = os.getloadavg()[0]
     print(header("ms"))
-    return summary("grants", report(measure(rounds, options.before)), small=options.small, load=load)
+    return summary("grants", report("grants", measure(rounds, options.before)), small=options.small, load=load)
 
 
 if __name__ == "__main__":

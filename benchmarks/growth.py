@@ -25,8 +25,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 from urllib.request import ProxyHandler, build_opener
 
+from _figures import Figure, header, report, summary
 from _rig import Entrant, cpu, memory, minus, postgres, show
-from figures import Figure, header, report, summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -227,7 +227,7 @@ def main() -> int:
                 print(f"{name} failed: {error}", file=sys.stderr)
             show(name, results[name])
     print(f"\n{header('')}")
-    missed = summary("growth", report(ratios(results)), results=results, errors=errors, load=load)
+    missed = summary("growth", report("growth", ratios(results)), results=results, errors=errors, load=load)
     return 1 if errors else missed
 
 

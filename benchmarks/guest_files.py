@@ -14,8 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from _figures import Figure, header, report, summary
 from _incident import empty
-from figures import Figure, header, report, summary
 from guests import running
 
 from converge.application import named_store
@@ -97,7 +97,7 @@ def main() -> int:
     print(header("MB"))
     shown = []
     for kind in parser.parse_args().only or ["sqlite", "postgres"]:
-        shown += report(figures(kind))
+        shown += report("guest_files", figures(kind))
     return summary("guest_files", shown)
 
 

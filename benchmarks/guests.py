@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import psutil
+from _figures import Figure, header, report, summary
 from _incident import empty
-from figures import Figure, header, report, summary
 
 from converge.application import named_store
 from converge.coordination.task_manager import TaskManager
@@ -129,7 +129,7 @@ def main() -> int:
     print(header("ms"))
     shown = []
     for kind in parser.parse_args().only or ["sqlite", "postgres"]:
-        shown += report(figures(kind))
+        shown += report("guests", figures(kind))
     return summary("guests", shown)
 
 

@@ -31,8 +31,8 @@ from typing import TYPE_CHECKING
 
 import psutil
 import psycopg
+from _figures import Figure, header, report, summary
 from _rig import Entrant, cpu, minus, postgres, show, tree
-from figures import Figure, header, report, summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -213,7 +213,7 @@ def main() -> int:
             show(f"N = {size}", columns)
     print(f"\n{header('')}")
     has_bars = options.standby and options.sizes == SIZES and options.delay == DELAY_MS
-    figures = report(ratios(results, has_bars=has_bars))
+    figures = report("latency", ratios(results, has_bars=has_bars))
     how = {"delay_ms": options.delay, "standby": options.standby, "load": load, "cpus": os.cpu_count()}
     missed = summary("latency", figures, results=results, errors=errors, **how)
     return 1 if errors else missed

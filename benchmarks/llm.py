@@ -33,9 +33,9 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
+from _environments import environment, last_line_of, run_peer
+from _figures import Figure, compare, header, report, summary
 from _llm_jobs import CHAT, JOBS, MAX_CALLS, MAX_OUTPUT_TOKENS, Job, metered, score
-from environments import environment, last_line_of, run_peer
-from figures import Figure, compare, header, report, summary
 
 from converge.app import App
 from converge.coordination.task_manager import TaskManager
@@ -284,14 +284,14 @@ def main() -> int:
     if arguments.only in (None, "jobs"):
         costs = job_figures(arguments.url, arguments.model)
         print(header(""))
-        shown += report(costs)
+        shown += report("llm", costs)
     if arguments.only in (None, "chats"):
         print(header("s"))
-        shown += report(chat_figures(arguments.rounds))
+        shown += report("llm", chat_figures(arguments.rounds))
     if arguments.only in (None, "time"):
         logging.disable(logging.WARNING)  # its short memory is trimmed at each message
         print(header("µs"))
-        shown += report(figures(arguments.rounds, arguments.runs))
+        shown += report("llm", figures(arguments.rounds, arguments.runs))
     return summary("llm", shown)
 
 

@@ -28,7 +28,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from figures import Figure, header, report, summary
+from _figures import Figure, header, report, summary
 from grants import NAMES, model, pay
 
 from converge.app import App, tool
@@ -264,7 +264,7 @@ def main() -> int:
         return 0
     load = os.getloadavg()[0]
     print(header(""))
-    figures = report(measure(parts, options.before, is_small=options.small))
+    figures = report("long_tasks", measure(parts, options.before, is_small=options.small))
     return summary("long_tasks", figures, small=options.small, load=load)
 
 

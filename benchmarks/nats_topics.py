@@ -22,7 +22,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Literal
 
 from _rig import postgres
-from figures import Figure, report, summary
+from _figures import Figure, report, summary
 from local_nats import LocalNats
 
 from converge.app import App
@@ -90,7 +90,7 @@ def main() -> int:
             (on_nats, "deployment"),
         ]
         print(f"{'case':60}{'busy':>11}{'quiet':>11}{'each':>8}{'bar':>8}")
-        figures = report(asyncio.run(measure(server, *case, given.events, given.subscribers)) for case in cases)
+        figures = report("nats_topics", asyncio.run(measure(server, *case, given.events, given.subscribers)) for case in cases)
     return summary("nats_topics", figures)
 
 

@@ -33,8 +33,8 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from environments import environment, run_peer
-from figures import Figure, compare, header, micros, report, summary
+from _environments import environment, run_peer
+from _figures import Figure, compare, header, micros, report, summary
 
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -235,7 +235,7 @@ async def tasks_to_decide(*, submitting: bool) -> float:
             begin = begin if submitting else time.perf_counter()
             taken.append(await seen - begin)
             tasks.claim("another", task_id)  # so that the agent is idle again, and has nothing to list
-            tasks.report("another", task_id, 1)
+            tasks.report("runtime", "another", task_id, 1)
             await asyncio.sleep(TASK_PAUSE_SEC)
     return statistics.median(taken) * 1e6
 
@@ -449,7 +449,7 @@ def main() -> int:
     try:
         print(header("", 64))
         for name, case in cases.items():
-            figures += report(case() if arguments.only in name else (), 64)
+            figures += report("runtime", case() if arguments.only in name else (), 64)
     finally:
         shutil.rmtree(folder)
     return summary("runtime", figures)

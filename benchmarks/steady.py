@@ -19,8 +19,8 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 import psycopg
+from _figures import Figure, header, report, summary
 from _rig import Entrant, postgres
-from figures import Figure, header, report, summary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -119,7 +119,7 @@ def main() -> int:
                     print("".join(f"{name:>15}" for name in minutes[0]))
                 print("".join(f"{value:15,.1f}" for value in minutes[-1].values()), flush=True)
     print(f"\n{header('')}")
-    return summary("steady", report(ratios(samples, minutes, options.rate)), minutes=minutes, load=load)
+    return summary("steady", report("steady", ratios(samples, minutes, options.rate)), minutes=minutes, load=load)
 
 
 if __name__ == "__main__":

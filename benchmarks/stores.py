@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING
 
 import apsw
 import msgpack
-from figures import Figure, compare_numbered, each, header, report, summary
+from _figures import Figure, compare_numbered, each, header, report, summary
 
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
@@ -251,7 +251,7 @@ def main() -> int:
         print(f"a 4 KiB write and flush: {flush(folder):.0f} µs")
         print(header("µs"))
         for name, case in cases.items():
-            figures += report(case() if arguments.only in name else ())
+            figures += report("stores", case() if arguments.only in name else ())
     finally:
         shutil.rmtree(folder)
     return summary("stores", figures)

@@ -18,7 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from figures import Figure, header, report, summary
+from _figures import Figure, header, report, summary
 
 from converge.app import App, Member
 
@@ -67,7 +67,7 @@ def main() -> int:
         parser.error("--rounds must be at least 1")
     members, load = 50 if options.small else 1000, os.getloadavg()[0]
     print(header("ms"))
-    figures = report(measure(kind, members, options.rounds) for kind in ("memory", "sqlite"))
+    figures = report("votes", measure(kind, members, options.rounds) for kind in ("memory", "sqlite"))
     return summary("votes", figures, small=options.small, load=load)
 
 
