@@ -13,7 +13,7 @@ from pathlib import Path
 __all__ = ["environment", "last_line_of", "run_peer"]
 
 ROOT = Path(__file__).parents[1]
-ALSO_NEEDED = {"spade": ("greenlet",), "pydantic-ai-slim": ("pydantic-ai-slim[openai]",)}
+ALSO_NEEDED = {"pydantic-ai-slim": ("pydantic-ai-slim[openai]",)}
 
 
 def environment(peer: str) -> Path | None:
@@ -32,7 +32,7 @@ def environment(peer: str) -> Path | None:
 
 
 def run_peer(python: Path, script: str, *arguments: str) -> float:
-    """Microseconds an operation, as the peer's script prints in its last line. `ValueError` when it prints none."""
+    """The number that the peer's script prints in its last line. `ValueError` when it prints none."""
     return float(last_line_of(python, script, *arguments))
 
 

@@ -1,17 +1,19 @@
 """What agents cost on PostgreSQL: streams of tokens beside Redis, and turns and crowds beside LangGraph. Linux only.
 
-    python benchmarks/agents.py [--only streams,far,turn,crowd,leases]
+    python benchmarks/agents.py [--only streams,far,turn,crowd,leases] [--full]
 
 streams  200 tasks send 30 tokens a second each to a reading process, and then stay open and silent. Needs redis-server
 far      the same with 200 tasks and with 3, when a round trip to the database takes 10 ms
 turn     10 tool calls with results of 2 kB, and an answer of 300 streamed tokens, over TLS; beside `create_agent`.
          With 5 tools and 10 earlier messages, alone; and with 50 tools and 400 messages, 8 at once
-crowd    2,000 agents wait for a model at once
+crowd    500 agents wait for a model at once
 leases   5,000 agents wait for a model for longer than a lease; none may call it twice
 
+`far` and `leases` run only with `--only` or `--full`. With `--full`, the crowd has 2,000 agents and turns 5 rounds.
+
 Processor time is that of all processes but the model's stand-in, database included. For a crowd, that of a run
-without load is subtracted. Turns are measured in a warm process: medians of 5 rounds of 8, with the entrants in turn.
-The last line is JSON. Exit code 1 when a bar is missed.
+without load is subtracted. Turns are measured in a warm process: medians of 2 rounds of 8, with the entrants in turn.
+The last line is JSON.
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import trustme
+from _figures import Figure, compare, header, report, summary
 from _rig import HERE, Entrant, cpu, postgres
 from entrants._agents import AGENTS_PER_CLIENT, SILENT_SEC, TALK_SEC, TOKENS_PER_SEC
-from _figures import Figure, compare, header, report, summary
 from latency import delayed
 
 if TYPE_CHECKING:
@@ -43,9 +45,7 @@ if TYPE_CHECKING:
     from local_postgres import LocalPostgres
 
 STREAMS = 200
-CROWD = 2_000
 LARGE_CROWD = 5_000
-TURN_ROUNDS = 5
 START_SEC = 8  # for the reader to start and the tasks to begin
 SLOWING_SEC = 5
 
@@ -89,17 +89,19 @@ def stream(entrant: Entrant, count: int) -> Measures:
 def streams(server: LocalPostgres) -> Iterator[Figure]:
     with Entrant("converge_streams", server) as entrant:
         ours = stream(entrant, STREAMS)
-    yield Figure("% of a core for 200 silent streams", ours["silent_percent"], 0, ours["silent_percent"], 3, True)
+    yield Figure("% of a core for 200 silent streams", ours["silent_percent"], 0, ours["silent_percent"])
     if (redis := shutil.which("redis-server")) is None:
-        print("SKIPPED: Redis; install redis-server", file=sys.stderr)
+        print(
+            "SKIPPED the ratios to Redis: redis-server not found; run `apt-get install redis-server`", file=sys.stderr
+        )
         return
     with (
         serving(lambda port: [redis, "--bind", "127.0.0.1", "--port", port, "--save", ""]) as port,
         Entrant("redis_streams", None, redis=port) as entrant,
     ):
         theirs = stream(entrant, STREAMS)
-    for title, row, bar in ("ms until a token is read", "delay_ms", 1), ("processor ms a token", "token_ms", 0.5):
-        yield Figure(f"{title} / Redis", ours[row], theirs[row], ours[row] / theirs[row], bar, True)
+    for title, row in ("ms until a token is read", "delay_ms"), ("processor ms a token", "token_ms"):
+        yield Figure(f"{title} / Redis", ours[row], theirs[row], ours[row] / theirs[row])
 
 
 def far(server: LocalPostgres) -> Iterator[Figure]:
@@ -108,7 +110,7 @@ def far(server: LocalPostgres) -> Iterator[Figure]:
         for count in (STREAMS, 3):
             with Entrant("converge_streams", far_server) as entrant:
                 delays.append(stream(entrant, count)["delay_ms"])
-    yield Figure("ms until a token is read, 10 ms away: 200 streams / 3", *delays, delays[0] / delays[1], 3, True)
+    yield Figure("ms until a token is read, 10 ms away: 200 streams / 3", *delays, delays[0] / delays[1])
 
 
 @contextmanager
@@ -134,7 +136,7 @@ def beside_langgraph(title: str, server: LocalPostgres, function: str, count: in
     for name in ("converge_agents", "langgraph_agents"):
         with agents(name, server, count) as entrant:
             costs.append(cost_ms(entrant, function, count, *more))
-    return Figure(f"processor ms {title} / LangGraph", *costs, costs[0] / costs[1], 1, True)
+    return Figure(f"processor ms {title} / LangGraph", *costs, costs[0] / costs[1])
 
 
 @contextmanager
@@ -150,13 +152,13 @@ def model_with_tls() -> Iterator[dict[str, str]]:
         yield {"RACE_MODEL": f"https://127.0.0.1:{port}/v1", "SSL_CERT_FILE": trusted, "no_proxy": "127.0.0.1"}
 
 
-def compare_turns(ours: Entrant, theirs: Entrant, *, tools: int, messages: int, at_once: int, bar: float) -> Figure:
+def compare_turns(ours: Entrant, theirs: Entrant, *, tools: int, messages: int, at_once: int, rounds: int) -> Figure:
     title = f"ms a turn, {tools} tools, {messages} messages, {at_once} at once / LangGraph"
     sides = [partial(entrant.call, "turn_ms", tools, messages, at_once) for entrant in (ours, theirs)]
-    return compare(title, bar, TURN_ROUNDS, *sides, at_most=True)
+    return compare(title, rounds, *sides)
 
 
-def turn(server: LocalPostgres) -> Iterator[Figure]:
+def turn(server: LocalPostgres, rounds: int) -> Iterator[Figure]:
     with (
         model_with_tls() as environment,
         Entrant("converge_turns", server) as ours,
@@ -165,12 +167,12 @@ def turn(server: LocalPostgres) -> Iterator[Figure]:
         environment |= {"RACE_RIG": str(HERE), "RACE_SERVER_PID": str(ours.server_pid), "LANGSMITH_TRACING": "false"}
         ours.env |= environment
         theirs.env |= environment
-        yield compare_turns(ours, theirs, tools=5, messages=10, at_once=1, bar=0.5)
-        yield compare_turns(ours, theirs, tools=50, messages=400, at_once=8, bar=0.3)
+        yield compare_turns(ours, theirs, tools=5, messages=10, at_once=1, rounds=rounds)
+        yield compare_turns(ours, theirs, tools=50, messages=400, at_once=8, rounds=rounds)
 
 
-def crowd(server: LocalPostgres) -> Iterator[Figure]:
-    yield beside_langgraph("an agent among 2,000", server, "crowd", CROWD, CROWD // AGENTS_PER_CLIENT)
+def crowd(server: LocalPostgres, count: int) -> Iterator[Figure]:
+    yield beside_langgraph("an agent in a crowd", server, "crowd", count, count // AGENTS_PER_CLIENT)
 
 
 def leases(server: LocalPostgres) -> Iterator[Figure]:
@@ -178,22 +180,28 @@ def leases(server: LocalPostgres) -> Iterator[Figure]:
         entrant.call("crowd", LARGE_CROWD, LARGE_CROWD // AGENTS_PER_CLIENT, timeout=600)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         calls = int(opener.open(entrant.env["RACE_MODEL"], timeout=30).read())
-    yield Figure("repeated model calls of 5,000 agents", calls, LARGE_CROWD, calls - LARGE_CROWD, 0, True)
+    yield Figure("repeated model calls of 5,000 agents", calls, LARGE_CROWD, calls - LARGE_CROWD)
 
 
 def main() -> int:
     races = {race.__name__: race for race in (streams, far, turn, crowd, leases)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--only", default=",".join(races), help=f"some of {','.join(races)}")
-    names = parser.parse_args().only.split(",")
+    parser.add_argument("--only", help=f"some of {','.join(races)}")
+    parser.add_argument("--full", action="store_true", help="all parts, at the sizes of the performance page")
+    options = parser.parse_args()
+    races["turn"] = partial(turn, rounds=5 if options.full else 2)
+    races["crowd"] = partial(crowd, count=2_000 if options.full else 500)
+    names = [*races] if options.full else ["streams", "turn", "crowd"]
+    if options.only:
+        names = options.only.split(",")
     if unknown := {*names} - {*races}:
         parser.error(f"unknown: {', '.join(unknown)}")
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     load = os.getloadavg()[0]
     print(header(""))
     with postgres() as server:
-        figures = report("agents", figure for name in names for figure in races[name](server))
-    return summary("agents", figures, load=load, cpus=os.cpu_count())
+        figures = report("agents", (figure for name in names for figure in races[name](server)))
+    return summary("agents", figures, full=options.full, load=load, cpus=os.cpu_count())
 
 
 if __name__ == "__main__":

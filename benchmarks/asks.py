@@ -1,6 +1,6 @@
 """What `await agent.ask(...)` between two processes costs on PostgreSQL, and what it costs a third process.
 
-Run: `python benchmarks/asks.py [--asks N]`. The server is a throwaway one. Exit code 1 when a bar is missed.
+Run: `python benchmarks/asks.py [--asks N]`. The server is a throwaway one.
 
 - Commits: the writes of all processes, as the server counts them, until the store is tidy again. Asks are made one
   after the other, with a pause between them, and 64 at once.
@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psycopg
-from _figures import Figure, header, report, summary
+from _figures import Figure, Measurement, header, report, summary
 
 from converge.app import App
 
@@ -80,7 +80,7 @@ def worker(function: Function, url: str) -> Iterator[None]:
     process.join()
 
 
-async def measure(url: str, proxy: Proxy, asks: int) -> list[Figure]:
+async def measure(url: str, proxy: Proxy, asks: int) -> list[Figure | Measurement]:
     app, agent = app_with(expert, url)
 
     def counts() -> tuple[int, int, int]:
@@ -108,17 +108,17 @@ async def measure(url: str, proxy: Proxy, asks: int) -> list[Figure]:
     async with app:
         await ask_in_turn(20, 0)
         await asyncio.sleep(TIDY_SEC)
-        for name, bar, shape in [
-            ("one after the other", 4, (1, asks)),
-            (f"{PAUSE_SEC} s apart", None, (1, 20, PAUSE_SEC)),
-            ("64 at once", 0.5, (64, asks // 20)),
+        for name, shape in [
+            ("one after the other", (1, asks)),
+            (f"{PAUSE_SEC} s apart", (1, 20, PAUSE_SEC)),
+            ("64 at once", (64, asks // 20)),
         ]:
             milliseconds, commits, statements, received = await cost(*shape)
             figures += report("asks", [
-                Figure(f"{name}: commits for an ask", 0, 0, commits, bar, at_most=True),
-                Figure(f"{name}: ms for an ask", 0, 0, milliseconds, None),
-                Figure(f"{name}: a bystander's statements for a message", 0, 0, statements / 2, None),
-                Figure(f"{name}: a bystander's bytes for a message", 0, 0, received / 2, None),
+                Figure(f"{name}: commits for an ask", 0, 0, commits),
+                Measurement(f"{name}: ms for an ask", milliseconds),
+                Measurement(f"{name}: a bystander's statements for a message", statements / 2),
+                Measurement(f"{name}: a bystander's bytes for a message", received / 2),
             ])  # fmt: skip
     return figures
 

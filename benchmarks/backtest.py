@@ -1,8 +1,8 @@
 """What `converge backtest` costs as its tasks grow, and what its records cost a turn in production. On SQLite.
 
-    python benchmarks/backtest.py [--only tasks,chat,turn,cost,bytes] [--before PYTHON] [--small]
+    python benchmarks/backtest.py [--only tasks,chat,turn,cost,bytes] [--before PYTHON] [--tasks 300] [--small]
 
-tasks  the whole command on 1,000 tasks and on 100: its peak memory and its time. Half are workflows of three steps,
+tasks  the whole command on `--tasks` and on a tenth: its peak memory and its time. Half are workflows of three steps,
        and half are turns with a tool call. The prompt has changed, so a scripted model is asked for each turn
 chat   how many turns the command runs for a chat of 50 turns. Each is tried once, and rebuilt at most once
 turn   processor time of a turn with ten tool calls, with the digests that only backtests read and without, in turn.
@@ -12,7 +12,7 @@ cost   processor time and Python calls of a turn in a chat of 60 turns, beside t
        answers five turns at a time, in turn; the figure is the median ratio of such pairs
 bytes  the keys and values that a chat of 200 turns stores, beside `--before`: with three windows, and two lengths
 
-The last line is JSON. Exit code 1 when a bar is missed. It needs Linux or macOS.
+The last line is JSON. It needs Linux or macOS.
 """
 
 from __future__ import annotations
@@ -134,10 +134,9 @@ def measure_tasks(count: int) -> Iterator[Figure]:
         record(many_folder, "tasks", count)
         few = backtest(few_folder, count // 10)
         many = backtest(many_folder, count)
-    sizes = f"{count:,} tasks / {count // 10:,}"
     growth = many.peak_memory / few.peak_memory
-    yield Figure(f"peak memory, {sizes}", many.peak_memory / 1000, few.peak_memory / 1000, growth, 1.3, at_most=True)
-    yield Figure(f"seconds, {sizes}", many.seconds, few.seconds, many.seconds / few.seconds, 12, at_most=True)
+    yield Figure("peak memory, all tasks / a tenth", many.peak_memory / 1000, few.peak_memory / 1000, growth)
+    yield Figure("seconds, all tasks / a tenth", many.seconds, few.seconds, many.seconds / few.seconds)
 
 
 def measure_chat(turns: int) -> Iterator[Figure]:
@@ -145,7 +144,7 @@ def measure_chat(turns: int) -> Iterator[Figure]:
     with tempfile.TemporaryDirectory() as folder:
         record(folder, "chat", turns)
         cost = backtest(folder, turns)
-    yield Figure(f"runs of a turn, in a chat of {turns}", cost.turns, turns, cost.turns / turns, 2, at_most=True)
+    yield Figure("runs of a turn / turns of the chat", cost.turns, turns, cost.turns / turns)
 
 
 def without_digests() -> ExitStack:
@@ -176,7 +175,7 @@ async def measure_turn(name: str, history: list[dict[str, str]], rounds: int) ->
     theirs = taken[False][1:]
     ratio = statistics.median(with_them / without for with_them, without in zip(ours, theirs, strict=True))
     title = f"ms of a {name} turn / without digests"
-    return Figure(title, statistics.median(ours), statistics.median(theirs), ratio, 1.03, at_most=True)
+    return Figure(title, statistics.median(ours), statistics.median(theirs), ratio)
 
 
 def instructions() -> str:
@@ -279,7 +278,7 @@ def measure_cost(before: str, processes: int, chats: int) -> Iterator[Figure]:
             server.end()
     ratio = statistics.median(now / earlier for now, earlier in zip(*taken, strict=True))
     now, earlier = map(statistics.median, taken)
-    yield Figure("ms of a turn / the previous release", now, earlier, ratio, 1.02, at_most=True)
+    yield Figure("ms of a turn / the previous release", now, earlier, ratio)
 
     calls = []
     for python in pythons:
@@ -287,7 +286,7 @@ def measure_cost(before: str, processes: int, chats: int) -> Iterator[Figure]:
         server.answer("imports", TURNS_AT_ONCE)
         calls.append(server.answer("chat", TURNS_IN_CHAT))
         server.end()
-    yield Figure("Python calls of a turn / the previous release", *calls, calls[0] / calls[1], None)
+    yield Figure("Python calls of a turn / the previous release", *calls, calls[0] / calls[1])
 
 
 def measure_bytes(before: str, turns: int) -> Iterator[Figure]:
@@ -299,14 +298,14 @@ def measure_bytes(before: str, turns: int) -> Iterator[Figure]:
                 server = Server(python, window)
                 server.answer("chat", turns, length)
                 stored.append(server.end() / 1000)
-            title = f"kB of {turns} turns of {length:,} bytes, {window} window / before"
-            yield Figure(title, *stored, stored[0] / stored[1], 1.5, at_most=True)
+            title = f"kB of a chat, turns of {length:,} bytes, {window} window / before"
+            yield Figure(title, *stored, stored[0] / stored[1])
 
 
-def measure(parts: set[str], before: str | None, *, is_small: bool) -> Iterator[Figure]:
+def measure(parts: set[str], before: str | None, tasks: int, *, is_small: bool) -> Iterator[Figure]:
     """Yield the figures of these parts."""
     if "tasks" in parts:
-        yield from measure_tasks(40 if is_small else 1_000)
+        yield from measure_tasks(40 if is_small else tasks)
     if "chat" in parts:
         yield from measure_chat(5 if is_small else 50)
     if "turn" in parts:
@@ -328,6 +327,7 @@ def main() -> int:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(PARTS), help=f"some of {','.join(PARTS)}")
+    parser.add_argument("--tasks", type=int, default=300, help="a multiple of 20")
     parser.add_argument("--small", action="store_true", help="small sizes, to try the script")
     parser.add_argument("--before", metavar="PYTHON", help="an interpreter that has the previous release")
     parser.add_argument("--serve-turns", metavar="WINDOW", help=argparse.SUPPRESS)
@@ -339,10 +339,12 @@ def main() -> int:
     parts = {*options.only.split(",")}
     if unknown := parts - {*PARTS}:
         parser.error(f"unknown: {', '.join(unknown)}")
+    if options.tasks < 20 or options.tasks % 20:
+        parser.error("--tasks must be a positive multiple of 20")
     load = os.getloadavg()[0]
     print(header(""))
-    figures = report("backtest", measure(parts, options.before, is_small=options.small))
-    return summary("backtest", figures, small=options.small, load=load)
+    figures = report("backtest", measure(parts, options.before, options.tasks, is_small=options.small))
+    return summary("backtest", figures, tasks=options.tasks, small=options.small, load=load)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
 """How late a token is when one web process holds 200 streaming chats, beside `handle.stream()`. On SQLite.
 
-    python benchmarks/chat.py [--chats 200] [--seconds 10] [--rounds 3]
+    python benchmarks/chat.py [--chats 200] [--seconds 5] [--rounds 3]
 
 A worker process runs an `LLMAgent`. Its model waits until all chats have begun, and then writes 30 tokens a second to
 each. A token is the time at which it was written. This process reads them: over HTTP from `chat_api` under uvicorn in
 a third process, as `useChat` would, or from the store with `handle.stream()`. The sides take turns, and the figures
-are medians of the rounds. The last line is JSON. Exit code 1 when a bar is missed.
+are medians of the rounds. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-BAR = 2.0
 TOKENS_PER_SEC = 30
 PERCENTILES = (50, 99)
 
@@ -120,15 +119,15 @@ async def compare(options: argparse.Namespace, port: int) -> list[Figure]:
     for percentile in PERCENTILES:
         ours = statistics.median(delays[percentile - 1] for delays in served)
         theirs = statistics.median(delays[percentile - 1] for delays in direct)
-        name = f"token delay of {options.chats} chats, p{percentile}, beside handle.stream()"
-        figures.append(Figure(name, ours, theirs, ours / theirs, BAR, at_most=True))
+        name = f"ms until a token is read, p{percentile} / handle.stream()"
+        figures.append(Figure(name, ours, theirs, ours / theirs))
     return figures
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chats", type=int, default=200)
-    parser.add_argument("--seconds", type=int, default=10)
+    parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     options.tokens = options.seconds * TOKENS_PER_SEC

@@ -3,7 +3,7 @@
     python benchmarks/chat_race.py [--only alone,crowd,try_chat] [--baseline ../release-0.5]
 
 alone     one chat at a time                  crowd  20 chats that are open together
-try_chat  one chat at a time with `try_chat` on SQLite. It has a bar only beside a `--baseline`
+try_chat  one chat at a time with `try_chat` on SQLite. It has a ratio only beside a `--baseline`
 
 All sides stay up and take turns, so that a busy machine slows them alike. Trust the ratios, not the milliseconds.
 Each user keeps one thread, so the measured messages are follow-ups; `--new-threads` measures first messages.
@@ -16,7 +16,7 @@ end        from the model's last token until the response ends
 PROCESSOR  for each chat: the web server, the workers, and the database's backends
 net        the same, less what these processes use in that time while idle
 
-Figures are medians of the rounds. Linux only. The last line is JSON. Exit code 1 when a bar is missed.
+Figures are medians of the rounds. Linux only. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -52,15 +52,13 @@ AMONG = f"among {CROWD}"
 IDLE_SEC = 10
 TIMEOUT_SEC = 180
 FOREIGN_SETTINGS = ("OPENAI_", "LANGSMITH_", "LANGCHAIN_", "OTEL_")  # they could send requests or traces elsewhere
-# title, table, column, our side, the other side, the ceiling of the ratio
-BARS = (
-    ("ms before the first token, alone / LangGraph", "alone", "BEFORE", "Converge", "LangGraph", 2.0),
-    (f"ms before the first token, {AMONG} / LangGraph", AMONG, "BEFORE", "Converge", "LangGraph", 2.8),
-    ("processor ms a chat, alone / LangGraph", "alone", "PROCESSOR", "Converge", "LangGraph", 2.6),
-    (f"processor ms a chat, {AMONG} / LangGraph", AMONG, "PROCESSOR", "Converge", "LangGraph", 2.1),
-    ("net processor ms a chat, alone / LangGraph", "alone", "net", "Converge", "LangGraph", None),
-    (f"net processor ms a chat, {AMONG} / LangGraph", AMONG, "net", "Converge", "LangGraph", None),
-    ("ms before the first token, try_chat / baseline", "alone", "BEFORE", "try_chat", "baseline", 0.35),
+# title, table, column, our side, the other side
+RATIOS = (
+    ("ms before the first token, alone / LangGraph", "alone", "BEFORE", "Converge", "LangGraph"),
+    (f"ms before the first token, {AMONG} / LangGraph", AMONG, "BEFORE", "Converge", "LangGraph"),
+    ("processor ms a chat, alone / LangGraph", "alone", "PROCESSOR", "Converge", "LangGraph"),
+    (f"processor ms a chat, {AMONG} / LangGraph", AMONG, "PROCESSOR", "Converge", "LangGraph"),
+    ("ms before the first token, try_chat / baseline", "alone", "BEFORE", "try_chat", "baseline"),
 )
 
 
@@ -246,20 +244,20 @@ def race(parts: set[str], options: argparse.Namespace) -> Iterator[tuple[str, Ta
 
 
 def ratios(results: dict[str, Table]) -> Iterator[Figure]:
-    for title, table, column, our_side, other_side, bar in BARS:
+    for title, table, column, our_side, other_side in RATIOS:
         sides = results.get(table, {})
         if our_side in sides and other_side in sides:
             ours, theirs = sides[our_side][column], sides[other_side][column]
-            yield Figure(title, ours, theirs, ours / theirs, bar, at_most=True)
+            yield Figure(title, ours, theirs, ours / theirs)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(PARTS), help=f"some of {','.join(PARTS)}")
-    parser.add_argument("--baseline", type=Path, help="a checkout whose `try_chat` races too; the bar is for 0.5")
+    parser.add_argument("--baseline", type=Path, help="a checkout whose `try_chat` races too; the guard is for 0.5")
     parser.add_argument("--new-threads", action="store_true", help="measure first messages")
-    parser.add_argument("--rounds", type=int, default=9, help="rounds of a lone chat")
-    parser.add_argument("--crowds", type=int, default=3, help=f"rounds of {CROWD} chats")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds of a lone chat")
+    parser.add_argument("--crowds", type=int, default=2, help=f"rounds of {CROWD} chats")
     parser.add_argument("--think", type=float, default=2.0, help="seconds before the model's first token")
     parser.add_argument("--tokens", type=int, default=50, help="tokens in an answer")
     options = parser.parse_args()

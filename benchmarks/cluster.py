@@ -1,11 +1,11 @@
 """What a process reads from PostgreSQL for the other processes: when idle, for a deploy, and for a discovery.
 
-    python benchmarks/cluster.py [--processes 24] [--agents 80] [--replicas] [--small]
+    python benchmarks/cluster.py [--processes 8] [--agents 80] [--replicas] [--small]
 
 Each process is a `converge run` with its own keys. Their agents have different names, or with `--replicas` the same.
 The last to start, the bystander, reaches the server through a link that counts the bytes of answers and notifications.
 It is measured for 24 s, after its start has settled. A deploy is the start and the stop of one more process; it stands
-beside what the bystander reads in that time when idle. The last line is JSON. Exit code 1 when a bar is missed.
+beside what the bystander reads in that time when idle. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from _figures import Figure, header, report, summary
+from _figures import Figure, Measurement, header, report, summary
 from _rig import postgres
 
 from converge.extensions.storage.postgres import PostgresStore
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from local_postgres import LocalPostgres
 
-BAR = 1.5
 SETTLE_SEC = 22  # a run reads the other runs for 20 s after its start
 IDLE_SEC = 24
 SITE = """
@@ -134,7 +133,7 @@ def idle_rate(link: Link) -> float:
     return size / seconds
 
 
-def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure]:
+def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure | Measurement]:
     """Yield the figures, in kB or kB a second."""
     with postgres(max_connections=str(5 * processes + 50)) as server, ExitStack() as stack:
         link, fleet = Link(server, stack), Fleet(server, stack, agents, replicas=replicas)
@@ -146,9 +145,9 @@ def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure]:
             fleet.start(f"m{number}", server.url)
         size, _ = link.during(lambda: fleet.start("late", link.url))
         many = idle_rate(link)
-        name = f"idle, a second: among {processes} processes of {agents} agents / among 2"
-        yield Figure(name, many, few, many / few, None if replicas else BAR, at_most=True)
-        yield Figure("its own start", size, 0, 0, None)
+        kind = "replicas" if replicas else "own names"
+        yield Figure(f"{kind}: idle, a second, among all processes / among 2", many, few, many / few)
+        yield Measurement("its own start", size)
 
         def deploy() -> None:
             newcomer = fleet.start("new", server.url)
@@ -157,7 +156,7 @@ def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure]:
             time.sleep(3)
 
         size, seconds = link.during(deploy)
-        yield Figure("another process's deploy / that time idle", size, many * seconds, size / many / seconds, None)
+        yield Figure(f"{kind}: another process's deploy / that time idle", size, many * seconds, size / many / seconds)
 
         link = Link(server, stack)
         discovery = DiscoveryService(stack.enter_context(PostgresStore(link.url)))
@@ -167,16 +166,16 @@ def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure]:
             if not discovery.query(query, refresh_from_store=True):
                 raise RuntimeError("discovery has found no agent")
 
-        yield Figure("a discovery by capability: the first", link.during(discover)[0], 0, 0, None)
-        yield Figure("a discovery by capability: the next", link.during(discover)[0], 0, 0, None)
+        yield Measurement("a discovery by capability: the first", link.during(discover)[0])
+        yield Measurement("a discovery by capability: the next", link.during(discover)[0])
         query = DiscoveryQuery()
-        yield Figure("a discovery of all agents", link.during(discover)[0], 0, 0, None)
+        yield Measurement("a discovery of all agents", link.during(discover)[0])
 
 
 def main() -> int:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--processes", type=int, default=24)
+    parser.add_argument("--processes", type=int, default=8)
     parser.add_argument("--agents", type=int, default=80)
     parser.add_argument("--replicas", action="store_true", help="give the agents of all processes the same names")
     parser.add_argument("--small", action="store_true", help="small sizes, to try the script")
@@ -187,7 +186,7 @@ def main() -> int:
     load = os.getloadavg()[0]
     print(header("kB"))
     measured = report("cluster", figures(processes, agents, replicas=options.replicas))
-    return summary("cluster", measured, small=options.small, load=load)
+    return summary("cluster", measured, processes=processes, agents=agents, small=options.small, load=load)
 
 
 if __name__ == "__main__":

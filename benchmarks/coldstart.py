@@ -3,8 +3,8 @@
 Run: `python benchmarks/coldstart.py [rounds]` (default 15, at least 11). Every round starts one new process for each
 case, so that a slow moment of the machine meets all of them alike; the figures are medians over the rounds. The ratio
 is that of what two imports add to a bare interpreter. Ours and the libraries' modules are byte-compiled alike, as pip
-leaves them: into a cache of this run, in a round that is not counted. Exit code 1 when importing the runtime costs more
-than twice its libraries, or loads a module that it must not.
+leaves them: into a cache of this run, in a round that is not counted. It also fails when importing the runtime loads a
+module that it must not.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import sys
 import tempfile
 import time
 
-LIMIT = 2.0
+from _figures import Figure, header, report, summary
+
 FEWEST_ROUNDS = 11
 BARE, LIBRARIES, RUNTIME = "bare python", "seven libraries", "converge.runtime.loop"
 PLUGINS, HELP = "converge.plugins", "converge --help"
@@ -46,25 +47,14 @@ def main() -> int:
     print(f"{'case':24}{'wall ms':>10}{'over bare':>12}{'of libraries':>14}")
     for case, milliseconds in wall.items():
         print(f"{case:24}{milliseconds:10.1f}{added[case]:12.1f}{added[case] / added[LIBRARIES]:13.2f}x")
-    print(
-        json.dumps(
-            {
-                "benchmark": "coldstart",
-                "python": sys.version.partition(" ")[0],
-                "rounds": rounds,
-                "over_bare_ms": {case: round(value, 1) for case, value in added.items() if case != BARE},
-                "ratio": round(ratio, 3),
-                "limit": LIMIT,
-                "modules": len(loaded),
-                "unwanted": unwanted,
-            }
-        )
-    )
+    print(f"\n{header('ms')}")
+    figure = Figure("importing the runtime / its libraries", added[RUNTIME], added[LIBRARIES], ratio)
+    figures = report("coldstart", [figure])
     if unwanted:
         print(f"importing {RUNTIME} loads {', '.join(unwanted)}; import them where they are used", file=sys.stderr)
-    if ratio > LIMIT:
-        print(f"importing {RUNTIME} costs {ratio:.2f} times its libraries; the limit is {LIMIT}", file=sys.stderr)
-    return int(ratio > LIMIT or bool(unwanted))
+    over_bare_ms = {case: round(value, 1) for case, value in added.items() if case != BARE}
+    code = summary("coldstart", figures, over_bare_ms=over_bare_ms, modules=len(loaded), unwanted=unwanted)
+    return 1 if unwanted else code
 
 
 def measure(python: list[str], rounds: int) -> dict[str, float]:

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from _figures import Figure, compare, header, report, summary
+from _figures import Figure, Measurement, compare, header, report, summary
 from _incident import MATCHES, SEARCH, empty, filled
 
 from converge.coordination.pool_manager import PoolManager
@@ -40,7 +40,6 @@ COMMANDS = (
 )
 
 SMALL = 10_000
-MAX_MB = 150
 COMPARED = ("top", f"tasks --where {SEARCH} --all --json")
 READING = (
     *("top --json", "tasks", "tasks --waiting", "tasks --failed", "tasks --name export", "tasks --where problem=3"),
@@ -86,15 +85,23 @@ def seconds(command: str, folder: str) -> float:
     return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
 
 
-def figures(rounds: int) -> Iterator[Figure]:
+def figures(rounds: int) -> Iterator[Figure | Measurement]:
     """Each command in a new project, with few tasks and with many."""
-    for count, bar in ((100, 0.5), (100_000, 1.0)):
+    few: dict[str, float] = {}
+    many: dict[str, float] = {}
+    for count, taken in ((100, few), (100_000, many)):
         with tempfile.TemporaryDirectory() as folder:
             seconds("init", folder)
             ids = fill(Path(folder, "converge.db"), count)[:rounds]
             for command in COMMANDS:
-                taken = statistics.median(seconds(command.format(id=each[:13]), folder) for each in ids)
-                yield Figure(f"{count:,} tasks: {command.format(id='ID')}", taken, 0, taken, bar, at_most=True)
+                taken[command] = statistics.median(seconds(command.format(id=each[:13]), folder) for each in ids)
+                yield Measurement(f"{count:,} tasks: {command.format(id='ID')}", taken[command])
+    usual = statistics.median(few.values())
+    yield Figure("processor s of the median command, 100 tasks", 0, 0, usual)
+    doctor = many.pop("doctor")  # it checks every record
+    yield Figure("doctor, 100,000 tasks / the median command, 100", doctor, usual, doctor / usual)
+    slowest = max(many.values())
+    yield Figure("the slowest other command, 100,000 tasks / the median command, 100", slowest, usual, slowest / usual)
 
 
 def run(command: str, store: str, output: Path = Path(os.devnull)) -> tuple[float, float]:
@@ -117,30 +124,36 @@ def run(command: str, store: str, output: Path = Path(os.devnull)) -> tuple[floa
     return taken, int(done.stderr.split()[-1]) / 1024
 
 
-def memory(kind: str, command: str, taken: float, megabytes: float) -> Figure:
-    return Figure(f"{kind}: MB of {command}"[:60], taken, 0, megabytes, MAX_MB, at_most=True)
+def memory(kind: str, part: str, runs: dict[str, tuple[float, float]]) -> Iterator[Figure | Measurement]:
+    """Yield the seconds and the MB of each command in `runs`, and the most MB as a figure."""
+    for command, (taken, megabytes) in runs.items():
+        yield Measurement(f"{kind}: s of {command}", taken)
+        yield Measurement(f"{kind}: MB of {command}", megabytes)
+    yield Figure(f"{kind}: most MB of a command that {part}", 0, 0, max(megabytes for _, megabytes in runs.values()))
 
 
-def reading(kind: str, count: int, keep: Path | None, rounds: int, output: Path) -> Iterator[Figure]:
+def reading(kind: str, count: int, keep: Path | None, rounds: int, output: Path) -> Iterator[Figure | Measurement]:
     """What the commands that change nothing cost in a large store."""
+    runs = {}
     with filled(kind, SMALL, keep) as small, filled(kind, count, keep) as large:
         for command in COMPARED:
             ours, theirs = (partial(lambda *given: run(*given)[0], command, store) for store in (large, small))
-            yield compare(f"{kind}: {command}", 2, rounds, ours, theirs, at_most=True)
-            yield memory(kind, command, *run(command, large, output))
+            yield compare(f"{kind}: {command}, large / small", rounds, ours, theirs)
+            runs[command] = run(command, large, output)
         found = json.loads(output.read_text())
         assert len(found) == MATCHES, len(found)
         for command in READING:
-            yield memory(kind, command.format(id="ID"), *run(command.format(id=found[0]["id"]), large))
+            runs[command.format(id="ID")] = run(command.format(id=found[0]["id"]), large)
+    yield from memory(kind, "reads", runs)
 
 
-def acting(kind: str, count: int, output: Path) -> Iterator[Figure]:
+def acting(kind: str, count: int, output: Path) -> Iterator[Figure | Measurement]:
     """Submit, cancel, retry and delete `count` tasks in a store of their own."""
     rows = output.with_name("rows.jsonl")
     rows.write_text("".join(f'{{"tenant": "acme", "page": {page}}}\n' for page in range(count)))
     with empty(kind) as store:
         submitted, megabytes = run(f"submit export @{rows}", store)
-        yield memory(kind, "submit", submitted, megabytes)
+        runs = {"submit": (submitted, megabytes)}
         for command, said in (
             ("cancel --where tenant=acme --yes", f"Cancelled {count:,} "),
             ("retry --name export --cancelled --yes", f"Retried {count:,} "),
@@ -149,13 +162,13 @@ def acting(kind: str, count: int, output: Path) -> Iterator[Figure]:
         ):
             taken, megabytes = run(command, store, output)
             assert output.read_text().startswith(said), output.read_text()
-            yield memory(kind, command, taken, megabytes)
+            runs[command] = taken, megabytes
             if command.startswith("cancel --where"):
-                name = f"{kind}: cancel {count:,}, against submitting them"
-                yield Figure(name, taken, submitted, taken / submitted, 2, at_most=True)
+                yield Figure(f"{kind}: cancelling tasks / submitting them", taken, submitted, taken / submitted)
+    yield from memory(kind, "writes", runs)
 
 
-def scale(arguments: list[str]) -> Iterator[Figure]:
+def scale(arguments: list[str]) -> Iterator[Figure | Measurement]:
     parser = argparse.ArgumentParser(prog="commands.py scale")
     parser.add_argument("--tasks", type=int, default=1_000_000)
     parser.add_argument("--keep", type=Path, help="a folder in which the filled stores stay for the next run")
@@ -173,5 +186,5 @@ def scale(arguments: list[str]) -> Iterator[Figure]:
 if __name__ == "__main__":
     print(header("s"))
     if sys.argv[1:2] == ["scale"]:
-        sys.exit(summary("commands at scale", report("commands", scale(sys.argv[2:]))))
-    sys.exit(summary("commands", report("commands", figures(int(sys.argv[1]) if sys.argv[1:] else 3))))
+        sys.exit(summary("commands", report("commands", scale(sys.argv[2:]))))
+    sys.exit(summary("commands", report("commands", figures(int(sys.argv[1]) if sys.argv[1:] else 1))))

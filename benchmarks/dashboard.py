@@ -1,6 +1,7 @@
 """The dashboard: what each page and a search cost as the store grows, its memory, and what watching costs a worker.
 
 `--tasks` is the size of the large store, which is compared with one of 10,000; `--keep FOLDER` reuses the stores.
+The part `sqlite` runs only with `--only`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
-from _figures import Figure, compare, header, report, summary
+from _figures import Figure, Measurement, compare, header, report, summary
 from _incident import MATCHES, SEARCH, filled
 
 from converge.app import App, tool
@@ -66,9 +67,7 @@ FINDING_PAGES = {  # likewise; by these a person finds a task
     "agent?name=nobody": "none of the latest",
     "start": "Last started",
 }
-MAX_FINDING_GROWTH = 1.5
 SMALL = 10_000
-MAX_MEGABYTES = 150
 
 
 def fill(tasks: TaskManager) -> None:
@@ -101,10 +100,6 @@ def events(link: str, page: str) -> Iterator[HTTPResponse]:
         connection.close()
 
 
-def within_a_second(name: str, seconds: float) -> Figure:
-    return Figure(name, seconds * 1000, 0, seconds, 1.0, at_most=True)
-
-
 def work(tasks: TaskManager) -> float:
     """Milliseconds for a task, from its submission to its result."""
     began, count = time.perf_counter(), 3_000
@@ -120,18 +115,21 @@ def work_while_watched(tasks: TaskManager, link: str) -> float:
         return work(tasks)
 
 
-def figures(tasks: TaskManager, link: str) -> Iterator[Figure]:
+def figures(tasks: TaskManager, link: str) -> Iterator[Figure | Measurement]:
     gc.freeze()  # what filling the store left in this process is not the dashboard's to collect
     began = time.process_time()
     Pages(tasks.store).render("now", {})
-    yield within_a_second("loading the store at the start, in processor time", time.process_time() - began)
+    yield Figure("processor s to load the store at the start", 0, 0, time.process_time() - began)
+    seconds = {}
     for page in PAGES:
         tasks.submit(Task())  # so that nothing is served from a cache
         time.sleep(0.3)
         began = time.perf_counter()
         with events(link, page) as lines:
             next(lines)
-        yield within_a_second(f"page {page}", time.perf_counter() - began)
+        seconds[page] = time.perf_counter() - began
+        yield Measurement(f"page {page}", 1000 * seconds[page])
+    yield Figure("s of the slowest page", 0, 0, max(seconds.values()))
     delays = []
     with events(link, "now") as lines:
         for number in range(5):  # each comes just after an update, which is the worst moment
@@ -139,9 +137,9 @@ def figures(tasks: TaskManager, link: str) -> Iterator[Figure]:
             tasks.submit(Task(name, required_capabilities=[name]))
             next(line for line in lines if name.encode() in line)
             delays.append(time.perf_counter() - began)
-    yield within_a_second("from a write to its event, slowest of 5", max(delays))
+    yield Figure("s from a write to its event, slowest of 5", 0, 0, max(delays))
     name = "a task while somebody watches, and while nobody does"
-    yield compare(name, 1.1, 5, lambda: work_while_watched(tasks, link), lambda: work(tasks), at_most=True)
+    yield compare(name, 5, lambda: work_while_watched(tasks, link), lambda: work(tasks))
 
 
 @contextmanager
@@ -219,7 +217,7 @@ def list_needs(store: Store) -> float:
     return (time.perf_counter() - began) * 1000
 
 
-def growth(kind: str, count: int, keep: Path | None) -> Iterator[Figure]:
+def growth(kind: str, count: int, keep: Path | None, rounds: int) -> Iterator[Figure | Measurement]:
     with ExitStack() as stack:
         names = [stack.enter_context(filled(kind, size, keep)) for size in (count, SMALL)]
         stores = [stack.enter_context(named_store(name).open(create=False)) for name in names]
@@ -237,24 +235,21 @@ def growth(kind: str, count: int, keep: Path | None) -> Iterator[Figure]:
             page = f"tasks?q={quote(SEARCH)}&again={time.time()}"  # a new search, not the result of the last one
             return page_after_a_write(stores[side], servers[side][1], page, f"All <small>{MATCHES}<")
 
-        sizes = f"{count:,} against {SMALL:,}"
         large, small = (partial(list_needs, store) for store in stores)
-        yield compare(f"{kind}: the list of needs, {sizes}", MAX_FINDING_GROWTH, 9, large, small, at_most=True)
+        yield compare(f"{kind}: the list of needs, large / small", rounds, large, small)
         for page in FINDING_PAGES | GROWING_PAGES:
-            bar = MAX_FINDING_GROWTH if page in FINDING_PAGES else 2
-            yield compare(
-                f"{kind}: {page}, {sizes}", bar, 9, partial(show, page, 0), partial(show, page, 1), at_most=True
-            )
-        yield compare(f"{kind}: indexed search, {sizes}", 2, 9, lambda: search(0), lambda: search(1), at_most=True)
+            yield compare(f"{kind}: {page}, large / small", rounds, partial(show, page, 0), partial(show, page, 1))
+        yield compare(f"{kind}: indexed search, large / small", rounds, lambda: search(0), lambda: search(1))
         pid, link = servers[0]
-        for page in ("tasks?q=--name+export", "approvals", "pools", "messages", "audit"):
-            yield within_a_second(f"{kind}: page {page}", page_after_a_write(stores[0], link, page, "<h1>") / 1000)
+        others = ("tasks?q=--name+export", "approvals", "pools", "messages", "audit")
+        slowest_ms = max(page_after_a_write(stores[0], link, page, "<h1>") for page in others)
+        yield Figure(f"{kind}: s of the slowest other page", 0, 0, slowest_ms / 1000)
         page_after_a_write(stores[0], link, "tasks?q=tenant%3Dacme", "All <small>")  # a scan of the backlog
         peak = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
-        yield Figure(f"{kind}: peak memory in MB", 0, 0, peak, MAX_MEGABYTES, at_most=True)
+        yield Figure(f"{kind}: peak memory in MB", 0, 0, peak)
 
 
-def updates() -> Iterator[Figure]:
+def updates() -> Iterator[Figure | Measurement]:
     """On 100,000 tasks in SQLite, 10,000 of them open."""
     with tempfile.TemporaryDirectory() as folder, SQLiteStore(f"{folder}/tasks.db", "process") as store:
         fill(tasks := TaskManager(store))
@@ -266,14 +261,17 @@ def main() -> int:
     parts = ["sqlite", "postgres", "updates"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts, action="append")
-    parser.add_argument("--tasks", type=int, default=1_000_000)
+    parser.add_argument("--tasks", type=int, default=100_000)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--keep", type=Path)
     options = parser.parse_args()
     print(header("ms"))
     shown = []
-    for part in options.only or parts:
-        shown += report("dashboard", updates() if part == "updates" else growth(part, options.tasks, options.keep))
-    return summary("dashboard", shown)
+    for part in options.only or ["postgres", "updates"]:
+        shown += report(
+            "dashboard", updates() if part == "updates" else growth(part, options.tasks, options.keep, options.rounds)
+        )
+    return summary("dashboard", shown, tasks=options.tasks)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What workflows cost under `converge run` on PostgreSQL, with every commit flushed to the disk.
 
-    python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
+    python benchmarks/durable.py [--only step,resume] [--rounds 1] [--full | --small]
 
 step       1,000 steps in a row that take 200 bytes and wait for 1 ms, timed inside the task, in turn with DBOS
 step_cpu   processor time of such steps, in turn with DBOS: that of the process which runs them, and the database's
@@ -11,7 +11,8 @@ restarted  from the claim of a parked task to its next step, after 1,000 restart
 sleeping   memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
 check      `converge check` on 10,000 open workflows of ten steps, as a whole command; its peak memory beside 1,000
 
-Times are medians, after one round that is not counted. The last line is JSON. Exit code 1 when a bar is missed.
+Those are the sizes with `--full`; the default ones are smaller.
+Times are medians, after one round that is not counted. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from _figures import Figure, compare, header, report, summary
+from _figures import Figure, Measurement, compare, header, report, summary
 from _rig import Entrant, memory, minus, postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-RESUMES = 25  # of one task: a single one takes a few milliseconds, and varies by more than the bar allows
+RESUMES = 25  # of one task: a single one takes a few milliseconds, and varies by more than a guard allows
 
 
 def start(ours: Entrant) -> list[int]:
@@ -48,7 +49,7 @@ def step(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
 
     start(ours)
     with Entrant("dbos_steps", ours.server) as dbos:
-        yield compare("ms a step / DBOS", 0.8, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
+        yield compare("ms a step / DBOS", rounds, lambda: cost(ours), lambda: cost(dbos))
 
 
 def metered_ms(entrant: Entrant, function: str, size: int, *, steps: int) -> float:
@@ -74,12 +75,12 @@ def metered_ms(entrant: Entrant, function: str, size: int, *, steps: int) -> flo
 def step_cpu(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     our_cost = partial(metered_ms, ours, "metered_steps", size, steps=size)
     with Entrant("dbos_steps", ours.server) as dbos:
-        for title, function, bar in (
-            ("processor ms a step that awaits 1 ms / DBOS", "metered_steps", 0.85),
-            ("the same / a plain step of DBOS that sleeps 1 ms", "metered_plain_steps", None),
+        for title, function in (
+            ("processor ms a step that awaits 1 ms / DBOS", "metered_steps"),
+            ("processor ms a step / a plain step of DBOS that sleeps 1 ms", "metered_plain_steps"),
         ):
             their_cost = partial(metered_ms, dbos, function, size, steps=size)
-            yield compare(title, bar, rounds, our_cost, their_cost, at_most=True)
+            yield compare(title, rounds, our_cost, their_cost)
 
 
 def workflow(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
@@ -88,7 +89,7 @@ def workflow(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
 
     with Entrant("dbos_steps", ours.server) as dbos:
         title = "processor ms a workflow of 3 steps / DBOS"
-        yield compare(title, 0.3, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
+        yield compare(title, rounds, lambda: cost(ours), lambda: cost(dbos))
 
 
 def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
@@ -100,8 +101,8 @@ def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
         return 1000 * seconds
 
     start(ours)
-    title = f"ms to resume, {size:,} steps / {size // 10:,}"
-    yield compare(title, 12, rounds, lambda: cost(size), lambda: cost(size // 10), at_most=True)
+    title = "ms to resume, all steps / a tenth"
+    yield compare(title, rounds, lambda: cost(size), lambda: cost(size // 10))
 
 
 def restarted(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
@@ -113,8 +114,8 @@ def restarted(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
         return 1000 * seconds
 
     start(ours)
-    title = f"ms to resume, {size:,} restarts / none"
-    yield compare(title, 1.2, rounds, lambda: cost(size), lambda: cost(0), at_most=True)
+    title = "ms to resume, many restarts / none"
+    yield compare(title, rounds, lambda: cost(size), lambda: cost(0))
 
 
 def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
@@ -127,10 +128,10 @@ def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
     used = memory(worker)[1]
     ours.stop()
     for which, full in ("the same", used), ("a new", memory(start(ours))[1]):
-        yield Figure(f"MB of {which} worker, {size:,} sleeping / none", full, empty, full / empty, 1.2, at_most=True)
+        yield Figure(f"MB of {which} worker, many sleeping / none", full, empty, full / empty)
 
 
-def check(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+def check(ours: Entrant, size: int, rounds: int) -> Iterator[Figure | Measurement]:
     def add_workflows(count: int, total: int) -> None:
         start(ours)
         before = ours.calls
@@ -158,29 +159,32 @@ def check(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     source = (ours.folder / "with_converge_steps.py").read_text()
     (ours.folder / "renamed.py").write_text(source.replace('receive("go"', 'receive("proceed"'))
     add_workflows(few := size // 10, few)
-    _, small_peak = cost("with_converge_steps.py", 0, few)
+    small_seconds, small_peak = cost("with_converge_steps.py", 0, few)
     add_workflows(size - few, size)
     seconds, peak = cost("with_converge_steps.py", 0, size)
-    yield Figure(f"s to check {size:,} workflows that fit", seconds, 1, seconds, 10, at_most=True)
-    seconds, _ = cost("renamed.py", size, size)
-    yield Figure(f"s to check {size:,} whose last call differs", seconds, 1, seconds, 10, at_most=True)
-    yield Figure(f"MB to check {size:,} / {few:,}", peak, small_peak, peak / small_peak, 1.2, at_most=True)
+    yield Measurement("s to check all workflows, if they fit", seconds)
+    yield Figure("ms to check one more workflow", 0, 0, 1000 * (seconds - small_seconds) / (size - few))
+    misfit_seconds, _ = cost("renamed.py", size, size)
+    yield Figure("s to check, if none fits / if all do", misfit_seconds, seconds, misfit_seconds / seconds)
+    yield Figure("MB to check, all workflows / a tenth", peak, small_peak, peak / small_peak)
 
 
 def main() -> int:
-    parts = {
-        "step": (step, 1000, 200),
-        "step_cpu": (step_cpu, 1000, 200),
-        "workflow": (workflow, 300, 50),
-        "resume": (resume, 10_000, 1000),
-        "restarted": (restarted, 1000, 100),
-        "sleeping": (sleeping, 100_000, 2000),
-        "check": (check, 10_000, 500),
+    parts = {  # the sizes: full, default and small
+        "step": (step, 1000, 500, 200),
+        "step_cpu": (step_cpu, 1000, 500, 200),
+        "workflow": (workflow, 300, 300, 50),
+        "resume": (resume, 10_000, 2000, 1000),
+        "restarted": (restarted, 1000, 300, 100),
+        "sleeping": (sleeping, 100_000, 10_000, 2000),
+        "check": (check, 10_000, 2000, 500),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(parts))
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--small", action="store_true", help="small sizes, to try the script")
+    parser.add_argument("--rounds", type=int, default=1)
+    sizes = parser.add_mutually_exclusive_group()
+    sizes.add_argument("--full", action="store_true", help="the sizes of the performance page")
+    sizes.add_argument("--small", action="store_true", help="small sizes, to try the script")
     options = parser.parse_args()
     if unknown := {*options.only.split(",")} - {*parts}:
         parser.error(f"unknown: {', '.join(unknown)}")
@@ -190,10 +194,14 @@ def main() -> int:
     print(header(""))
     with postgres() as server:
         for name in options.only.split(","):
-            part, full, small = parts[name]
+            part, full, size, small = parts[name]
+            if options.full:
+                size = full
+            elif options.small:
+                size = small
             with Entrant("converge_steps", server) as ours:
-                figures += report("durable", part(ours, small if options.small else full, options.rounds))
-    return summary("durable", figures, small=options.small, load=load)
+                figures += report("durable", part(ours, size, options.rounds))
+    return summary("durable", figures, full=options.full, small=options.small, load=load)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ second grant has a total on each tool too, which costs a write for each call. Th
 medians after one round that is not counted.
 
 With `--before`, turns without a grant also run in new processes of this Python and of one that has an earlier release.
-The last line is JSON. Exit code 1 when a bar is missed.
+The last line is JSON.
 """
 
 from __future__ import annotations
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
     from converge.extensions.llm import ChatMessage
 
-BAR = 1.15
-BAR_WITHOUT = 1.05  # for noise
 NAMES = [f"tool{number}" for number in range(10)]
 
 
@@ -85,11 +83,11 @@ def measure(rounds: int, before: str | None) -> Iterator[Figure]:
     taken = asyncio.run(milliseconds(SIDES, rounds))
     plain = taken.pop("none")
     for side, cost in taken.items():
-        yield Figure(f"a turn with {side} / without", cost, plain, cost / plain, BAR, at_most=True)
+        yield Figure(f"a turn with {side} / without", cost, plain, cost / plain)
     if before is not None:
         runs = [[in_new_process(python, rounds) for python in (sys.executable, before)] for _ in range(5)]
         now, earlier = map(statistics.median, zip(*runs, strict=True))
-        yield Figure("a turn without a grant / earlier release", now, earlier, now / earlier, BAR_WITHOUT, at_most=True)
+        yield Figure("a turn without a grant / earlier release", now, earlier, now / earlier)
 
 
 def in_new_process(python: str, rounds: int) -> float:

@@ -1,16 +1,13 @@
 """How the cost of `@app.task` + `converge run` on PostgreSQL grows. Needs psutil and `ss`.
 
-    python benchmarks/growth.py [--only workers,backlog] [--million]
+    python benchmarks/growth.py [--only workers,backlog] [--processes 2,4] [--million]
 
 Figures are counts and processor time, for each task unless the name says otherwise; only `*_wall_sec` is wall time.
 A busy machine still changes how many tasks share a commit. `requests` counts TCP segments sent. The last line is JSON.
 
 workers    1 to 8 processes drain a full queue      trickle    the same, with one task every 50 ms
 backlog    tasks of ANOTHER function are waiting     payload    200 bytes to 100 kB of input
-functions  1 to 100 task functions, all in use       idle       nothing to do; for each minute
 bystander  a web process that awaits nothing, while others submit and do tasks
-
-Exit code 1 when a bar is missed or a part fails.
 """
 
 from __future__ import annotations
@@ -27,9 +24,10 @@ from urllib.request import ProxyHandler, build_opener
 
 from _figures import Figure, header, report, summary
 from _rig import Entrant, cpu, memory, minus, postgres, show
+from latency import numbers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from _rig import Measures, Table
 
@@ -89,14 +87,14 @@ def lost_claims(address: str, processes: int) -> float:
         return sum(map(float, re.findall(r'tasks_events_total\{.*event="contended".*\} (\S+)', answer.read().decode())))
 
 
-def workers(new: NewEntrant) -> Columns:
-    for processes in 1, 2, 4, 8:
+def workers(new: NewEntrant, sizes: Sequence[int]) -> Columns:
+    for processes in sizes:
         with new() as entrant:
             yield processes, work(entrant, 4000, processes)
 
 
-def trickle(new: NewEntrant) -> Columns:
-    for processes in 1, 2, 4, 8:
+def trickle(new: NewEntrant, sizes: Sequence[int]) -> Columns:
+    for processes in sizes:
         with new() as entrant:
             yield processes, work(entrant, 100, processes, pause=0.05)
 
@@ -105,14 +103,6 @@ def payload(new: NewEntrant) -> Columns:
     for size, count in (200, 2000), (10_000, 2000), (100_000, 500):
         with new(bytes=size) as entrant:
             yield size, work(entrant, count)
-
-
-def functions(new: NewEntrant) -> Columns:
-    for count in 1, 10, 100:
-        with new(functions=count) as entrant:
-            found = work(entrant, 3000)
-        with new(functions=count) as entrant:
-            yield count, found | {"trickle_workers_cpu_ms": work(entrant, 100, pause=0.05)["workers_cpu_ms"]}
 
 
 def backlog(new: NewEntrant, *, million: bool = False) -> Columns:
@@ -148,70 +138,46 @@ def bystander(new: NewEntrant) -> Columns:
             yield f"{size} bytes", found | {"total_rss_mb": memory(web)[1]}
 
 
-def idle(new: NewEntrant) -> Columns:
-    for processes, count in (1, 1), (4, 1), (1, 100):
-        with new(functions=count) as entrant:
-            pids = entrant.start(processes)
-            settle(entrant, pids)
-            time.sleep(2)
-            written = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
-            before = reading(entrant, pids) | {"writes": entrant.sql(written)}
-            time.sleep(20)  # one period of the heartbeat
-            after = reading(entrant, pids) | {"writes": entrant.sql(written)}
-            used = {name: value * 60 / (after["at"] - before["at"]) for name, value in minus(after, before).items()}
-            yield (
-                f"{processes} proc, {count} fn",
-                {
-                    "workers_cpu_sec": used["cpu"],
-                    "server_cpu_sec": used["server"],
-                    "requests": used["requests"],
-                    "writing_transactions": used["writes"],
-                    "wal_kb": used["wal"] / 1000,
-                    "total_connections": after["connections"],
-                },
-            )
-
-
 def ratios(results: dict[str, Table]) -> Iterator[Figure]:
-    """The ratios that have a bar, of the parts that ran."""
+    """The ratios of the parts that ran."""
 
-    def at_most(bar: float, title: str, ours: float, base: float) -> Figure:
-        return Figure(title, ours, base, ours / base, bar, at_most=True)
+    def ratio(title: str, ours: float, base: float) -> Figure:
+        return Figure(title, ours, base, ours / base)
 
     if eight := results.get("workers", {}).get("8"):
         one = results["workers"]["1"]
-        yield at_most(
-            1.3, "worker processor ms a task, 8 processes / 1", eight["workers_cpu_ms"], one["workers_cpu_ms"]
-        )
+        yield ratio("worker processor ms a task, 8 processes / 1", eight["workers_cpu_ms"], one["workers_cpu_ms"])
     if eight := results.get("trickle", {}).get("8"):
         one = results["trickle"]["1"]
-        yield at_most(
-            2, "worker processor ms a lone task, 8 processes / 1", eight["workers_cpu_ms"], one["workers_cpu_ms"]
-        )
+        yield ratio("worker processor ms a lone task, 8 processes / 1", eight["workers_cpu_ms"], one["workers_cpu_ms"])
     if small := results.get("payload", {}).get("200"):
-        yield Figure("kB of write-ahead log for a task of 200 bytes", 0, 0, small["wal_kb"], 2.5, at_most=True)
+        yield Figure("kB of write-ahead log for a task of 200 bytes", 0, 0, small["wal_kb"])
     for size in 100_000, 1_000_000:
         if full := results.get("backlog", {}).get(str(size)):
             empty = results["backlog"]["0"]
             for process, row in ("worker", "worker_rss_mb"), ("web process", "web_peak_rss_mb"):
-                yield at_most(1.2, f"MB of a {process}, {size:,} waiting / none", full[row], empty[row])
+                yield ratio(f"MB of a {process}, {size:,} waiting / none", full[row], empty[row])
     if large := results.get("payload", {}).get("100000"):
-        yield at_most(1.2, "kB that a worker receives / a 100 kB input", large["received_by_each_process_kb"], 100)
+        yield ratio("kB that a worker receives / a 100 kB input", large["received_by_each_process_kb"], 100)
     if large := results.get("bystander", {}).get("100000 bytes"):
         # It must receive no inputs, but the kernel counts notices and polls too.
-        yield at_most(0.01, "kB that a bystander receives / a 100 kB input", large["received_kb"], 100)
+        yield ratio("kB that a bystander receives / a 100 kB input", large["received_kb"], 100)
 
 
 def main() -> int:
-    parts: dict[str, Callable[[NewEntrant], Columns]] = {
-        part.__name__: part for part in (workers, trickle, backlog, bystander, payload, functions, idle)
+    parts: dict[str, Callable[..., Columns]] = {
+        part.__name__: part for part in (workers, trickle, backlog, bystander, payload)
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(parts))
+    parser.add_argument("--processes", type=numbers, default=[], help="numbers of workers, besides 1 and 8")
     parser.add_argument("--million", action="store_true", help="also a backlog of a million: takes minutes")
     options = parser.parse_args()
     if unknown := {*options.only.split(",")} - {*parts}:
         parser.error(f"unknown: {', '.join(unknown)}")
+    sizes = sorted({1, 8, *options.processes})
+    parts["workers"] = partial(workers, sizes=sizes)
+    parts["trickle"] = partial(trickle, sizes=sizes)
     parts["backlog"] = partial(backlog, million=options.million)
     results: dict[str, Table] = {}
     errors: dict[str, str] = {}
@@ -227,8 +193,8 @@ def main() -> int:
                 print(f"{name} failed: {error}", file=sys.stderr)
             show(name, results[name])
     print(f"\n{header('')}")
-    missed = summary("growth", report("growth", ratios(results)), results=results, errors=errors, load=load)
-    return 1 if errors else missed
+    code = summary("growth", report("growth", ratios(results)), results=results, errors=errors, load=load)
+    return 1 if errors else code
 
 
 if __name__ == "__main__":

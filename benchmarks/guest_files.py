@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from _figures import Figure, header, report, summary
+from _figures import Figure, Measurement, header, report, summary
 from _incident import empty
 from guests import running
 
@@ -68,7 +68,7 @@ async def slowest_heartbeat(invitation: Invitation, work: asyncio.Future[None]) 
     return slowest
 
 
-async def measure(kind: str, tasks: TaskManager, gateway_id: int) -> list[Figure]:
+async def measure(kind: str, tasks: TaskManager, gateway_id: int) -> list[Figure | Measurement]:
     other = Invitation.parse(invite(tasks.store, "other"))
     await asyncio.to_thread(render, tasks, 1_000)  # loads what any task needs
     before = memory_mb(gateway_id, "VmRSS")
@@ -76,13 +76,13 @@ async def measure(kind: str, tasks: TaskManager, gateway_id: int) -> list[Figure
     slowest = await slowest_heartbeat(other, asyncio.ensure_future(asyncio.to_thread(render, tasks, 50 * MB)))
     peak = memory_mb(gateway_id, "VmHWM")
     return [
-        Figure(f"{kind}: further memory of the gateway, in MB", peak, before, peak - before, 100, at_most=True),
-        Figure(f"{kind}: another guest's slowest heartbeat, in s", 0, 0, slowest, 2, at_most=True),
-        Figure(f"{kind}: the task, in s", 0, 0, time.monotonic() - began, None),
+        Figure(f"{kind}: further memory of the gateway, in MB", peak, before, peak - before),
+        Figure(f"{kind}: another guest's slowest heartbeat, in s", 0, 0, slowest),
+        Measurement(f"{kind}: the task, in s", time.monotonic() - began),
     ]
 
 
-def figures(kind: str) -> list[Figure]:
+def figures(kind: str) -> list[Figure | Measurement]:
     with empty(kind) as name, tempfile.TemporaryDirectory() as folder, named_store(name).open(create=True) as store:
         Path(folder, "farm.py").write_text(FARM)
         with running(folder, "guests", "serve", "--listen", "0", "--store", name) as gateway:

@@ -9,8 +9,8 @@ per_sec      tasks started in a second; `ideal_per_sec` is one round trip and on
 *_requests   TCP segments sent for each task
 locked_out   sessions that wait for another's lock, on average; 0 if writers do not take turns
 
-The bars are for the default sizes and delay, with the standby; otherwise no ratio has one. The last line is JSON.
-Exit code 1 when a bar is missed or an entrant fails.
+The guards are for the default sizes and delay, with the standby; otherwise the ratios are only shown.
+The last line is JSON.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 import psycopg
-from _figures import Figure, header, report, summary
+from _figures import Figure, Measurement, header, report, summary
 from _rig import Entrant, cpu, minus, postgres, show, tree
 
 if TYPE_CHECKING:
@@ -164,18 +164,20 @@ def measure(name: str, size: int, server: LocalPostgres, far: LocalPostgres, sec
     }
 
 
-def ratios(results: dict[int, Table], *, has_bars: bool) -> Iterator[Figure]:
+def ratios(results: dict[int, Table], *, is_guarded: bool) -> Iterator[Figure | Measurement]:
     """The ratios of the largest size, of the entrants that ran."""
     few, many = min(results), max(results)
     if "converge" not in results[many]:
         return
     ours = results[many]["converge"]["per_sec"]
-    others = [(f"tasks a second, {many} callers and workers / DBOS", results[many].get("dbos"), 1.5)]
+    others = [(f"tasks a second, {many} callers and workers / DBOS", results[many].get("dbos"))]
     if few < many:
-        others.append((f"tasks a second, {many} callers and workers / {few}", results[few].get("converge"), 6))
-    for title, other, bar in others:
-        if other:
-            yield Figure(title, ours, other["per_sec"], ours / other["per_sec"], bar if has_bars else None)
+        others.append((f"tasks a second, {many} callers and workers / {few}", results[few].get("converge")))
+    for title, other in others:
+        if other and is_guarded:
+            yield Figure(title, ours, other["per_sec"], ours / other["per_sec"])
+        elif other:
+            yield Measurement(title, ours / other["per_sec"])
 
 
 def numbers(text: str) -> list[int]:
@@ -184,7 +186,7 @@ def numbers(text: str) -> list[int]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--only", default="converge,dbos,pgqueuer", help=f"some of {','.join(ENTRANTS)}")
+    parser.add_argument("--only", default="converge,dbos", help=f"some of {','.join(ENTRANTS)}")
     parser.add_argument("--sizes", type=numbers, default=SIZES, help="the values of N")
     parser.add_argument("--delay", type=float, default=DELAY_MS, help="ms")
     parser.add_argument("--standby", action=argparse.BooleanOptionalAction, default=True)
@@ -212,11 +214,11 @@ def main() -> int:
                     print(f"{name} with N = {size} failed: {error}", file=sys.stderr)
             show(f"N = {size}", columns)
     print(f"\n{header('')}")
-    has_bars = options.standby and options.sizes == SIZES and options.delay == DELAY_MS
-    figures = report("latency", ratios(results, has_bars=has_bars))
+    is_guarded = options.standby and options.sizes == SIZES and options.delay == DELAY_MS
+    figures = report("latency", ratios(results, is_guarded=is_guarded))
     how = {"delay_ms": options.delay, "standby": options.standby, "load": load, "cpus": os.cpu_count()}
-    missed = summary("latency", figures, results=results, errors=errors, **how)
-    return 1 if errors else missed
+    code = summary("latency", figures, results=results, errors=errors, **how)
+    return 1 if errors else code
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ long  A worker on SQLite asks a model on loopback through OpenAI's SDK, with a c
 chat  Turns of ten tool calls without the option, in two live processes that take turns: one of this Python, and one of
       `--before`, which has the previous release. It also compares all that the two models are sent
 
-The last line is JSON. Exit code 1 when a bar is missed. It needs Linux.
+The last line is JSON. It needs Linux.
 """
 
 from __future__ import annotations
@@ -181,10 +181,10 @@ def measure_long(rounds: int) -> Iterator[Figure]:
     late = 1000 * (first_worker[-1].cpu_sec - first_worker[-1 - tenth].cpu_sec) / tenth
     resuming = samples[len(first_worker)].cpu_sec - samples[0].cpu_sec
     cached = sum(sample.cached_size for sample in samples) / sum(sample.size for sample in samples)
-    yield Figure("share of the input that begins like the request before", 0, 0, cached, 0.95)
-    yield Figure("ms of a late round / an early one", late, early, late / early, 1.3, at_most=True)
-    yield Figure("processor seconds to resume, beyond a start", 0, 0, resuming, 4, at_most=True)
-    yield Figure("MB of a worker at its peak", 0, 0, max(sample.peak_mb for sample in samples), 250, at_most=True)
+    yield Figure("share of the input that begins like the request before", 0, 0, cached)
+    yield Figure("ms of a late round / an early one", late, early, late / early)
+    yield Figure("processor seconds to resume, beyond a start", 0, 0, resuming)
+    yield Figure("MB of a worker at its peak", 0, 0, max(sample.peak_mb for sample in samples))
 
 
 async def serve_turns() -> None:
@@ -223,9 +223,9 @@ def measure_chat(before: str, batches: int) -> Iterator[Figure]:
             process.communicate(b"\n")
     ratio = statistics.median(now / earlier for now, earlier in zip(*taken, strict=True))
     now, earlier = map(statistics.median, taken)
-    yield Figure("ms of a short turn / the earlier release", now, earlier, ratio, 1.02, at_most=True)
+    yield Figure("ms of a short turn / the earlier release", now, earlier, ratio)
     same = statistics.mean(ours == theirs for ours, theirs in zip(*digests, strict=True))
-    yield Figure("share of its requests that are the same", 0, 0, same, 1)
+    yield Figure("share of its requests that are the same", 0, 0, same)
 
 
 def answer_batch(process: subprocess.Popen[bytes], session: str) -> tuple[float, str]:

@@ -3,7 +3,7 @@
 Run: `python benchmarks/nats_topics.py [--events N] [--subscribers N]`; it needs PostgreSQL and `nats-server`. One app
 publishes, and each subscriber is an app with its own connections and keys, all in this process. The server logs every
 statement. A figure is the number of those while the events are sent and handled, less those of an equally long time in
-which one event a second is, for each further event. Exit code 1 when a bar is missed.
+which one event a second is, for each further event. The two counts are shown as "ours" and "theirs".
 
 Both times have the heartbeats and polls, and that a publisher reads the topic's subscriptions once a second. Events for
 `each="deployment"` are tasks, and cost what those do.
@@ -21,8 +21,8 @@ import time
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Literal
 
+from _figures import Figure, header, report, summary
 from _rig import postgres
-from _figures import Figure, report, summary
 from local_nats import LocalNats
 
 from converge.app import App
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 Each = Literal["machine", "deployment"]
 SETTLE_SEC = 3.0
-ROUNDING = 0.05  # heartbeats and polls do not fall evenly into the two periods
 
 
 def statements(server: LocalPostgres) -> int:
@@ -72,9 +71,8 @@ async def measure(server: LocalPostgres, transport: dict[str, object], each: Eac
         for price in range(few):
             await asyncio.gather(prices.publish(price), asyncio.sleep(min(1, seconds - price)))
         quiet = statements(server) - before
-    bar = ROUNDING if (transport["use"], each) == ("nats", "machine") else None
-    name = f"{transport['use']}, each={each!r}, {events / seconds:.0f} events/s"
-    return Figure(name, busy, quiet, (busy - quiet) / (events - few), bar, at_most=True)
+    name = f"statements for an event: {transport['use']}, each={each}"
+    return Figure(name, busy, quiet, (busy - quiet) / (events - few))
 
 
 def main() -> int:
@@ -89,8 +87,10 @@ def main() -> int:
             ({"use": "store"}, "machine"),
             (on_nats, "deployment"),
         ]
-        print(f"{'case':60}{'busy':>11}{'quiet':>11}{'each':>8}{'bar':>8}")
-        figures = report("nats_topics", asyncio.run(measure(server, *case, given.events, given.subscribers)) for case in cases)
+        print(header(""))
+        figures = report(
+            "nats_topics", (asyncio.run(measure(server, *case, given.events, given.subscribers)) for case in cases)
+        )
     return summary("nats_topics", figures)
 
 

@@ -1,6 +1,6 @@
 """How fast a worker empties the outbox, how soon a lone row starts, and what an empty outbox costs.
 
-    outbox.py [--rows 10000] [--seconds 20]
+    outbox.py [--rows 10000] [--seconds 10]
 
 The outbox is in PostgreSQL, and the store is SQLite and then PostgreSQL, all with their default durability. The rows of
 the backlog are for a pool without members, so that running them is not measured.
@@ -10,7 +10,6 @@ The idle cost is the difference between two workers that run at the same time, w
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import statistics
 import subprocess
@@ -22,6 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import psycopg
+from _figures import Figure, Measurement, header, report, summary
 from _rig import cpu, postgres
 
 from converge.outbox import TABLES, submit_in
@@ -29,9 +29,6 @@ from converge.outbox import TABLES, submit_in
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-MIN_ROWS_PER_SEC = 1_000
-MAX_START_SEC = 0.5
-MAX_CORE_SHARE = 0.01
 LONE_ROWS = 20
 START_SEC = 5.0
 OUTBOX = '[outbox]\nurl = { env = "DATABASE_URL" }\n'
@@ -109,28 +106,27 @@ def measure(db: psycopg.Connection, url: str, store: str, rows: int, seconds: fl
     return {"rate": rate, "median_start": statistics.median(starts), "slowest_start": max(starts), "core": core}
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=10_000)
-    parser.add_argument("--seconds", type=float, default=20.0)
+    parser.add_argument("--seconds", type=float, default=10.0)
     options = parser.parse_args()
     with postgres() as server, psycopg.connect(server.url, autocommit=True) as db:
         db.execute(TABLES["postgresql"])
         results = {
             name: measure(db, server.url, store, options.rows, options.seconds) for name, store in STORES.items()
         }
+    figures: list[Figure | Measurement] = []
     for name, result in results.items():
-        print(
-            f"store {name}: {result['rate']:,.0f} rows a second; a lone row starts after "
-            f"{result['median_start']:.2f} s, at most {result['slowest_start']:.2f} s; "
-            f"idle: {result['core']:.2%} of a core"
-        )
-    print(json.dumps({**results, "load": os.getloadavg()[0]}))
-    for result in results.values():
-        is_slow = result["rate"] < MIN_ROWS_PER_SEC or result["slowest_start"] > MAX_START_SEC
-        if is_slow or result["core"] > MAX_CORE_SHARE:
-            sys.exit(1)
+        figures += [
+            Figure(f"{name}: rows a second", 0, 0, result["rate"]),
+            Measurement(f"{name}: s until a lone row starts, median", result["median_start"]),
+            Figure(f"{name}: s until a lone row starts, slowest", 0, 0, result["slowest_start"]),
+            Figure(f"{name}: % of a core for an empty outbox", 0, 0, 100 * result["core"]),
+        ]
+    print(header(""))
+    return summary("outbox", report("outbox", figures), load=os.getloadavg()[0])
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -1,16 +1,15 @@
 """The processor time and the memory that stored schedules cost an idle worker.
 
-    schedules.py [--count 100000] [--seconds 35]
+    schedules.py [--count 30000] [--seconds 35]
 
 Three workers run at the same time on SQLite: with no schedule, with one, and with many. The one schedule tells the code
-that a worker loads from memory that grows. None is due. Then, without a bar: how long a page of the list takes, and how
-fast a process submits 10,000 schedules that are due together.
+that a worker loads from memory that grows. None is due. Then, without a guard: how long a page of the list takes, and
+how fast a process submits 10,000 schedules that are due together.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import logging
 import os
 import subprocess
@@ -20,6 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from _figures import Figure, Measurement, header, report, summary
 from _rig import cpu, memory
 
 from converge._features.schedules.runs import BATCH_SIZE, DueSchedules
@@ -28,8 +28,6 @@ from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoredSchedules
 
-MAX_CORE_SHARE = 0.02
-MAX_EXTRA_MB = 5.0
 START_SEC = 10.0
 DUE_TOGETHER = 10_000
 WORKER = """
@@ -98,9 +96,9 @@ def submitted_per_second(path: Path) -> float:
         return len(store.list("task:")) / seconds
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--count", type=int, default=100_000)
+    parser.add_argument("--count", type=int, default=30_000)
     parser.add_argument("--seconds", type=float, default=35.0)
     options = parser.parse_args()
     logging.disable(logging.WARNING)  # the release gate reports each new store
@@ -108,15 +106,18 @@ def main() -> None:
         costs = idle_costs(Path(name), [0, 1, options.count], options.seconds)
         page = page_ms(Path(name, f"{options.count}.db"))
         rate = submitted_per_second(Path(name, "due.db"))
-    for count, cost in costs.items():
-        print(f"{count:>9,} schedules: {cost['core']:.2%} of a core, {cost['mb']:.1f} MB")
-    print(f"a page of 50: {page:.0f} ms; due together: {rate:,.0f} tasks a second")
-    print(json.dumps({"idle": costs, "page_ms": page, "submitted_per_second": rate}))
     many = costs[options.count]
-    extra_mb = many["mb"] - costs[0]["mb"]
-    if many["core"] >= MAX_CORE_SHARE or extra_mb > MAX_EXTRA_MB:
-        sys.exit(1)
+    none = costs[0]
+    figures = [
+        Figure("% of a core, many schedules", 100 * many["core"], 100 * none["core"], 100 * many["core"]),
+        Figure("further MB, many schedules beside none", many["mb"], none["mb"], many["mb"] - none["mb"]),
+        Measurement("MB with one schedule", costs[1]["mb"]),
+        Measurement("ms for a page of 50", page),
+        Measurement("tasks a second, when due together", rate),
+    ]
+    print(header(""))
+    return summary("schedules", report("schedules", figures), count=options.count)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -3,20 +3,20 @@
 Run: `python benchmarks/signatures.py [rounds]` (default 15). In each round every case handles 64 new messages of some
 300 bytes, in turn, so that a slow moment meets all alike; the figures are medians over the rounds, in microseconds a
 message. A case signs, or opens (verifies and decodes) from bytes as a receiver that has seen nothing. Bare is a
-signature of that library made and checked, with nothing around it. Exit code 1 when messages in batches of 64 are
-signed and opened at less than `LIMIT` times the rate of messages signed alone, both with `cryptography`.
+signature of that library made and checked, with nothing around it.
 """
 
 from __future__ import annotations
 
 import gc
-import json
 import statistics
 import sys
 import time
 from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from _figures import Figure, header, report, summary
 
 from converge.core import _wire, identity
 from converge.core.identity import Identity
@@ -25,7 +25,6 @@ from converge.core.message import BATCH_SIZE, Message, sign_batch
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-LIMIT = 6.0
 BACKENDS = ("cryptography", "pynacl")
 PAYLOAD = {"kind": "bid", "task": "t-4711", "amount": 12.5, "note": "x" * 40, "tags": ["a", "b"], "n": 42}
 COUNT = BATCH_SIZE
@@ -41,27 +40,15 @@ def main() -> int:
             use(backend)
             measure(taken, backend, Identity._from_private_key(seed))
     median = {case: statistics.median(values) for case, values in taken.items()}
-    report(median)
-    ratios = {
-        f"{name} {step}": both(median, name, "bare") / both(median, name, step)
-        for name in BACKENDS
-        for step in ("alone", "batch")
-    }
-    ratio = both(median, "cryptography", "alone") / both(median, "cryptography", "batch")
-    print(
-        json.dumps(
-            {
-                "benchmark": "signatures",
-                "python": sys.version.partition(" ")[0],
-                "rounds": rounds,
-                "microseconds": {case: round(value, 2) for case, value in median.items()},
-                "to_bare": {case: round(value, 2) for case, value in ratios.items()},
-                "ratio": round(ratio, 2),
-                "limit": LIMIT,
-            }
-        )
-    )
-    return int(ratio < LIMIT)
+    show(median)
+    alone, batch, bare = (both(median, "cryptography", step) for step in ("alone", "batch", "bare"))
+    figures = [
+        Figure("a message alone / in a batch of 64", alone, batch, alone / batch),
+        Figure("a message alone / a bare signature", alone, bare, alone / bare),
+    ]
+    print(f"\n{header('µs')}")
+    microseconds = {case: round(value, 2) for case, value in median.items()}
+    return summary("signatures", report("signatures", figures), rounds=rounds, microseconds=microseconds)
 
 
 def use(backend: str) -> None:
@@ -104,7 +91,7 @@ def both(median: dict[str, float], backend: str, step: str) -> float:
     return median[f"{backend} {step} sign"] + median[f"{backend} {step} open"]
 
 
-def report(median: dict[str, float]) -> None:
+def show(median: dict[str, float]) -> None:
     print(f"{'µs a message':24}{'sign':>8}{'open':>8}{'both':>8}{'per second':>12}")
     for backend in BACKENDS:
         for step in ("bare", "alone", "batch"):

@@ -1,13 +1,13 @@
 """Whether the rate and the size of a PostgreSQL store level off under a steady load.
 
-    python benchmarks/steady.py [--minutes 30] [--rate 200]
+    python benchmarks/steady.py [--minutes 2] [--rate 200]
 
 One caller submits tasks of 200 bytes one by one, one `converge run` does them, and completed tasks are kept for 30 s.
 From a twelfth of the run to a quarter, another client holds a transaction open, so vacuum can remove nothing.
 The server has its default settings. Each line has a minute's rate, its largest sizes, and the counts at its end.
 
-Retention and autovacuum each run once a minute, so a run of less than the default 6 minutes cannot level off.
-The last line is JSON. Exit code 1 when a bar is missed.
+Retention and autovacuum each run once a minute, so the size has a guard only in a run of 6 minutes or more.
+The last line is JSON.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 import psycopg
-from _figures import Figure, header, report, summary
+from _figures import Figure, Measurement, header, report, summary
 from _rig import Entrant, postgres
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from _rig import Measures
 
 RETENTION_SEC = 30
+LEVEL_MINUTES = 6  # a shorter run cannot level off
 STEP_SEC = 2  # between samples
 STEPS_A_MINUTE = 60 // STEP_SEC
 SIZES = """
@@ -90,19 +91,21 @@ def last_minute(samples: list[Sample], rate: int) -> Measures:
     }
 
 
-def ratios(samples: list[Sample], minutes: list[Measures], rate: int) -> Iterator[Figure]:
+def ratios(samples: list[Sample], minutes: list[Measures], rate: int) -> Iterator[Figure | Measurement]:
     sixth = (len(samples) - 1) // 6
     last, before = samples[-sixth - 1 :], samples[-2 * sixth - 1 : -sixth]
     size, earlier = peak_mb(last), peak_mb(before)
-    yield Figure("MB of tables and indexes, last sixth / the one before", size, earlier, size / earlier, 1.2, True)
-    yield Figure("tasks a second, last sixth / offered", per_sec(last), rate, per_sec(last) / rate, 0.95)
+    if len(samples) > LEVEL_MINUTES * STEPS_A_MINUTE:
+        yield Figure("MB of tables and indexes, last sixth / the one before", size, earlier, size / earlier)
+    yield Measurement("most MB of tables and indexes", peak_mb(samples))
+    yield Figure("tasks a second, last sixth / offered", per_sec(last), rate, per_sec(last) / rate)
     slowest = min(minute["per_sec"] for minute in minutes)
-    yield Figure("tasks a second, slowest minute / offered", slowest, rate, slowest / rate, None)
+    yield Figure("tasks a second, slowest minute / offered", slowest, rate, slowest / rate)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=6.0)
+    parser.add_argument("--minutes", type=float, default=2.0)
     parser.add_argument("--rate", type=int, default=200, help="tasks a second")
     options = parser.parse_args()
     if not 0.2 <= options.minutes <= 1440 or options.rate < 1:

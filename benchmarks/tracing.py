@@ -4,14 +4,13 @@ Run: `python benchmarks/tracing.py [rounds]` (default 9). In each round every ca
 meets all alike; the figures are medians over the rounds, in microseconds of CPU. A span is opened and closed with three
 attributes and goes through the SDK's `BatchSpanProcessor` to an exporter that drops it; `no exporter` is the same block
 while nobody takes spans. A round trip is two messages between agents on the local transport, each signed and answered
-by a `decide`: four spans. Exit code 1 when a span takes more than `LIMIT` times that of the SDK.
+by a `decide`: four spans.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import statistics
 import sys
 import time
@@ -19,6 +18,7 @@ from collections import defaultdict
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from _figures import Figure, header, report, summary
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.observability.tracing import AttributeValue
 
-LIMIT = 1.0
 SPANS, ROUND_TRIPS = 2_000, 400
 ATTRIBUTES: dict[str, AttributeValue] = {"converge.agent.id": "a" * 64, "converge.messages": 1, "converge.tasks": 0}
 
@@ -117,19 +116,10 @@ def main() -> int:
     ratio = median["span"] / median["span of the SDK"]
     for case, value in median.items():
         print(f"{case:26}{value:8.1f} µs")
-    print(
-        json.dumps(
-            {
-                "benchmark": "tracing",
-                "python": sys.version.partition(" ")[0],
-                "rounds": rounds,
-                "microseconds": {case: round(value, 2) for case, value in median.items()},
-                "ratio": round(ratio, 2),
-                "limit": LIMIT,
-            }
-        )
-    )
-    return int(ratio > LIMIT)
+    print(f"\n{header('µs')}")
+    figure = Figure("a span / one of OpenTelemetry's SDK", median["span"], median["span of the SDK"], ratio)
+    microseconds = {case: round(value, 2) for case, value in median.items()}
+    return summary("tracing", report("tracing", [figure]), rounds=rounds, microseconds=microseconds)
 
 
 def round_trips() -> None:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
+
+from _figures import Figure, Measurement, header, report, summary
 
 from converge.app import App, sleep
 from converge.extensions.storage.memory import MemoryStore
@@ -11,7 +14,6 @@ from converge.testing.simulation import run_in_virtual_time
 
 HOUR = 3_600.0
 MONTH = 30 * 24 * HOUR
-LIMIT_SEC = 1.0
 
 
 class PolledStore(MemoryStore):
@@ -40,14 +42,20 @@ def cost(seconds: float, store: MemoryStore, *, has_schedule: bool = False) -> f
     return time.process_time() - began
 
 
-def main() -> None:
+def main() -> int:
     logging.disable(logging.WARNING)  # retention reports each day
     cost(1, MemoryStore(), has_schedule=True)  # imports
-    print(f"an hour with every poll:        {cost(HOUR, PolledStore()):.2f} s")
-    print(f"a month:                        {cost(MONTH, MemoryStore()):.2f} s")
+    hour = cost(HOUR, PolledStore())
+    month = cost(MONTH, MemoryStore())
     daily = cost(MONTH, MemoryStore(), has_schedule=True)
-    print(f"a month with a daily schedule:  {daily:.2f} s (limit: {LIMIT_SEC:g} s)")
+    figures = [
+        Measurement("an hour with every poll", hour),
+        Figure("a month / an hour with every poll", month, hour, month / hour),
+        Figure("processor s of a month with a daily schedule", 0, 0, daily),
+    ]
+    print(header("s"))
+    return summary("virtual_time", report("virtual_time", figures))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

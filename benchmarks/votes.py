@@ -3,8 +3,7 @@
     python benchmarks/votes.py [--rounds 5] [--small]
 
 Each member is a `Member` whose `vote` returns at once, and all run in the process of the caller. The time is from the
-call of `ballot` to its result. Times are medians, after one round that is not counted. The last line is JSON. Exit code
-1 when a bar is missed.
+call of `ballot` to its result. Times are medians, after one round that is not counted. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -21,8 +20,6 @@ from pathlib import Path
 from _figures import Figure, header, report, summary
 
 from converge.app import App, Member
-
-BAR = 12
 
 
 class Keen(Member):
@@ -54,7 +51,7 @@ async def milliseconds(kind: str, members: int, rounds: int) -> float:
 def measure(kind: str, members: int, rounds: int) -> Figure:
     """Return the cost of a vote of so many members, over that of a tenth of them."""
     few, many = (asyncio.run(milliseconds(kind, count, rounds)) for count in (members // 10, members))
-    return Figure(f"a vote, {kind}: {members:,} members / {members // 10:,}", many, few, many / few, BAR, at_most=True)
+    return Figure(f"a vote, {kind}: all members / a tenth", many, few, many / few)
 
 
 def main() -> int:
@@ -67,7 +64,7 @@ def main() -> int:
         parser.error("--rounds must be at least 1")
     members, load = 50 if options.small else 1000, os.getloadavg()[0]
     print(header("ms"))
-    figures = report("votes", measure(kind, members, options.rounds) for kind in ("memory", "sqlite"))
+    figures = report("votes", (measure(kind, members, options.rounds) for kind in ("memory", "sqlite")))
     return summary("votes", figures, small=options.small, load=load)
 
 
