@@ -1,0 +1,248 @@
+"""The present text of the routine `apply_writes`, which replaces the one that the migration to format 3 creates.
+
+It updates a batch of known versions in one statement, and locks no row beforehand. That saves the server a sixth of
+its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is undone and takes the
+way of format 3. Both texts take, store and return the same, so the format keeps its number, and processes of older
+releases call whichever text is there.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.extensions.storage.postgres._format_3 import ADD_TO_TALLY
+from converge.extensions.storage.postgres._schema import statement
+
+if TYPE_CHECKING:
+    from converge.extensions.storage.postgres._address import Address
+    from converge.extensions.storage.postgres._connection import PostgresConnection
+
+_REVISION = 1
+"""Raise it with each change of `_APPLY_WRITES`. A process replaces only a lower revision."""
+
+_APPLY_WRITES = """
+-- An empty value deletes its key, and an empty lane or tag is none. A result is NULL where nothing was written.
+-- `ends` divides the arrays into runs in which no key occurs twice.
+CREATE OR REPLACE FUNCTION {schema}.apply_writes(
+    keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], tags bytea[], ends bigint[],
+    session_id bigint, write_number bigint, OUT results bigint[], OUT ticket bigint, OUT newest bigint
+) LANGUAGE plpgsql
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+-- revision {revision}
+DECLARE
+    table_id CONSTANT oid := 'entries'::regclass;
+    queue CONSTANT integer := table_id::integer # {lock_class};
+    ignored text := pg_advisory_xact_lock(session_id);  -- a repeat waits for the write that it repeats
+    is_continuous boolean;
+    is_serial boolean;
+    tries_one_statement boolean;
+    is_written boolean := false;
+    usual_lock_timeout text;
+    mark record;
+    stored record;
+    addresses tid[];
+    old_tags bytea[];
+    places bigint[];
+    accepted bigint;
+    before bigint;
+    low integer;
+    high integer;
+BEGIN
+    SELECT (SELECT versions FROM receipts WHERE session = session_id AND number >= write_number), serial_until > now(),
+           EXISTS (SELECT FROM uptime WHERE started_at = pg_postmaster_start_time() AND entries = table_id)
+        INTO STRICT results, is_serial, is_continuous FROM meta;
+    IF NOT is_continuous THEN
+        PERFORM begin_again(table_id);
+    ELSIF is_serial THEN
+        ignored := pg_advisory_xact_lock({lock_class}, table_id::integer);
+    END IF;
+    -- While a replica is down nobody ends, and a backend that waits for it cannot time out. So none joins those.
+    SELECT marks.ticket, written_at INTO STRICT mark FROM marks ORDER BY version DESC LIMIT 1;
+    IF mark.written_at < now() - interval '1 second' THEN
+        PERFORM await_writers(queue, mark.ticket + 1, last_value) FROM tickets WHERE is_called;
+    END IF;
+
+    IF results IS NOT NULL THEN  -- a repeat, which has to wait for the replica and to be published like the write
+        UPDATE receipts SET written_at = now() WHERE session = session_id;
+        SELECT * INTO ticket, newest FROM draw(queue, 1);
+        RETURN;
+    END IF;
+
+    -- The batch is large enough to gain, has no key twice, and only replaces or deletes known versions.
+    tries_one_statement := cardinality(keys) >= 16 AND cardinality(ends) = 1 AND 0 < ALL (expected);
+    IF tries_one_statement THEN
+        -- An attempt that is undone costs almost a whole write. So a session that has met contention pauses them.
+        tries_one_statement := NOT EXISTS (
+            SELECT FROM receipts WHERE session = ~session_id AND written_at > now() - interval '10 s'
+        );
+    END IF;
+
+    IF tries_one_statement THEN BEGIN
+        SELECT * INTO ticket, newest FROM draw(queue, cardinality(keys));
+        before := newest - cardinality(keys);
+        -- Later writers wait for this ticket, so it must not wait for a row.
+        usual_lock_timeout := current_setting('lock_timeout');
+        ignored := set_config('lock_timeout', '1ms', true);
+        -- `|| ''` and `- 0` keep the planner from the other indexes. The version and the tag are compared again,
+        -- because another writer can commit between the search for a row and its update.
+        WITH updated AS (
+            UPDATE entries SET version = before + n, value = nullif(item.value, ''), lane = nullif(item.lane, ''),
+                rank = item.rank, tag = nullif(item.tag, '')
+            FROM unnest(keys, vals, expected, lanes, ranks, tags)
+                WITH ORDINALITY AS item (key, value, wanted, lane, rank, tag, n), LATERAL (
+                    SELECT ctid AS address, tag AS old_tag FROM entries
+                    WHERE version = wanted AND key || '' = item.key AND value IS NOT NULL LIMIT 1
+                ) AS present
+            WHERE entries.ctid = address AND entries.version - 0 = wanted AND entries.tag IS NOT DISTINCT FROM old_tag
+            RETURNING old_tag, entries.tag
+        ), moved AS (
+            SELECT old_tag, tag, count(*) FROM updated GROUP BY old_tag, tag
+        ), counted AS (
+            INSERT INTO tally
+            SELECT session_id, side.tag, sum(change), sum(greatest(change, 0)), now(), sha256(side.tag)
+            FROM moved, LATERAL (VALUES (old_tag, -count), (moved.tag, count)) AS side (tag, change)
+            WHERE old_tag IS DISTINCT FROM moved.tag AND side.tag IS NOT NULL
+            GROUP BY side.tag {add_to_tally}
+        )
+        SELECT sum(count) INTO accepted FROM moved;
+        ignored := set_config('lock_timeout', usual_lock_timeout, true);
+        IF accepted IS DISTINCT FROM cardinality(keys) THEN  -- a row has changed
+            RAISE serialization_failure;
+        END IF;
+        results := ARRAY(SELECT generate_series(before + 1, newest));
+        is_written := true;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected OR serialization_failure THEN
+        -- The server has undone the block, with its ticket and its timeout. No session has a negative id, so this
+        -- row is nobody's receipt. `publish` deletes it with the old receipts.
+        INSERT INTO receipts VALUES (~session_id, 0, ARRAY[]::bigint[], now())
+            ON CONFLICT (session) DO UPDATE SET written_at = now();
+    END; END IF;
+
+    WHILE NOT is_written LOOP BEGIN
+        results := NULL;
+        ticket := NULL;
+        -- Starting the two statements for a batch costs more than all of this: see benchmarks/race.py.
+        IF cardinality(keys) = 1 THEN
+            SELECT ctid, tag, CASE WHEN value IS NOT NULL THEN version END AS present INTO stored FROM entries
+                WHERE key = keys[1] AND (expected[1] <= 0 OR version - 0 = expected[1]) FOR UPDATE;
+            IF expected[1] IN ({any_version}, coalesce(stored.present, 0))
+                AND (vals[1] <> '' OR stored.present IS NOT NULL)
+            THEN
+                mark := draw(queue, 1);
+                ticket := mark.ticket;
+                newest := mark.newest;
+                IF stored.ctid IS NULL THEN
+                    INSERT INTO entries
+                        VALUES (keys[1], newest, vals[1], nullif(lanes[1], ''), ranks[1], nullif(tags[1], ''));
+                ELSE
+                    UPDATE entries SET version = newest, value = nullif(vals[1], ''), lane = nullif(lanes[1], ''),
+                        rank = ranks[1], tag = nullif(tags[1], '') WHERE ctid = stored.ctid;
+                END IF;
+                IF stored.tag IS DISTINCT FROM nullif(tags[1], '') THEN
+                    ignored := count_tag(session_id, stored.tag, -1);
+                    ignored := count_tag(session_id, nullif(tags[1], ''), 1);
+                END IF;
+            END IF;
+            results := ARRAY[CASE WHEN ticket IS NOT NULL THEN newest END];
+            EXIT;
+        END IF;
+
+        -- Rows are locked in one order, and before the ticket is drawn: later tickets never wait for a row.
+        IF cardinality(ends) > 1 THEN
+            PERFORM FROM entries WHERE key = ANY (keys) ORDER BY key FOR UPDATE;
+        END IF;
+        low := 1;
+        FOREACH high IN ARRAY ends LOOP
+            SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n), count(place)
+            INTO addresses, places, old_tags, accepted FROM (
+                SELECT n, address, tag, CASE WHEN is_accepted
+                    THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
+                FROM (
+                    SELECT key, value = '' AS deletes, wanted, n
+                    FROM unnest(keys[low:high], vals[low:high], expected[low:high])
+                        WITH ORDINALITY AS item (key, value, wanted, n) ORDER BY key
+                ) AS item LEFT JOIN LATERAL (
+                    SELECT ctid AS address, tag, CASE WHEN value IS NOT NULL THEN version END AS present
+                    FROM entries WHERE key = item.key AND (wanted <= 0 OR version - 0 = wanted) LIMIT 1 FOR UPDATE
+                ) AS locked ON true, LATERAL (
+                    SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
+                ) AS verdict (is_accepted)
+            ) AS decided;
+            IF ticket IS NOT NULL THEN  -- since an earlier run, a writer with later versions may have created a key
+                IF (SELECT max(version - 0) FROM entries WHERE key = ANY (keys[low:high])) > newest THEN
+                    RAISE serialization_failure;
+                END IF;
+            ELSIF accepted > 0 THEN
+                SELECT * INTO ticket, newest FROM draw(queue, accepted + cardinality(keys) - high);
+                before := newest - (accepted + cardinality(keys) - high);
+            END IF;
+            WITH items AS (
+                SELECT key, nullif(value, '') AS value, nullif(lane, '') AS lane, rank, nullif(tag, '') AS tag, old_tag,
+                    address, before + place AS version
+                FROM unnest(
+                    keys[low:high], vals[low:high], lanes[low:high], ranks[low:high], tags[low:high], old_tags,
+                    addresses, places
+                ) AS item (key, value, lane, rank, tag, old_tag, address, place)
+            ), updated AS (
+                UPDATE entries SET version = items.version, value = items.value, lane = items.lane, rank = items.rank,
+                    tag = items.tag
+                FROM items WHERE entries.ctid = address AND items.version IS NOT NULL
+            ), inserted AS (
+                INSERT INTO entries
+                SELECT key, version, value, lane, rank, tag FROM items WHERE address IS NULL AND version IS NOT NULL
+                ORDER BY key
+            ), counted AS (
+                INSERT INTO tally
+                SELECT session_id, side.tag, sum(change), sum(greatest(change, 0)), now(), sha256(side.tag)
+                FROM items, LATERAL (VALUES (old_tag, -1), (items.tag, 1)) AS side (tag, change)
+                WHERE version IS NOT NULL AND old_tag IS DISTINCT FROM items.tag AND side.tag IS NOT NULL
+                GROUP BY side.tag {add_to_tally}
+            )
+            SELECT results || array_agg(version) INTO results FROM items;
+            before := before + accepted;
+            low := high + 1;
+        END LOOP;
+        EXIT;
+    EXCEPTION WHEN unique_violation OR deadlock_detected OR serialization_failure THEN
+        -- Another writer has created one of the keys. The next round finds it.
+        IF SQLSTATE = '23505' AND SQLERRM NOT LIKE '%entries_pkey%' THEN  -- another index would refuse every round
+            RAISE;
+        END IF;
+    END; END LOOP;
+
+    UPDATE receipts SET number = write_number, versions = results, written_at = now() WHERE session = session_id;
+    IF NOT FOUND THEN
+        INSERT INTO receipts VALUES (session_id, write_number, results, now());
+    END IF;
+END $$;
+"""
+
+# Returns a row if the routine is to be replaced. A later format brings its own routine.
+_FIND_OUTDATED = """
+SELECT true FROM pg_proc, {schema}.meta
+WHERE pg_proc.oid = to_regproc('{schema}.apply_writes') AND format = 3 AND pg_has_role(proowner, 'USAGE')
+    AND coalesce(substring(prosrc FROM '-- revision ([0-9]+)')::integer, 0) < {revision}
+""".replace("{revision}", str(_REVISION))
+
+_REPLACE = (
+    """
+DO $replace$ BEGIN
+    SET LOCAL synchronous_commit = off;  -- nothing is lost with this commit, so it need not wait for a standby
+    -- The lock of migrations. A write does not wait for it: the next process that starts tries again.
+    IF pg_try_advisory_xact_lock({lock_class}, 0) THEN
+        IF EXISTS ({find_outdated}) THEN  -- the last holder of the lock may have stored a later text
+            {apply_writes}
+        END IF;
+    END IF;
+END $replace$
+""".replace("{find_outdated}", _FIND_OUTDATED)
+    .replace("{apply_writes}", _APPLY_WRITES)
+    .replace("{add_to_tally}", ADD_TO_TALLY)
+    .replace("{revision}", str(_REVISION))
+)
+
+
+def revise_routine(connection: PostgresConnection, address: Address) -> None:
+    """Replace an older text of `apply_writes`, if this role owns the routine. Raises `psycopg.Error`."""
+    if connection.script(statement(_FIND_OUTDATED, address.schema)):
+        connection.script(statement(_REPLACE, address.schema))
