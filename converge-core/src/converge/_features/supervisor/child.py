@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import asdict, frozen
 
+from converge._features.supervisor.garbage import rarer_collections
 from converge._features.supervisor.reports import answer_reports
 from converge.application._private import private
 from converge.application._program import is_config_file, load_target
@@ -92,7 +93,8 @@ def main(request: StopRequest) -> int:
             config = prepare(options.config, options.settings)
             _choose_retention_log(config, on_terminal=options.on_terminal)
             request.allow_grace(config.run.grace_sec)
-            asyncio.run(_run(options, config, request))
+            with rarer_collections():
+                asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):
             logging.getLogger("converge.application._child").exception("this process is exiting")

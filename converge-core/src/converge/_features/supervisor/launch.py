@@ -56,6 +56,7 @@ def run(
             from converge._features.supervisor import supervisor as _supervisor
             from converge._features.supervisor.child import prepare
             from converge._features.supervisor.dashboard import serve_dashboard
+            from converge._features.supervisor.garbage import rarer_collections
 
         if Path(target).is_file():  # a program may change the current folder before its children start
             target = str(Path(target).absolute())
@@ -72,5 +73,5 @@ def run(
                     config, target=target, settings=settings, stop=stop, debug=debug, **callbacks
                 )
 
-        with serve_dashboard(config) if config.run.dashboard else nullcontext():
+        with serve_dashboard(config) if config.run.dashboard else nullcontext(), rarer_collections():
             return asyncio.run(supervise())

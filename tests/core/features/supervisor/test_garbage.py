@@ -1,0 +1,143 @@
+"""`converge run` lets the garbage collector pause, but not for a program that leaves cycles or has own thresholds."""
+
+import gc
+import os
+import subprocess
+import sys
+
+import pytest
+
+from converge._features.supervisor import garbage
+from converge._features.supervisor.garbage import rarer_collections
+from tests.e2e.conftest import wait_for
+
+USUAL = garbage._USUAL_THRESHOLD
+PROGRAM = """
+import gc
+import subprocess
+import sys
+
+from converge.app import App
+
+app = App("sqlite:jobs.db")
+{setup}
+
+
+@app.task
+async def threshold(number: int) -> int:
+    return gc.get_threshold()[0]
+
+
+if __name__ == "__main__":
+    handles = list(threshold.submit_many(range(3000)))
+    with subprocess.Popen([sys.executable, "-m", "converge.cli", "run", "jobs.py", *sys.argv[1:]]) as worker:
+        try:
+            print(max(handle.result(60) for handle in handles))
+        finally:
+            worker.terminate()
+"""
+
+
+@pytest.fixture(autouse=True)
+def pythons_thresholds():
+    before = gc.get_threshold()
+    gc.set_threshold(USUAL, 10, 10)
+    gc.collect(0)
+    yield
+    gc.set_threshold(*before)
+
+
+@pytest.fixture
+def long_pauses(monkeypatch):
+    monkeypatch.setattr(garbage, "_PAUSE_SEC", 2)
+
+
+def is_paused():
+    return gc.get_threshold()[0] == garbage._PAUSE_THRESHOLD
+
+
+def collect_nothing(times=2 * garbage._EMPTY_COLLECTIONS):
+    for _ in range(times):
+        gc.collect(0)
+
+
+def test_a_pause_ends_by_itself_and_the_next_empty_collection_begins_another(monkeypatch):
+    monkeypatch.setattr(garbage, "_PAUSE_SEC", 0.01)
+    seen = []
+
+    def note(phase, _):
+        seen.append(is_paused())
+
+    with rarer_collections():
+        gc.callbacks.append(note)
+        try:
+            collect_nothing()
+            assert any(seen)
+            wait_for(lambda: not is_paused(), "the end of the pause")
+            collect_nothing(1)
+            assert seen[-1]
+        finally:
+            gc.callbacks.remove(note)
+
+
+def test_the_collector_never_pauses_while_it_finds_garbage(long_pauses):
+    with rarer_collections():
+        for _ in range(5):
+            cycle = []
+            cycle.append(cycle)
+            del cycle
+            collect_nothing(garbage._EMPTY_COLLECTIONS - 1)
+            assert not is_paused()
+
+
+def test_the_end_of_the_run_leaves_the_collector_as_it_was(long_pauses):
+    callbacks = [*gc.callbacks]
+    with rarer_collections():
+        collect_nothing()
+        assert is_paused()
+    collect_nothing()
+    assert (gc.get_threshold()[0], gc.callbacks) == (USUAL, callbacks)
+
+
+@pytest.mark.parametrize("thresholds", [(900, 10), (USUAL, 50), (0, 10)], ids=["first", "second", "off"])
+def test_the_thresholds_of_a_program_stay(thresholds, long_pauses):
+    gc.set_threshold(*thresholds)
+    with rarer_collections():
+        collect_nothing()
+        assert gc.get_threshold()[:2] == thresholds
+
+
+def test_a_threshold_that_is_set_during_a_pause_stays(long_pauses):
+    with rarer_collections():
+        collect_nothing()
+        gc.set_threshold(900)
+    assert gc.get_threshold()[0] == 900
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_child_that_is_forked_during_a_pause_collects_as_usual(long_pauses):
+    with rarer_collections():
+        collect_nothing()
+        assert is_paused()
+        if not (child := os.fork()):
+            collect_nothing()
+            os._exit(is_paused())
+    assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setup", "processes", "highest"),
+    [
+        ("", 1, 20_000),
+        pytest.param("", 2, 20_000, marks=pytest.mark.soak),
+        ("gc.set_threshold(900)", 1, 900),
+    ],
+    ids=["one process", "two processes", "own threshold"],
+)
+def test_a_run_with_a_full_queue_pauses_the_collector(tmp_path, setup, processes, highest):
+    (tmp_path / "jobs.py").write_text(PROGRAM.format(setup=setup))
+    command = [sys.executable, "jobs.py", "--processes", str(processes)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout == f"{highest}\n", done.stderr
