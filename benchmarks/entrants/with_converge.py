@@ -33,11 +33,6 @@ def plain(text: str) -> int:
     return mark(text)
 
 
-coroutines = [coro]
-for number in range(1, int(os.environ.get("RACE_FUNCTIONS", 1))):
-    exec(f"@app.task\nasync def coro{number}(text: str) -> int: return mark(text)\ncoroutines.append(coro{number})")
-
-
 def setup() -> None:
     app.tasks.get_task("none")
 
@@ -45,20 +40,19 @@ def setup() -> None:
 def submit_each(n: int, pause: float = 0) -> Timed:
     setup()
     with Timed() as timed:
-        for index in range(n):
-            coroutines[index % len(coroutines)].submit(PAYLOAD)
+        for _ in range(n):
+            coro.submit(PAYLOAD)
             if pause:
                 time.sleep(pause)
     return timed
 
 
 async def submit_bulk(kind: str, n: int) -> Timed:
-    functions = coroutines if kind == "coro" else [plain]
+    function = coro if kind == "coro" else plain
     async with app:
         with Timed() as timed:
             for size in chunks(n):
-                for index, function in enumerate(functions):
-                    await function.submit_many([PAYLOAD] * len(range(index, size, len(functions)))).stored()
+                await function.submit_many([PAYLOAD] * size).stored()
     return timed
 
 
