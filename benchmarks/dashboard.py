@@ -105,7 +105,7 @@ def work(tasks: TaskManager) -> float:
     began, count = time.perf_counter(), 3_000
     for _ in range(count):
         tasks.claim("worker", task_id := tasks.submit(Task()))
-        tasks.report("dashboard", "worker", task_id, None)
+        tasks.report("worker", task_id, None)
     return (time.perf_counter() - began) * 1000 / count
 
 
@@ -176,7 +176,7 @@ def chat(store: Store) -> None:
             turn = Task(f"turn-{number}", f"Question {number}", constraints={"session": "ann"})
             tasks.forget_work([turn.id])  # of an earlier run on a kept store
             tasks.claim("support", tasks.submit(turn))
-            tasks.report("dashboard", "support", turn.id, f"**Answer** {number}")
+            tasks.report("support", turn.id, f"**Answer** {number}")
 
 
 def research(store: Store) -> None:
