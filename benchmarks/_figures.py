@@ -122,7 +122,7 @@ def _line(figure: Figure, limit: Limit | None) -> str:
     return line
 
 
-def summary(benchmark: str, results: Iterable[Figure | Measurement], **details: object) -> int:
+def summary(benchmark: str, results: Iterable[Figure | Measurement], /, **details: object) -> int:
     """Print the results and `details` as a line of JSON, and return the exit code.
 
     That is 1 if a figure breaks its guard or has no line in the section `benchmark` of `limits.toml`, and else 0.

@@ -62,6 +62,11 @@ def test_a_figure_without_a_line_fails_the_run_and_says_what_to_add(run):
     assert printed["ratios"] == {"size": 0.00123}
 
 
+def test_a_detail_may_be_named_like_a_parameter(run, capsys):
+    assert summary("shop", [], results={"ours": 1}) == 0
+    assert json.loads(capsys.readouterr().out)["results"] == {"ours": 1}
+
+
 def test_a_measurement_needs_no_line(run):
     code, _, printed, _ = run(Measurement("size", 12.345))
     assert code == 0

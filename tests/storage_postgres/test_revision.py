@@ -136,6 +136,36 @@ def test_a_batch_waits_for_a_busy_row_without_holding_up_other_writers(server, s
         assert [version is None for version in batch.result()] == [False] * 19 + [commits]
 
 
+def test_racing_batches_lose_no_write_and_the_feed_misses_none(server, url, schema, store):
+    rounds, writers = 15, 4
+
+    def count_up(seed):
+        chance = random.Random(seed)
+        with PostgresStore(url) as own, psycopg.connect(server.url, autocommit=True) as connection:
+            for _ in range(rounds):
+                left = KEYS
+                while left:
+                    connection.execute(f"DELETE FROM {schema}.receipts WHERE session < 0")  # ends each pause
+                    writes = [Write(key, value + 1, version) for key, (value, version) in own.get_many(left).items()]
+                    chance.shuffle(writes)  # so that writers meet the rows in different orders
+                    versions = own.compare_and_set_many(writes)
+                    left = [write.key for write, version in zip(writes, versions, strict=True) if version is None]
+
+    cursor, _ = store.changes()
+    followed = dict.fromkeys(KEYS, 0)
+    with ThreadPoolExecutor(writers) as threads:
+        counting = [threads.submit(count_up, seed) for seed in range(writers)]
+        is_last = False
+        while not is_last:
+            is_last = all(writer.done() for writer in counting)
+            cursor, changes = store.changes(cursor)
+            assert all(change.value > followed[change.key] for change in changes)
+            followed |= {change.key: change.value for change in changes}
+        for writer in counting:
+            writer.result()
+    assert followed == dict.fromkeys(KEYS, rounds * writers)
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_both_routines_store_count_and_answer_the_same(server, schema, store, seed):
     released = f"released_{secrets.token_hex(8)}"

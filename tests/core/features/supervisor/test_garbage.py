@@ -1,6 +1,7 @@
 """`converge run` lets the garbage collector pause, but not for a program that leaves cycles or has own thresholds."""
 
 import gc
+import itertools
 import os
 import subprocess
 import sys
@@ -49,7 +50,7 @@ def pythons_thresholds():
 
 @pytest.fixture
 def long_pauses(monkeypatch):
-    monkeypatch.setattr(garbage, "_PAUSE_SEC", 2)
+    monkeypatch.setattr(garbage, "_CHECK_SEC", 0.5)
 
 
 def is_paused():
@@ -62,7 +63,7 @@ def collect_nothing(times=2 * garbage._EMPTY_COLLECTIONS):
 
 
 def test_a_pause_ends_by_itself_and_the_next_empty_collection_begins_another(monkeypatch):
-    monkeypatch.setattr(garbage, "_PAUSE_SEC", 0.01)
+    monkeypatch.setattr(garbage, "_CHECKS", 1)
     seen = []
 
     def note(phase, _):
@@ -78,6 +79,15 @@ def test_a_pause_ends_by_itself_and_the_next_empty_collection_begins_another(mon
             assert seen[-1]
         finally:
             gc.callbacks.remove(note)
+
+
+def test_a_pause_ends_early_when_the_memory_grows(monkeypatch):
+    monkeypatch.setattr(garbage, "_CHECKS", 10**6)
+    monkeypatch.setattr(garbage, "_peak_memory", itertools.count(1000, 5).__next__)
+    with rarer_collections():
+        collect_nothing()
+        assert is_paused()
+        wait_for(lambda: not is_paused(), "the end of the pause")
 
 
 def test_the_collector_never_pauses_while_it_finds_garbage(long_pauses):

@@ -5,7 +5,8 @@ every 700 allocations, which costs a busy worker a tenth of its time (benchmarks
 
 A higher threshold for good is no remedy: the collector counts objects and not bytes, so tasks that leave large buffers
 in reference cycles would take many times the memory (benchmarks/garbage.py). So the threshold is raised only for a
-short *pause*, and only after several collections in a row have found no garbage.
+short *pause*, and only after several collections in a row have found no garbage. The tasks during a pause may be others
+than those before it, so a pause also ends when the peak memory of the process grows.
 """
 
 from __future__ import annotations
@@ -21,13 +22,18 @@ from typing import TYPE_CHECKING
 
 from converge.app._background import has_green_threads
 
+if sys.platform != "win32":
+    import resource
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _USUAL_THRESHOLD = 700 if sys.version_info < (3, 13) else 2_000
 _PYTHONS_THRESHOLDS = {(_USUAL_THRESHOLD, 10, 10), (_USUAL_THRESHOLD, 10, 0)}  # some versions have no third one
 _PAUSE_THRESHOLD = 20_000  # more objects than the tasks of one commit have
-_PAUSE_SEC = 0.1
+_CHECK_SEC = 0.01
+_CHECKS = 8  # of the memory in one pause; a busy process delays each by some milliseconds
+_MAX_GROWTH = 1.02  # of the peak memory in one pause
 _EMPTY_COLLECTIONS = 8  # in a row, before a pause
 
 
@@ -70,13 +76,27 @@ class _CollectorPauses:
 
     def _end_pauses(self) -> None:
         while self._pauses.get():
-            time.sleep(_PAUSE_SEC)
+            self._wait_for_end_of_pause()
             self._end_pause()
+
+    def _wait_for_end_of_pause(self) -> None:
+        memory_limit = _MAX_GROWTH * _peak_memory()
+        for _ in range(_CHECKS):
+            time.sleep(_CHECK_SEC)
+            if _peak_memory() > memory_limit:
+                return
 
     def _end_pause(self) -> None:
         if gc.get_threshold() == self._pause_thresholds:  # else the program has set its own meanwhile
             gc.set_threshold(_USUAL_THRESHOLD)
         self._pause_thresholds = None
+
+
+def _peak_memory() -> int:
+    """Return the most memory that this process has had, in the unit of the system. Windows does not tell: 0."""
+    if sys.platform == "win32":
+        return 0
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 @contextmanager
