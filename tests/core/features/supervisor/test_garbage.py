@@ -5,6 +5,7 @@ import itertools
 import os
 import subprocess
 import sys
+import weakref
 
 import pytest
 
@@ -12,7 +13,7 @@ from converge._features.supervisor import garbage
 from converge._features.supervisor.garbage import rarer_collections
 from tests.e2e.conftest import wait_for
 
-USUAL = garbage._USUAL_THRESHOLD
+USUAL = garbage._USUAL_FIRST
 PROGRAM = """
 import gc
 import subprocess
@@ -54,7 +55,7 @@ def long_pauses(monkeypatch):
 
 
 def is_paused():
-    return gc.get_threshold()[0] == garbage._PAUSE_THRESHOLD
+    return gc.get_threshold()[0] == garbage._PAUSE_FIRST
 
 
 def collect_nothing(times=2 * garbage._EMPTY_COLLECTIONS):
@@ -90,6 +91,25 @@ def test_a_pause_ends_early_when_the_memory_grows(monkeypatch):
         wait_for(lambda: not is_paused(), "the end of the pause")
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector may have no middle generation")
+def test_a_cycle_that_has_grown_old_is_found_soon_after_a_pause(monkeypatch):
+    class Cycle:
+        def __init__(self):
+            self.itself = self
+
+    monkeypatch.setattr(garbage, "_CHECKS", 1)
+    with rarer_collections():
+        collect_nothing()
+        gc.collect(1)  # so that the middle generation is not due by itself
+        old = Cycle()
+        reference = weakref.ref(old)
+        gc.collect(0)
+        del old
+        wait_for(lambda: not is_paused(), "the end of the pause")
+        _ = [[] for _ in range(2 * USUAL)]  # enough for one collection
+        assert reference() is None
+
+
 def test_the_collector_never_pauses_while_it_finds_garbage(long_pauses):
     with rarer_collections():
         for _ in range(5):
@@ -100,13 +120,27 @@ def test_the_collector_never_pauses_while_it_finds_garbage(long_pauses):
             assert not is_paused()
 
 
+def test_much_garbage_in_a_full_collection_delays_the_next_pause(long_pauses):
+    gc.collect()
+    with rarer_collections():
+        cycles = [[] for _ in range(100)]
+        for cycle in cycles:
+            cycle.append(cycles)
+        del cycle, cycles
+        gc.collect()
+        collect_nothing(90)
+        assert not is_paused()
+        collect_nothing(garbage._MOST_EMPTY_COLLECTIONS)
+        assert is_paused()
+
+
 def test_the_end_of_the_run_leaves_the_collector_as_it_was(long_pauses):
     callbacks = [*gc.callbacks]
     with rarer_collections():
         collect_nothing()
         assert is_paused()
     collect_nothing()
-    assert (gc.get_threshold()[0], gc.callbacks) == (USUAL, callbacks)
+    assert (gc.get_threshold()[:2], gc.callbacks) == ((USUAL, 10), callbacks)
 
 
 @pytest.mark.parametrize("thresholds", [(900, 10), (USUAL, 50), (0, 10)], ids=["first", "second", "off"])
@@ -121,7 +155,7 @@ def test_a_threshold_that_is_set_during_a_pause_stays(long_pauses):
     with rarer_collections():
         collect_nothing()
         gc.set_threshold(900)
-    assert gc.get_threshold()[0] == 900
+    assert gc.get_threshold()[:2] == (900, 10)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")

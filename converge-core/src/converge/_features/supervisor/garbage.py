@@ -5,7 +5,7 @@ every 700 allocations, which costs a busy worker a tenth of its time (benchmarks
 
 A higher threshold for good is no remedy: the collector counts objects and not bytes, so tasks that leave large buffers
 in reference cycles would take many times the memory (benchmarks/garbage.py). So the threshold is raised only for a
-short *pause*, and only after several collections in a row have found no garbage. The tasks during a pause may be others
+short *pause*, and only after many collections in a row have found no garbage. The tasks during a pause may be others
 than those before it, so a pause also ends when the peak memory of the process grows.
 """
 
@@ -28,21 +28,30 @@ if sys.platform != "win32":
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_USUAL_THRESHOLD = 700 if sys.version_info < (3, 13) else 2_000
-_PYTHONS_THRESHOLDS = {(_USUAL_THRESHOLD, 10, 10), (_USUAL_THRESHOLD, 10, 0)}  # some versions have no third one
-_PAUSE_THRESHOLD = 20_000  # more objects than the tasks of one commit have
+# The first threshold counts allocations. The second counts young collections between two of the middle generation.
+_USUAL_FIRST = 700 if sys.version_info < (3, 13) else 2_000
+_USUAL_SECOND = 10
+_PYTHONS_THRESHOLDS = {(_USUAL_FIRST, _USUAL_SECOND, third) for third in (10, 0)}  # some versions have no third one
+_PAUSE_FIRST = 20_000  # more objects than the tasks of one commit have
+_PAUSE_SECOND = 0  # or older cycles would wait for ten pauses, while the young collections find nothing
+_EMPTY_COLLECTIONS = 24  # in a row, before a pause; two of them are of the middle generation
+_MOST_EMPTY_COLLECTIONS = 2_000  # after a full collection that has found much
+_OLDEST_GENERATION = 2
 _CHECK_SEC = 0.01
 _CHECKS = 8  # of the memory in one pause; a busy process delays each by some milliseconds
 _MAX_GROWTH = 1.02  # of the peak memory in one pause
-_EMPTY_COLLECTIONS = 8  # in a row, before a pause
 
 
 class _CollectorPauses:
-    """Begins a pause in the callback of the collector, and ends it in a thread, because a task may block the loop."""
+    """Begins a pause in the callback of the collector, and ends it in a thread, because a task may block the loop.
+
+    The program can set its own thresholds at any time. So a threshold is restored only if it still has our value.
+    """
 
     def __init__(self) -> None:
-        self._empty_collections = 0
-        self._pause_thresholds: tuple[int, ...] | None = None  # during a pause
+        self._countdown = _EMPTY_COLLECTIONS  # how many more empty collections a pause needs
+        self._is_paused = False
+        self._has_lowered_second = False  # from the start of a pause to the first collection after it
         # A collection can interrupt any code that holds a lock. `SimpleQueue.put` is safe there, unlike `Event.set`.
         self._pauses: SimpleQueue[bool] = SimpleQueue()  # True for each pause, and False at the end
         self._thread = threading.Thread(target=self._end_pauses, name="converge-garbage", daemon=True)
@@ -58,21 +67,30 @@ class _CollectorPauses:
             gc.callbacks.remove(self._note_collection)
         self._pauses.put(False)
         self._end_pause()
+        self._restore_second()
 
     def _note_collection(self, phase: str, info: dict[str, int]) -> None:
         if phase != "stop":
             return
-        if info["collected"]:
-            self._empty_collections = 0
+        self._count_down(info["collected"], is_full=info["generation"] == _OLDEST_GENERATION)
+        if self._is_paused:
             return
-        self._empty_collections += 1
 
-        thresholds = gc.get_threshold()  # the program can set its own at any time
-        may_pause = self._pause_thresholds is None and thresholds in _PYTHONS_THRESHOLDS
-        if may_pause and self._empty_collections >= _EMPTY_COLLECTIONS:
-            self._pause_thresholds = (_PAUSE_THRESHOLD, *thresholds[1:])
-            gc.set_threshold(_PAUSE_THRESHOLD)
+        self._restore_second()
+        if not self._countdown and gc.get_threshold() in _PYTHONS_THRESHOLDS:
+            self._is_paused = True
+            self._has_lowered_second = True
+            gc.set_threshold(_PAUSE_FIRST, _PAUSE_SECOND)
             self._pauses.put(True)
+
+    def _count_down(self, collected: int, *, is_full: bool) -> None:
+        if not collected:
+            self._countdown = max(0, self._countdown - 1)
+            return
+        self._countdown = max(self._countdown, _EMPTY_COLLECTIONS)
+        if is_full:
+            # Young collections do not see the cycles that die old, such as those of a worker that parks workflows.
+            self._countdown = max(self._countdown, min(collected, _MOST_EMPTY_COLLECTIONS))
 
     def _end_pauses(self) -> None:
         while self._pauses.get():
@@ -87,9 +105,15 @@ class _CollectorPauses:
                 return
 
     def _end_pause(self) -> None:
-        if gc.get_threshold() == self._pause_thresholds:  # else the program has set its own meanwhile
-            gc.set_threshold(_USUAL_THRESHOLD)
-        self._pause_thresholds = None
+        if self._is_paused and gc.get_threshold()[0] == _PAUSE_FIRST:
+            gc.set_threshold(_USUAL_FIRST)
+        self._is_paused = False
+
+    def _restore_second(self) -> None:
+        first, second, _ = gc.get_threshold()
+        if self._has_lowered_second and second == _PAUSE_SECOND:
+            gc.set_threshold(first, _USUAL_SECOND)
+        self._has_lowered_second = False
 
 
 def _peak_memory() -> int:
