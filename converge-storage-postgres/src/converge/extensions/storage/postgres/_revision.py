@@ -1,7 +1,7 @@
 """The present text of the routine `apply_writes`, which replaces the one that the migration to format 3 creates.
 
-It updates a batch of known versions in one statement, and locks no row beforehand. That saves the server a sixth of
-its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is undone and takes the
+It updates a batch of known versions in one statement, and locks no row beforehand. That saves the server almost a fifth
+of its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is undone and takes the
 way of format 3. Both texts take, store and return the same, so the format keeps its number, and processes of older
 releases call whichever text is there.
 """
