@@ -31,7 +31,7 @@ async def threshold(number: int) -> int:
 
 
 if __name__ == "__main__":
-    handles = list(threshold.submit_many(range(3000)))
+    handles = list(threshold.submit_many(range(9000)))
     with subprocess.Popen([sys.executable, "-m", "converge.cli", "run", "jobs.py", *sys.argv[1:]]) as worker:
         try:
             print(max(handle.result(60) for handle in handles))
