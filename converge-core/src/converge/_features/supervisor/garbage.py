@@ -22,9 +22,6 @@ from typing import TYPE_CHECKING
 
 from converge.app._background import has_green_threads
 
-if sys.platform != "win32":
-    import resource
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -118,7 +115,9 @@ class _CollectorPauses:
 
 def _peak_memory() -> int:
     """Return the most memory that this process has had, in the unit of the system. Windows does not tell: 0."""
-    if sys.platform == "win32":
+    try:
+        import resource
+    except ImportError:
         return 0
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
