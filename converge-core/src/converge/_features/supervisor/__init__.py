@@ -4,6 +4,7 @@
 - `supervisor` runs the agents here or in child processes, which begin in `start_child` and go on in `child`.
 - `reports` collects the health of those processes, and `dashboard` starts that server beside them.
 - `restarts` counts the deaths of a run that something else restarts.
+- `garbage` pauses the garbage collector of a busy process.
 
 No hooks: it is what runs the services of the others.
 """
