@@ -422,6 +422,7 @@ def test_a_stale_tab_keeps_and_shows_the_earlier_messages_of_another_device(brow
     else:
         browser.click(".again:enabled")
     see_all(browser, ".text", ["From the phone", "Reply 1.", "Changed" if button == "Edit" else "Second", "Reply 2."])
+    settle(browser)  # the page shows the tokens of a reply before the reply is stored
     assert len(phone.history()) == 4
 
 
