@@ -1,7 +1,6 @@
 """`converge run` lets the garbage collector pause, but not for a program that leaves cycles or has own thresholds."""
 
 import gc
-import itertools
 import os
 import subprocess
 import sys
@@ -44,7 +43,7 @@ if __name__ == "__main__":
 def pythons_thresholds():
     before = gc.get_threshold()
     gc.set_threshold(USUAL, 10, 10)
-    gc.collect(0)
+    gc.collect(1)  # what earlier tests have left would count as this test's garbage
     yield
     gc.set_threshold(*before)
 
@@ -52,6 +51,21 @@ def pythons_thresholds():
 @pytest.fixture
 def long_pauses(monkeypatch):
     monkeypatch.setattr(garbage, "_CHECK_SEC", 0.5)
+
+
+@pytest.fixture
+def end_pause(monkeypatch):
+    """Hold each pause until the test calls this function, which lets the memory grow."""
+    memory = 1000
+
+    def has_ended_after_growth():
+        nonlocal memory
+        memory *= 2
+        return not is_paused()
+
+    monkeypatch.setattr(garbage, "_CHECKS", 10**4)
+    monkeypatch.setattr(garbage, "_peak_memory", lambda: memory)
+    return lambda: wait_for(has_ended_after_growth, "the end of the pause")
 
 
 def is_paused():
@@ -82,30 +96,29 @@ def test_a_pause_ends_by_itself_and_the_next_empty_collection_begins_another(mon
             gc.callbacks.remove(note)
 
 
-def test_a_pause_ends_early_when_the_memory_grows(monkeypatch):
-    monkeypatch.setattr(garbage, "_CHECKS", 10**6)
-    monkeypatch.setattr(garbage, "_peak_memory", itertools.count(1000, 5).__next__)
+def test_a_pause_ends_early_when_the_memory_grows(end_pause):
     with rarer_collections():
         collect_nothing()
         assert is_paused()
-        wait_for(lambda: not is_paused(), "the end of the pause")
+        end_pause()
+        assert not is_paused()
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector may have no middle generation")
-def test_a_cycle_that_has_grown_old_is_found_soon_after_a_pause(monkeypatch):
+def test_a_cycle_that_has_grown_old_is_found_soon_after_a_pause(end_pause):
     class Cycle:
         def __init__(self):
             self.itself = self
 
-    monkeypatch.setattr(garbage, "_CHECKS", 1)
     with rarer_collections():
         collect_nothing()
+        assert is_paused()
         gc.collect(1)  # so that the middle generation is not due by itself
         old = Cycle()
         reference = weakref.ref(old)
         gc.collect(0)
         del old
-        wait_for(lambda: not is_paused(), "the end of the pause")
+        end_pause()
         _ = [[] for _ in range(2 * USUAL)]  # enough for one collection
         assert reference() is None
 
