@@ -12,5 +12,11 @@ repos:
         name: ruff format
         entry: .venv/bin/ruff format --force-exclude
         language: system
-        types_or: [python, pyi, markdown]  # it formats the examples in the docs too
+        types_or: [python, pyi, markdown]
+        require_serial: true
+      - id: ruff-format-pages
+        name: ruff format, for the examples of the site
+        entry: .venv/bin/ruff format --isolated  # 88 columns
+        language: system
+        files: ^(README|docs/.*)\.md$
         require_serial: true

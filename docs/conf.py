@@ -15,10 +15,12 @@ extensions = [
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx_click",
+    "sphinx_copybutton",
     "sphinx_llm.txt",
     "sphinx_reredirects",
     "sphinxcontrib.mermaid",
     "generate",
+    "highlights",
     "llms",
     "rule_pages",
 ]
@@ -31,6 +33,9 @@ suppress_warnings = ["toc.not_included"]  # design records are built, but are no
 myst_heading_anchors = 3
 myst_enable_extensions = ["colon_fence"]
 myst_fence_as_directive = ["mermaid"]  # the fence that a repository's web page draws too
+# Where a block has prompts, the button copies only the commands.
+copybutton_prompt_text = "$ "
+copybutton_line_continuation_character = "\\"
 mermaid_height = "auto"
 mermaid_fullscreen = False
 redirects = {

@@ -1,6 +1,6 @@
 """Follows a page as a reader would: saves its files, runs its code, and types its commands into one shell.
 
-CONTRIBUTING.md describes the conventions, under "Docs".
+docs/contributing/docs.md describes the conventions.
 """
 
 from __future__ import annotations
@@ -24,7 +24,14 @@ ROOT = Path(__file__).parents[2]
 # `make docs` writes a Markdown copy of each page into `_build`.
 MANUAL = [page for page in ROOT.glob("docs/**/*.md") if not page.is_relative_to(ROOT / "docs/_build")]
 PAGES = sorted([*MANUAL, *ROOT.glob("*.md"), *ROOT.glob("converge-*/README.md")])
-BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)?( *)```([^\n]*)\n(.*?)^\2```", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(
+    r"^(?: *<!-- highlight: (?P<highlights>[^\n]*) -->\n)?(?: *<!-- (?P<note>[^\n]*) -->\n)?"
+    r"(?P<indent> *)```(?P<language>[^\n]*)\n(?P<text>.*?)^(?P=indent)```",
+    re.MULTILINE | re.DOTALL,
+)
+WIDTH = 88
+"""The columns that fit into a code block of the site."""
+CONTINUATION = re.compile(r" \\\n +")
 QUERIES = ("converge why", "converge agents", "curl ")
 """Commands that are repeated until they match, because a test types faster than workers work."""
 NO_WORKER_YET = re.compile(r"\AWarning: no running agent .*\n")
@@ -37,6 +44,12 @@ class Block:
     note: str
     language: str
     text: str
+    highlights: tuple[str, ...] = ()
+
+    @property
+    def unwrapped(self) -> str:
+        """The text, with each command that continues after a backslash on one line."""
+        return CONTINUATION.sub(" ", self.text)
 
     @property
     def is_code(self) -> bool:
@@ -50,10 +63,10 @@ class Block:
 def blocks_of(page: Path) -> list[Block]:
     text, found = page.read_text(), []
     for match in BLOCK.finditer(text):
-        line = text.count("\n", 0, match.start(4))
-        found.append(
-            Block(f"{os.path.relpath(page, ROOT)}:{line}", match[1] or "", match[3], textwrap.dedent(match[4]))
-        )
+        line = text.count("\n", 0, match.start("text"))
+        place = f"{os.path.relpath(page, ROOT)}:{line}"
+        highlights = tuple(re.findall(r"`([^`]+)`", match["highlights"] or ""))
+        found.append(Block(place, match["note"] or "", match["language"], textwrap.dedent(match["text"]), highlights))
     return found
 
 
@@ -75,9 +88,21 @@ def eventually(is_true: Callable[[], object]) -> bool:
     return True
 
 
+def pattern_of(shown: str) -> str:
+    """An ellipsis stands for any text. A line break may stand for a space, if the next word would not have fitted."""
+    pattern, previous = "", None
+    for line in shown.split("\n"):
+        if previous is not None:
+            is_full = len(f"{previous} {line.partition(' ')[0]}") > WIDTH
+            pattern += "[\n ]" if is_full else "\n"
+        pattern += ".*".join(re.escape(part) for part in line.split("…"))
+        previous = line
+    return pattern
+
+
 def matches(shown: str, printed: str) -> bool:
-    """Whether the output is what the page shows, if it shows any. An ellipsis stands for any text."""
-    pattern = ".*".join(re.escape(part) for part in (shown.strip() or "…").split("…"))
+    """Whether the output is what the page shows, if it shows any."""
+    pattern = pattern_of(shown.strip() or "…")
     return any(re.fullmatch(pattern, text.strip(), re.DOTALL) for text in (printed, NO_WORKER_YET.sub("", printed)))
 
 
@@ -101,7 +126,7 @@ class Reader:
     def follow(self, blocks: list[Block]) -> None:
         commands = "".join(block.text for block in blocks if block.language in ("console", "sh"))
         for block in blocks:
-            text = block.text
+            text = block.unwrapped if block.language in ("console", "sh") else block.text
             for shown, real in self._replacements.items():
                 text = text.replace(shown, real)
             if block.note.startswith("setup: "):

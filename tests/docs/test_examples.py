@@ -37,7 +37,7 @@ def read(page: Path) -> list[Block]:
     return [
         block
         for block in blocks_of(page)
-        if block.language == "python" or not any(command in block.text for command in NOT_RUN)
+        if block.language == "python" or not any(command in block.unwrapped for command in NOT_RUN)
     ]
 
 
@@ -80,7 +80,15 @@ def test_the_tutorial_works_without_postgresql(tmp_path: Path) -> None:
     follow([instead if DATABASE in block.text else block for block in BLOCKS["tutorial"]], tmp_path)
 
 
-@pytest.mark.parametrize(("language", "text"), [("console", "$ echo 4\n5\n"), ("sh", "false | cat"), ("python", "1/0")])
+def test_a_long_command_and_its_output_may_be_wrapped(tmp_path: Path) -> None:
+    word = "x" * 50
+    follow([Block("page.md:1", "", "console", f"$ echo {word} \\\n    {word}\n{word}\n{word}\n")], tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("language", "text"),
+    [("console", "$ echo 4\n5\n"), ("console", "$ echo 4 5\n4\n5\n"), ("sh", "false | cat"), ("python", "1/0")],
+)
 def test_a_wrong_example_is_caught(language: str, text: str, tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=r"page\.md:1"):
         follow([Block("page.md:1", "", language, text)], tmp_path)

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.reader import BLOCK, PAGES, ROOT, blocks_of
+from tests.docs.reader import BLOCK, MANUAL, PAGES, ROOT, WIDTH, blocks_of
 
 DOCS = ROOT / "docs"
 GUIDES = sorted({*DOCS.glob("*.md"), *DOCS.glob("tutorial/*.md"), *DOCS.glob("recipes/*.md")} - {DOCS / "index.md"})
+README = ROOT / "README.md"
+LONG_LINES = 25
 PAGE_PATH = re.compile(r"\bdocs/[\w/-]+\.md")
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
 # 0.1 to 0.3, unless it is a part of a longer number, or has a unit, as in "0.1 s", "0.1 to 10 s" or "0.1, 0.5 and 2 s".
@@ -76,6 +78,32 @@ def test_a_guide_is_short_and_shows_what_it_says(page: Path) -> None:
     sections = re.split(r"(?m)^##+ ", text.partition("\n## Next\n")[0])  # the last one is a list of links
     bare = [section.partition("\n")[0] for section in sections if "\0" not in section and "![" not in section]
     assert len(bare) <= 0.4 * len(sections), f"no example or picture in {bare}"
+
+
+@pytest.mark.parametrize("page", [README, *sorted(MANUAL)], ids=lambda page: str(page.relative_to(ROOT)))
+def test_code_fits_the_column_of_the_site(page: Path) -> None:
+    # The reference also shows records and outputs as they are.
+    shown = [block for block in blocks_of(page) if page in (README, *GUIDES) or block.language == "python"]
+    too_wide = [
+        f"{block.place}: {line}"
+        for block in shown
+        for line in block.text.splitlines()
+        if len(line) > WIDTH and block.language != "mermaid"
+    ]
+    assert too_wide == []
+
+
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: str(page.relative_to(DOCS)))
+def test_a_long_example_highlights_the_lines_that_matter(page: Path) -> None:
+    examples = [block for block in blocks_of(page) if block.language == "python"]
+    assert [block.place for block in examples if block.text.count("\n") > LONG_LINES and not block.highlights] == []
+
+
+def test_every_highlight_has_its_line() -> None:
+    for page in MANUAL:
+        marked = [block for block in blocks_of(page) if block.highlights]
+        assert len(marked) == page.read_text().count("\n<!-- highlight:"), f"{page}: put it right above the block"
+        assert [(block.place, text) for block in marked for text in block.highlights if text not in block.text] == []
 
 
 def notes_on_old_versions(text: str) -> list[str]:
