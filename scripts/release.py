@@ -1,4 +1,4 @@
-"""The steps of a release that no other tool does. CONTRIBUTING.md has the whole procedure."""
+"""The steps of a release that no other tool does. docs/contributing/releases.md has the whole procedure."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ wine() {
 
 set_up() {
     for program in wine micromamba ld; do
-        type -P $program > /dev/null || { echo "$program not found; see 'make wine' in CONTRIBUTING.md"; exit 2; }
+        type -P $program > /dev/null || { echo "$program not found; see 'make wine' in docs/contributing/tests.md"; exit 2; }
     done
     mkdir -p "$windows"
     [ -e "$python/Scripts/pip3.exe" ] || install_python

@@ -1,4 +1,6 @@
-"""Running work: the job that code belongs to, and how an agent gets its tasks. CONTRIBUTING.md has a map.
+"""Running work: the job that code belongs to, and how an agent gets its tasks.
+
+docs/contributing/architecture.md has a map.
 
 - A worker's *job* (`Attempt`) is one attempt at a task, and ends in a decision, its result. A job, or a claim, is
   *lost* when the agent no longer holds the task, as after a timeout or a cancellation.
