@@ -1,4 +1,4 @@
-"""The README's chat, and the project of `converge init --chat`, in real processes."""
+"""The README's chat and long task, and the project of `converge init --chat`, in real processes."""
 
 import re
 import socket
@@ -94,6 +94,28 @@ def test_the_chat_of_the_readme_keeps_its_approval_and_its_limit_through_a_crash
         assert shown(page.decide(asking)) == ["tool-cancel_order output-available", "Gone."]
         assert shown(page.say("Refund 50.")) == ["tool-refund output-denied", "No."]
         assert len(page.history()) == 6
+
+
+INVOICES = """
+from converge.app import tool
+
+@tool(read_only=True)
+async def read_invoice(number: int) -> str:
+    "Return an invoice."
+    return f"Invoice {number}"
+
+TOOLS = [read_invoice]
+"""
+
+
+def test_the_long_task_of_the_readme_makes_over_fifty_calls_and_a_second_start_repeats_none(tmp_path, vendor):
+    (example,) = [block.text for block in blocks_of(ROOT / "README.md") if "long_tasks" in block.text]
+    (tmp_path / "audit.py").write_text(example)
+    (tmp_path / "invoices.py").write_text(INVOICES)
+    vendor.will(*(calling("read_invoice", number=number) for number in range(55)), Answer("All are right."))
+    for _ in range(2):
+        assert run(tmp_path, "python audit.py", **settings_of(vendor)) == (0, "All are right.\n")
+    assert len(vendor.seen) == 56
 
 
 def test_the_generated_tests_pass_and_use_neither_a_real_model_nor_the_store(project):
