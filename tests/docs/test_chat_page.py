@@ -33,4 +33,5 @@ async def test_the_refund_waits_for_a_person(tmp_path, monkeypatch, capsys, capl
         assert await handle == 'It is "paid".'
     app.tasks.store.close()
     assert "paying A7 20.0" in capsys.readouterr().out
-    assert sample_log.text.strip().replace("5f0c…", asked.task_id).replace("9f1c2f6e", asked.id[:8]) in caplog.messages
+    log_line = " ".join(sample_log.text.splitlines())
+    assert log_line.replace("5f0c…", asked.task_id).replace("9f1c2f6e", asked.id[:8]) in caplog.messages

@@ -28,7 +28,7 @@ PAGE = blocks_of(ROOT / "docs/guests.md")
 
 def shown(command):
     """What the guide shows as the output of a command."""
-    text = "".join(block.text for block in PAGE if block.language == "console")
+    text = "".join(block.unwrapped for block in PAGE if block.language == "console")
     return re.search(rf"\$ {re.escape(command)}.*\n((?:(?!\w+\$ ).*\n)*)", text)[1]
 
 

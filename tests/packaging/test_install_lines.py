@@ -30,10 +30,15 @@ def needed(name, extras):
     return {name}.union(*(needed(each.name, each.extras) for each in map(Requirement, texts)))
 
 
+def install_arguments(text):
+    """The arguments of each install command in `text`, also those after a backslash."""
+    return COMMAND.findall(text.replace("\\\n", " "))
+
+
 def missing(text, dependencies=()):
     """Our names that an install line in `text` needs, and has no valid path or URL for."""
     found = set()
-    for arguments in COMMAND.findall(text.replace("\\\n", " ")):
+    for arguments in install_arguments(text):
         given = set()
         wanted = set().union(*(needed(each.name, each.extras) for each in dependencies))
         for is_path, word, extras in ARGUMENT.findall(re.sub("['\"]", " ", arguments)):
@@ -92,7 +97,7 @@ def test_no_distribution_has_or_requires_the_name_of_another_project():
 @pytest.mark.parametrize("folder", PROJECTS)
 def test_each_readme_has_an_install_line_and_links_to_the_docs(folder):
     text = (ROOT / folder / "README.md").read_text()
-    assert any(f"./{folder}" in arguments for arguments in COMMAND.findall(text))
+    assert any(f"./{folder}" in arguments for arguments in install_arguments(text))
     links = re.findall(r"\]\((\.\./docs/.*?)\)", text)
     assert links
     assert all((ROOT / folder / link).exists() for link in links)

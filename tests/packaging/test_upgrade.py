@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tests.docs.reader import Block, Reader, blocks_of
+from tests.docs.reader import CONTINUATION, Block, Reader, blocks_of
 from tests.packaging.conftest import ROOT, VERSION, _build, _link_dependencies
 
 pytestmark = pytest.mark.soak
@@ -30,7 +30,8 @@ def git(folder, *arguments):
 
 
 def documented(page, containing):
-    (line,) = re.findall(rf"(?m)^\$ pip install (.*{containing}.*?)(?:  #.*)?$", (ROOT / page).read_text())
+    text = CONTINUATION.sub(" ", (ROOT / page).read_text())
+    (line,) = re.findall(rf"(?m)^\$ pip install (.*{containing}.*?)(?:  #.*)?$", text)
     return shlex.split(line)
 
 
