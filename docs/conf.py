@@ -34,7 +34,8 @@ myst_heading_anchors = 3
 myst_enable_extensions = ["colon_fence"]
 myst_fence_as_directive = ["mermaid"]  # the fence that a repository's web page draws too
 # Where a block has prompts, the button copies only the commands.
-copybutton_prompt_text = "$ "
+copybutton_prompt_text = r"(?:host|guest|anyone)?\$ "
+copybutton_prompt_is_regexp = True
 copybutton_line_continuation_character = "\\"
 mermaid_height = "auto"
 mermaid_fullscreen = False
