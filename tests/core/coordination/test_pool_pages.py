@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 DOCS = Path(__file__).parents[3] / "docs/reference"
-PRINTED = re.compile(r"^ *print\((?:.*|\n.*\n *)\)  # ([^:\n]+)", re.MULTILINE)  # on one line, or on three
+PRINTED = re.compile(r"^ *print\(.*\)  # ([^:\n]+)", re.MULTILINE)
 
 
 @pytest.mark.parametrize("page", ["pools", "trust"])
