@@ -16,7 +16,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from tests.thorough import THOROUGH, examples
-from tests.tiers import is_slow
+from tests.tiers import has_only_slow_tests, is_slow
 from tests.workers import worker_count
 
 if TYPE_CHECKING:
@@ -66,17 +66,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def is_slow_file(path: Path) -> bool:
-    return path.is_relative_to(TESTS) and is_slow(path.relative_to(TESTS).as_posix())
+    return path.is_relative_to(TESTS) and has_only_slow_tests(path.relative_to(TESTS).as_posix())
 
 
 def tier_of(item: pytest.Item) -> str:
     if item.get_closest_marker("soak"):
         return "soak"
-    return "slow" if item.get_closest_marker("slow") or is_slow_file(item.path) else "quick"
+    return "slow" if item.get_closest_marker("slow") or is_slow(item.nodeid.removeprefix("tests/")) else "quick"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The quick tier does not even import the slow files."""
+    """The quick tier does not even import a slow file, unless `MAIN_PATHS` lists one of its tests."""
     if config.getoption("tier") == "quick" and collection_path.suffix == ".py" and is_slow_file(collection_path):
         return True
     return None  # False would override `--ignore`

@@ -15,39 +15,62 @@ FILES = [file.relative_to(ROOT / "tests").as_posix() for file in ROOT.glob("test
 SOAK_PARTS = ["soak-model", "soak-alone", "soak-thorough", "soak-releases", "soak-lowest", "soak-python314"]
 
 
-@pytest.mark.parametrize("pattern", [*tiers.SLOW, *tiers.QUICK])
+@pytest.mark.parametrize("pattern", tiers.SLOW)
 def test_each_pattern_matches_a_file(pattern):
     assert matching(FILES, pattern)
 
 
-@pytest.mark.parametrize("distribution", sorted(file.parent.name for file in ROOT.glob("converge-*/pyproject.toml")))
-def test_the_quick_tier_has_each_distribution(distribution):
-    name = distribution.removeprefix("converge-").replace("-", "_")
-    own = [file for file in FILES if file.startswith((f"{name}/", f"with_{name}/"))]
-    assert not all(map(tiers.is_slow, own))
+def test_each_guide_feature_and_distribution_has_a_main_path():
+    guides = {page.stem for page in ROOT.glob("docs/*.md") if not page.name.startswith("from-")} - {"index", "concepts"}
+    folders = {file.parent.name for file in ROOT.glob("converge-*/src/converge/_features/*/__init__.py")}
+    distributions = {file.parent.name.removeprefix("converge-") for file in ROOT.glob("converge-*/pyproject.toml")}
+    assert {name for name, tests in tiers.MAIN_PATHS.items() if tests} == guides | folders | distributions
+
+
+def is_defined(entry):
+    """Return whether the file of `entry` exists, and defines the function or class that `entry` names in it."""
+    file, *names = entry.partition("[")[0].split("::")
+    if file not in FILES:
+        return False
+    source = (ROOT / "tests" / file).read_text("utf-8")
+    return not names or f"def {names[0]}(" in source or f"class {names[0]}" in source
+
+
+def test_no_main_path_has_been_renamed_or_removed():
+    assert [entry for entry in sorted(tiers.LISTED_TESTS) if not is_defined(entry)] == []
 
 
 def test_the_quick_tier_has_the_example_of_the_readme_with_its_kill():
     assert "kill -9" in (ROOT / "README.md").read_text("utf-8")
-    assert not tiers.is_slow("docs/test_examples.py")
+    assert "docs/test_examples.py::test_a_reader_gets_what_the_page_shows[README.md]" in tiers.LISTED_TESTS
 
 
-def collected(*options):
-    # A folder with quick and slow files, and a file with each kind of marker.
-    paths = ["tests/storage_file", "tests/core/coordination/test_later_release.py"]
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, *paths]
+def collected(paths, *options):
+    """Return the ids of the tests that pytest selects. The ids and `paths` are relative to `tests`."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, *(f"tests/{path}" for path in paths)]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
-    return {line for line in lines if "::" in line}
+    return {line.removeprefix("tests/") for line in lines if "::" in line}
+
+
+@pytest.mark.slow
+def test_each_main_path_is_in_the_quick_tier():
+    quick = collected(sorted(tiers.LISTED_FILES), "--tier=quick")
+    found = {entry for test in quick for entry in tiers.entries_for(test)}
+    assert tiers.LISTED_TESTS - found == set(), "these name no test, or one with the marker `slow` or `soak`"
 
 
 @pytest.mark.slow
 def test_each_test_outside_the_soak_is_in_exactly_one_tier():
-    quick = collected("--tier=quick")
-    slow = collected("--tier=slow")
-    assert quick | slow == collected("-m", "not soak")
+    # A folder with quick, slow and partly listed files, a file with each kind of marker, and one with a listed case.
+    split_files = ["core/coordination/test_later_release.py", "cli/test_store_copy.py"]
+    paths = ["storage_file", *split_files]
+    quick = collected(paths, "--tier=quick")
+    slow = collected(paths, "--tier=slow")
+    assert quick | slow == collected(paths, "-m", "not soak")
     assert quick.isdisjoint(slow)
-    assert any("test_later_release" in test for test in quick)
-    assert any("test_later_release" in test for test in slow)
+    for file in ["storage_file/test_file_store.py", *split_files]:
+        assert any(test.startswith(file) for test in quick)
+        assert any(test.startswith(file) for test in slow)
 
 
 @pytest.mark.parametrize(("cores", "variable", "count"), [(1, "", 2), (2, "", 3), (64, "", 12), (64, "40", 40)])
