@@ -24,6 +24,7 @@ from converge.coordination.task_io import TaskStream
 from converge.core.errors import StoreError
 from converge.core.task import TaskState
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+from converge.inspection import StoreView
 from converge.runtime._tools.calls import ToolCalls
 from converge.runtime._work.slots import Slots
 from tests.chat.pages import approve_as_staff, waiting_request
@@ -79,6 +80,11 @@ class Bank:
         while not go.is_set():  # noqa: ASYNC110  # another thread sets it
             await asyncio.sleep(0.01)
 
+    def let_only_later_runs_go(self):
+        """A cancelled run that woke up before its journal is sealed could still begin a tool."""
+        self.go = threading.Event()
+        self.go.set()
+
     async def reply(self, messages, words=None):
         question = next(message.content for message in messages if message.role == "user")
         steps = (words or question.splitlines()[0]).split()
@@ -130,6 +136,8 @@ class Client:
     def disconnect(self, text, when, **fields):
         with self.connected(text, 0, **fields):
             wait_until(when)
+            if self.model != self.bank.teller.name:
+                wait_until(self.has_journal)
         wait_until(lambda: self.states() == [TaskState.CANCELLED])
 
     def sdk(self, url=None, **options):
@@ -138,6 +146,11 @@ class Client:
 
     def states(self):
         return [task.state for task in self.bank.tasks_of(self.user)]
+
+    def has_journal(self):
+        """The first call of the model does not wait for it. Until then, a retry cannot rule out that a tool has run."""
+        tasks = StoreView(self.bank.app.tasks.store).tasks_by_id([task.id for task in self.bank.tasks_of(self.user)])
+        return any(task._record.journal_kind for task in tasks)
 
     def has_stored_items(self):
         """Until then, a worker would learn of a cancel from the write of its stream."""
@@ -289,7 +302,7 @@ def test_a_task_that_no_worker_has_begun_runs_again(bank, client_of):
 
 def test_after_a_disconnect_before_any_tool_the_retry_runs(bank, client):
     client.disconnect("think+pay", lambda: bank.thinking)
-    bank.go.set()
+    bank.let_only_later_runs_go()
     assert client.answer("think+pay", 1) == client.answer("think+pay", 2)
     assert len(bank.paid) == 1
 
@@ -297,7 +310,7 @@ def test_after_a_disconnect_before_any_tool_the_retry_runs(bank, client):
 def test_a_read_of_a_result_is_no_effect(bank, client_of):
     client = client_of(bank.reader)
     client.disconnect("read_result think+pay", lambda: bank.thinking)
-    bank.go.set()
+    bank.let_only_later_runs_go()
     client.answer("read_result think+pay", 1)
     assert len(bank.paid) == 1
 
