@@ -22,6 +22,7 @@ from converge.extensions.storage.file._records import encode_record, file_name, 
 from converge.plugins import PluginManager
 from converge.testing.store import StoreContract
 from converge.testing.store._contract import StoreFixtures
+from tests.descriptors import descriptors
 from tests.thorough import MANY_KEYS, THOROUGH, examples
 
 if TYPE_CHECKING:
@@ -176,22 +177,16 @@ def test_a_config_builds_it_by_name(path: Path) -> None:
 # Descriptors
 
 
-def open_descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
-
-
 def test_a_store_keeps_two_descriptors_and_frees_them(path: Path) -> None:
-    gc.collect()  # what the tests before left
-    before = open_descriptors()
     store = FileStore(path)
     for number in range(50):
         store.put(f"k{number}", number)
-    assert open_descriptors() == before + 2
+    assert len(descriptors(path)) == 2
     store.close()
-    assert open_descriptors() == before
+    assert not descriptors(path)
     FileStore(path).put("k", 1)
     gc.collect()
-    assert open_descriptors() == before, "also when nobody closes it"
+    assert not descriptors(path), "also when nobody closes it"
 
 
 # Beside others

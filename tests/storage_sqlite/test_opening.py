@@ -13,6 +13,7 @@ import pytest
 from converge.core.errors import StoreError
 from converge.extensions.storage.sqlite import SQLiteOptions, SQLiteStore, StoreFileError, StoreFormatError
 from converge.extensions.storage.sqlite._database_files import require_sound_wal
+from tests.descriptors import descriptors
 
 
 def test_opening_makes_the_folders_and_files_that_only_the_owner_may_read(tmp_path: Path) -> None:
@@ -94,24 +95,19 @@ def test_a_sqlite_that_corrupts_shared_files_is_refused() -> None:
         require_sound_wal(version)
 
 
-def open_descriptors() -> int:
-    gc.collect()
-    return len([*Path("/proc/self/fd").iterdir()])
-
-
 def test_a_failed_opening_leaves_no_descriptor_behind(path: Path) -> None:
     path.write_bytes(b"hello")
-    before = open_descriptors()
     for _ in range(5):
         with pytest.raises(StoreFormatError):
             SQLiteStore(path)
-    assert open_descriptors() <= before
+    gc.collect()
+    assert not descriptors(path.parent)
 
 
 def test_a_store_that_nobody_closes_frees_its_descriptors_when_it_is_gone(path: Path) -> None:
-    before = open_descriptors()
     SQLiteStore(path).put("k", 1)
-    assert open_descriptors() <= before
+    gc.collect()
+    assert not descriptors(path.parent)
 
 
 def test_errors_carry_their_data_through_pickle() -> None:

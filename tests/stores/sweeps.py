@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import json
-import os
 import shutil
 import sys
 import threading
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from converge.core.errors import StoreError
 from converge.core.store import DELETED, VersionedStore
+from tests.descriptors import descriptors
 from tests.stores.kinds import REMEMBERED, open_store, stored
 from tests.stores.operations import BEFORE, READS, WRITES, Operation, damage, filled, shown, version
 from tests.stores.reader import Reader
@@ -303,17 +303,6 @@ def close(sweeper: Sweeper, case: Case) -> None:
     left = descriptors(sweeper.root) - before
     assert not left, f"after {raised!r} descriptors are left open: {left}"
     same(sweeper.elsewhere(), BEFORE | {"k": "last"}, f"after {raised!r} another process")
-
-
-def descriptors(root: Path) -> set[str]:
-    """The descriptors of this process in `root`, as "number path"."""
-    found = set()
-    for number in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):  # the one that lists
-            path = str(Path(f"/proc/self/fd/{number}").readlink())
-            if path.startswith(str(root)):
-                found.add(f"{number} {path.removeprefix(str(root))}")
-    return found
 
 
 def same(found: object, expected: object, who: str) -> None:

@@ -18,6 +18,7 @@ from converge.core._store import notices as pacing
 from converge.core._store.notices import NOTIFIED_INTERVAL_SEC, POLL_INTERVAL_SEC, QUIET_INTERVAL_SEC, QUIET_SEC, Pace
 from converge.core.store import Feed, FileNotices
 from converge.extensions.storage.memory import MemoryStore
+from tests.descriptors import descriptors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -118,16 +119,16 @@ def test_there_are_none_when_the_system_gives_no_more(file: Path) -> None:
 
 def test_a_closed_one_holds_no_descriptor_and_is_closed_again_without_an_error(file: Path) -> None:
     store = MemoryStore()
-    before = len(os.listdir("/proc/self/fd"))
+    before = descriptors()
     for _ in range(5):
         for made in (FileNotices(file), store.notices()):
             assert made is not None
-            assert len(os.listdir("/proc/self/fd")) > before
+            assert descriptors() - before
             made.close()
             made.close()
             assert made.fileno() == -1
     store.put("k", 1)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert descriptors() <= before
 
 
 def test_a_store_in_memory_tells_of_each_write_from_any_thread() -> None:

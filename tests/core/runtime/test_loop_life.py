@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import sys
 import threading
 import time
@@ -27,6 +26,7 @@ from converge.network.transport.local import LocalTransport, LocalTransportRegis
 from converge.runtime import loop as loop_module
 from converge.runtime.loop import STOP_TIMEOUT_SEC, AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World
+from tests.descriptors import descriptors
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -408,13 +408,10 @@ async def test_cycles_of_starting_and_stopping_leave_no_thread_task_file_or_obje
             tasks.close()
             return [weakref.ref(tasks), *map(weakref.ref, runtimes)]
 
-    def open_files() -> int:
-        return len(os.listdir("/proc/self/fd"))
-
     others = set(threading.enumerate())  # a hung tool of another test may have left one
     await cycle()
     gc.collect()
-    before = (open_files(), asyncio.all_tasks())
+    files_before, tasks_before = descriptors(), asyncio.all_tasks()
     gone = [reference for _ in range(10) for reference in await cycle()]
     for thread in threading.enumerate():
         if thread.name.startswith("converge-store"):
@@ -423,7 +420,8 @@ async def test_cycles_of_starting_and_stopping_leave_no_thread_task_file_or_obje
     assert [thread.name for thread in left if thread.name.startswith("converge")] == []
     gc.collect()
     assert [reference() for reference in gone if reference() is not None] == []
-    assert (open_files(), asyncio.all_tasks()) == before
+    assert descriptors() <= files_before
+    assert asyncio.all_tasks() == tasks_before
 
 
 async def test_a_receiving_job_that_cannot_go_on_does_not_end_the_agent(world: World) -> None:
