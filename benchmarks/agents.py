@@ -33,7 +33,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import trustme
-from _figures import Figure, Measurement, compare, header, report, summary
+from _figures import Figure, compare, header, report, summary
 from _rig import HERE, Entrant, cpu, postgres
 from entrants._agents import AGENTS_PER_CLIENT, SILENT_SEC, TALK_SEC, TOKENS_PER_SEC
 from latency import delayed
@@ -86,11 +86,10 @@ def stream(entrant: Entrant, count: int) -> Measures:
     }
 
 
-def streams(server: LocalPostgres) -> Iterator[Figure | Measurement]:
+def streams(server: LocalPostgres) -> Iterator[Figure]:
     with Entrant("converge_streams", server) as entrant:
         ours = stream(entrant, STREAMS)
     yield Figure("% of a core for 200 silent streams", ours["silent_percent"], 0, ours["silent_percent"])
-    yield Figure("ms until a token is read", ours["delay_ms"], 0, ours["delay_ms"])
     if (redis := shutil.which("redis-server")) is None:
         print(
             "SKIPPED the ratios to Redis: redis-server not found; run `apt-get install redis-server`", file=sys.stderr
@@ -101,11 +100,8 @@ def streams(server: LocalPostgres) -> Iterator[Figure | Measurement]:
         Entrant("redis_streams", None, redis=port) as entrant,
     ):
         theirs = stream(entrant, STREAMS)
-    # The Redis side is overloaded, so its delay differs twentyfold between machines. A guard on this ratio would
-    # fail on a fast machine, and hide a regression on a slow one.
-    yield Measurement("ms until a token is read / Redis", ours["delay_ms"] / theirs["delay_ms"])
-    our_ms, their_ms = ours["token_ms"], theirs["token_ms"]
-    yield Figure("processor ms a token / Redis", our_ms, their_ms, our_ms / their_ms)
+    for title, row in ("ms until a token is read", "delay_ms"), ("processor ms a token", "token_ms"):
+        yield Figure(f"{title} / Redis", ours[row], theirs[row], ours[row] / theirs[row])
 
 
 def far(server: LocalPostgres) -> Iterator[Figure]:
