@@ -33,7 +33,7 @@ if not THOROUGH:
     # worker, and the examples would depend on which tests that worker has run before.
     providers.is_local_module_file = lambda _: False
 
-pytest_plugins = ["tests.windows"] if os.name == "nt" else []
+pytest_plugins = ["tests.leaks", "tests.windows"] if os.name == "nt" else ["tests.leaks"]
 
 WORKER = os.environ.get("PYTEST_XDIST_WORKER")
 TESTS = Path(__file__).parent

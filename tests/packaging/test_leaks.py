@@ -1,0 +1,38 @@
+"""A leak fails the run, and the summary says where to look."""
+
+import os
+import subprocess
+import sys
+
+from tests.packaging.conftest import ROOT
+
+LEAKING = """
+import gc, socket
+
+async def forgotten(): ...
+
+def test_leak():
+    gc.disable()
+    cycle = [socket.socket(), forgotten()]
+    cycle.append(cycle)
+"""
+COLLECTING = """
+import gc
+
+def test_collect():
+    gc.collect()
+"""
+
+
+def test_the_summary_names_each_leaked_object_and_the_files_that_ran_before(tmp_path):
+    (tmp_path / "test_a.py").write_text(LEAKING)
+    (tmp_path / "test_b.py").write_text(COLLECTING)
+    command = [sys.executable, "-m", "pytest", "-vv", "-Werror", "-ptests.leaks", "--disable-plugin-autoload"]
+    environ = os.environ | {"PYTHONPATH": str(ROOT)}
+    ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False, timeout=60)
+
+    summary = ended.stdout.partition("short test summary info")[2]
+    assert ended.returncode == 1
+    assert "unclosed <socket.socket" in summary
+    assert "coroutine 'forgotten' was never awaited" in summary
+    assert "test_a.py, test_b.py" in summary
