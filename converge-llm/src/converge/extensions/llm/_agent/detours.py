@@ -61,7 +61,7 @@ async def check_task(agent: Host, decision: SubmitTask, running: list[AgentDescr
     """Raise `Refused` if the model of `agent` may not submit this task. `running` are the agents that run now."""
     task = decision.task
     _refuse_names("SubmitTask", task.inputs, {*_RESERVED, *agent.hidden})
-    if agent._context is None:
+    if agent._bound_context is None:
         return
     # A graph takes the fields of an objective as inputs.
     given = {*task.inputs, *task.objective} if isinstance(task.objective, dict) else {*task.inputs}
