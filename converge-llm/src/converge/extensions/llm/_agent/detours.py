@@ -151,7 +151,7 @@ def _tools_for(agent: Host, receiver: _Receiver) -> list[Tool]:
 
 def _stands_for(tool: Tool, receiver: _Receiver) -> bool:
     if isinstance(tool, AgentTool):
-        return tool._agent.name in receiver.names
+        return tool._specialist.name in receiver.names
     if not isinstance(tool, FunctionTool):
         return False
     function = inspect.unwrap(tool)

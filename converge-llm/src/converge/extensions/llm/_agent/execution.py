@@ -142,7 +142,7 @@ class Execution:
 
         events = self._journal._turn  # writes the items of the stream
         tool = self._tool_of(call)
-        specialist = tool._agent.name if isinstance(tool, Handoff) else None
+        specialist = tool._specialist.name if isinstance(tool, Handoff) else None
         shown_params = without(call.params, self._agent.hidden)
 
         # Neither item is awaited: the journal would use that pass of the event loop to commit the last result alone
