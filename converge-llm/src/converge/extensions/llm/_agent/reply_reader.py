@@ -30,7 +30,6 @@ from converge.extensions.llm._agent.decisions import (
     exceeds_usual_limits,
     read_decision,
 )
-from converge.extensions.llm._agent.detours import check_message, check_task
 from converge.extensions.llm._agent.long.choices import Choices
 from converge.extensions.llm._agent.long.reader import READER
 from converge.extensions.llm._agent.long.repeats import key_of
@@ -261,13 +260,18 @@ class ReplyReader:
 
     async def _check_reach(self, talk: Talk, decision: Decision, running: list[AgentDescriptor]) -> None:
         """Raise `Refused` for a task or a message that would reach more than the model may."""
+        refusal = None
         if isinstance(decision, SubmitTask):
-            await check_task(self._agent, decision, running)
+            refusal = await self._agent._detour_refusal(decision, running)
         elif isinstance(decision, SendMessage):
             is_answer = self._is_answer(talk, decision.message)
             if not is_answer and self._is_withheld("SendMessage"):
                 raise Refused("not_allowed", "SendMessage is not allowed here")
-            await check_message(self._agent, decision, is_answer=is_answer)
+            if decision.message.recipient is not None:
+                running = await running_agents(self._agent) or []
+            refusal = await self._agent._detour_refusal(decision, running, is_answer=is_answer)
+        if refusal is not None:
+            raise Refused("not_allowed", refusal)
 
     def _is_withheld(self, name: str) -> bool:
         return is_withheld(self._agent, self._requests.instructions, name)
