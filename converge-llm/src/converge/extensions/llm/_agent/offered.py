@@ -26,5 +26,5 @@ def is_withheld(agent: Host, instructions: str, name: str) -> bool:
 
 
 def _needs_offers(agent: Host) -> bool:
-    # A bare `AgentRuntime` keeps the default of `DecisionRules`.
-    return agent._placed is not None and agent.rules.allowed is None
+    # An agent in a bare `AgentRuntime` has no colleagues, and keeps the default of `DecisionRules`.
+    return agent.rules.allowed is None and agent._find_colleague is not None
