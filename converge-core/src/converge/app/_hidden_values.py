@@ -47,14 +47,6 @@ async def begin_hiding(attempt: Attempt) -> None:
         _hide(known, task, known.own_values(task).plus(inherited))
 
 
-def hide_own_inputs(context: AgentContext, task: Task) -> None:
-    """Keep the hidden inputs of `task` out of the lines about its decisions. For a task that has no job."""
-    known = _known_hidden_inputs(context)
-    if values := known.own_values(task):
-        known.note(task, values, has_job=False)
-        filter_own_loggers()
-
-
 async def hide_in_failure(attempt: Attempt, error: Exception) -> None:
     """Add the hidden values that the line of a failed task could show, and that were not known when it began."""
     context = attempt.context
