@@ -143,8 +143,7 @@ class _Program:
 
     def _describe_agent(self, agent: Any) -> object:  # noqa: ANN401  # what `App.add` has returned
         """Describe an agent that a check asks, by its prompt and the name of its model."""
-        keywords = getattr(agent, "_keywords", None) or agent._entry  # of a class, or of a plugin
-        given = [*getattr(agent, "_arguments", ()), *(keywords.get(name) for name in _OPTIONS_OF_AGENTS)]
+        given = agent._given_arguments(_OPTIONS_OF_AGENTS)
         models_and_prompts = [_model_name_or_self(argument) for argument in given if argument is not None]
         return ["agent", agent.name, *map(self.describe, models_and_prompts)]
 
