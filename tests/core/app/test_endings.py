@@ -10,6 +10,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from converge.app import App, TaskFailed, Worker
+from converge.core.agent import Agent
+from converge.core.decisions import ClaimTask, FailTask
 from converge.core.task import Task
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.app import failing
@@ -62,6 +64,27 @@ if __name__ == "__main__":
 """)
     done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout == "True True\n"
+
+
+def test_an_agent_that_fails_a_task_by_a_decision_can_name_the_types_of_the_error():
+    class Clerk(Agent):
+        def decide(self, messages, tasks):
+            return [
+                FailTask(task.id, "no such order", retry=False, error_types=[KeyError])
+                if task.assigned_to
+                else ClaimTask(task.id)
+                for task in tasks
+            ]
+
+    app = App()
+    clerk = app.add("clerk", Clerk)
+
+    async def main():
+        failure = await failure_of(clerk.submit("Find order 7."))
+        assert failure.raised(KeyError)
+        assert not failure.raised((LookupError, ValueError))
+
+    app.run(main())
 
 
 def test_the_types_of_a_worker_are_stored_with_its_last_failure_only():

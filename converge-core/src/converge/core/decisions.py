@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from attrs import field, frozen
+from attrs import Factory, field, frozen
 
 from converge.core._claim_id import ClaimId
+from converge.core._type_name import type_name
 from converge.core.message import Message
 from converge.core.plain import Plain
 from converge.core.task import Task
@@ -105,14 +106,26 @@ class FailTask(Decision):
 
     The task is tried again while its `max_retries` allows; with `retry=False` it is FAILED for good. Then `details`,
     such as a traceback, are in the log, below the reason. Up to 8 KiB of them are stored with each failed attempt.
+
+    `error_types` are the classes for which the caller's `TaskFailed.raised` is true. Their bases count only if they are
+    listed too. A decision that has to wait for an approval does not keep them.
     """
 
     task_id: str
     reason: str
     retry: bool = True
     details: str | None = field(default=None, kw_only=True, repr=False)
+    error_types: Sequence[type[BaseException]] = field(
+        default=(), kw_only=True, repr=False, eq=False, metadata=_UNSTORED
+    )
+    # Their names. A worker gives only those, since the error may come from another process.
     _error_types: Sequence[str] = field(
-        default=(), kw_only=True, repr=False, eq=False, alias="_error_types", metadata=_UNSTORED
+        default=Factory(lambda self: tuple(map(type_name, self.error_types)), takes_self=True),
+        kw_only=True,
+        repr=False,
+        eq=False,
+        alias="_error_types",
+        metadata=_UNSTORED,
     )
     # The cause, the traceback and the log, as they are stored.
     _kept: dict[str, str] | None = field(
