@@ -222,3 +222,33 @@ def test_around_task_connects_only_if_it_is_live_and_never_frees_the_body(shop):
     found = shop.backtest("--where", "name=default_executor", "--live", "around_task", new="bills")
     assert line_of("connect") in found["default_executor"]
     assert shop.connections == 0
+
+
+ASKING = """
+from converge.app import App, is_backtest
+
+app = App("sqlite:shop.db")
+at_import = is_backtest()
+
+
+@app.on_process_start
+def note() -> None:
+    with open("answers.txt", "a") as answers:
+        print(at_import, is_backtest(), file=answers)
+
+
+@app.workflow
+async def order() -> None: ...
+
+
+if __name__ == "__main__":
+    app.run(order.submit())
+"""
+
+
+def test_set_up_can_tell_a_backtest_from_a_real_run(tmp_path):
+    (tmp_path / "shop.py").write_text(ASKING)
+    subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, check=True)
+    assert take_lines(tmp_path / "answers.txt") == ["False False"]
+    subprocess.run([sys.executable, "-m", "converge.cli", "backtest", "shop.py"], cwd=tmp_path, check=True)
+    assert take_lines(tmp_path / "answers.txt") == ["True True"]

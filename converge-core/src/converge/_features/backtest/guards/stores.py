@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from typing import TYPE_CHECKING, Any, Final
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from converge._features.backtest.guards.origins import current_origin, program_line, refuse
 from converge._features.backtest.guards.patches import wrap
 from converge.app._client import Client
-from converge.application._registry import RUN_VARIABLE
+from converge.application._registry import BACKTEST_RUN, RUN_VARIABLE
 from converge.core._store.memory import MemoryStore
 from converge.core._user_code import _library_prefixes
 from converge.core.errors import StoreError
@@ -41,7 +40,7 @@ class Stores:
         wrap(Client, "__init__", self._create_client)
         store_class: Any = Store
         store_class.__new__ = staticmethod(self._create_store)
-        os.environ[RUN_VARIABLE] = json.dumps([{"use": "memory"}, None])  # for all apps of the task processes
+        os.environ[RUN_VARIABLE] = BACKTEST_RUN  # for `is_backtest`, and for all apps of the task processes
         sys.addaudithook(self._skip_at_recall)
 
     def end_import(self, programs: Sequence[Program]) -> None:
