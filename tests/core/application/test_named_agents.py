@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from converge.app import App, agent_by_name
+from converge.app import App, Worker, agent_by_name
 from converge.application.application import Application
 from converge.application.config import load_config
 from converge.core.task import Task
@@ -137,3 +137,14 @@ async def test_an_undeclared_option_of_your_own_class_names_the_cure(running, en
     with pytest.raises(PluginError, match=f"is not an option.*`converge_options` in {name}"):
         async with running(entry):
             pass
+
+
+async def test_the_warning_of_an_agent_is_logged_once_for_all_its_replicas(caplog):
+    class Mailer(Worker):
+        def converge_warnings(self):
+            return ["its mails have no sender"]
+
+    app = App()
+    app.add("mailer", Mailer, count=3)
+    async with app:
+        assert [text for text in caplog.messages if "no sender" in text] == ["mailer: its mails have no sender"]
