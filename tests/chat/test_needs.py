@@ -144,6 +144,8 @@ def test_commands_and_the_dashboard_list_the_request_and_count_only_that_of_the_
     assert [request.get("is_for_user") for request in listed] == [True, None]
     assert "1 waiting" in converge("doctor", *store).out
     assert "1 to approve" in converge("top", "--once", *store).out
+    for_staff = StoreView(shop.app.tasks.store).approvals(for_staff=True)
+    assert [request.id for request in for_staff] == [listed[1]["id"]]
     samples = StoreView(shop.app.tasks.store).samples()
     assert [sample.value for sample in samples if ("kind", "approval") in sample.labels] == [1]
 
