@@ -224,7 +224,7 @@ def act_on_matches(
             if not yes and not _is_confirmed(action, selector, operator, view, options):
                 return
             erased_user = whole_user(selector) if action == "forget" else None
-            fact_count = len(view._facts_about(erased_user)) if erased_user else 0
+            fact_count = len(view.facts_about(erased_user)) if erased_user else 0
             shown_at = time.monotonic()
             outcome: ActionReport = getattr(operator, action)(selector, on_progress=show_progress, **options)
         except ValueError as error:

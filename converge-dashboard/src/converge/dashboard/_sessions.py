@@ -80,7 +80,7 @@ class Sessions:
             total.update(happened.usage)
         calls = len(in_session) - len(tasks)
         users = sorted({task.user for task in tasks if task.user is not None})
-        facts = {user: view._facts_about(user) for user in users}
+        facts = {user: view.facts_about(user) for user in users}
         omitted = len(tasks) - len(turns)
         return {"name": name, "turns": turns, "total": total, "omitted": omitted, "calls": calls, "facts": facts}
 

@@ -13,6 +13,7 @@ from converge.app import App, TaskFailed, recall, remember
 from converge.coordination.retention import Retention, Sweeper
 from converge.core._store.memory import MemoryStore
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+from converge.inspection import StoreView
 
 DAY = 86_400
 
@@ -82,6 +83,13 @@ async def test_facts_reach_no_other_user_and_no_task_whose_grant_lacks_recall(ba
     await bakery.of("ann", "diet", "no nuts")
     await bakery.desk.options(**options).ask("I am ann.", user_id="ann")
     assert "nuts" not in str(bakery.prompts)
+
+
+async def test_a_program_reads_the_facts_of_a_user_outside_of_a_task(bakery):
+    await bakery.of("ann", "diet", "no nuts")
+    view = StoreView(bakery.app.tasks.store)
+    assert view.facts_about("ann") == {"diet": "no nuts"}
+    assert view.facts_about("bob") == {}
 
 
 async def test_a_specialist_without_recall_gets_no_facts(bakery):
