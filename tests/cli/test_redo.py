@@ -116,6 +116,20 @@ class Terminal(io.StringIO):
 # -- what runs anew
 
 
+def test_a_program_can_plan_a_redo_and_then_make_it(desk):
+    desk.begin(ORDER)
+    before = desk.records()
+    assert desk.tasks.plan_redo("A7", ["quote"]) == ["mail", "pay", CHECK]
+    with pytest.raises(ValueError, match="name at least one step"):
+        desk.tasks.plan_redo("A7", [])
+    with pytest.raises(TypeError, match=r"are a list; write \['quote'\]"):
+        desk.tasks.requeue("A7", redo="quote")
+    with pytest.raises(ValueError, match=r"starts over \(fresh\) or runs some steps anew"):
+        desk.tasks.requeue("A7", redo=["quote"], fresh=True)
+    assert desk.records() == before
+    assert desk.complete(desk.tasks.requeue("A7", redo=["quote"])) == "quote pay:6 check:6"
+
+
 def test_the_named_step_runs_anew_and_so_do_the_later_calls_whose_arguments_change(desk):
     assert desk.begin(ORDER) == FIRST_RUN
     done = desk.redo("quote", options=("--yes", "--reason", "a stale price"))

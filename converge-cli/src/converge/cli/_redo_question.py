@@ -32,7 +32,7 @@ def confirm_redo(manager: TaskManager, task_id: str, steps: tuple[str, ...], *, 
         command = f"converge retry {latest.id} {redo_options(steps)}"
         raise InvalidTransition(f"task {task_id} was already retried without success; run `{command}`", task_id)
 
-    later_effects = manager._plan_redo(task_id, steps)
+    later_effects = manager.plan_redo(task_id, steps)
     task = view.task(task_id)
     if task is not None and (warning := view.retry_warning(task)):
         click.echo(printable(shorten_ids(f"warning: task {task_id}: {warning}")), err=True)

@@ -311,7 +311,7 @@ class Scenario(Shop):
         count = sum(call[1] == label for call in calls)
         step = f"{self.statements[label].function.name}:{self.operator.randint(1, count)}"
         try:
-            retry_id = self.tasks._redo(order.task_ids[-1], [step])
+            retry_id = self.tasks.requeue(order.task_ids[-1], redo=[step])
         except InvalidTransition as refusal:
             self.tell(f"order {order.number} cannot redo {step}: {refusal}")
             return None
