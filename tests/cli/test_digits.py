@@ -156,6 +156,23 @@ async def test_digits_come_through_arguments_files_http_and_events(converge, app
         assert [await result(app, each) for each in asked] == [repr(Line(Decimal(LONG), 1.1))] * 2
 
 
+async def test_a_command_can_look_up_the_parameters_of_a_question(app):
+    def book(nights: int, room: Literal["single", "double"]) -> None: ...
+
+    @app.workflow
+    async def trip() -> None:
+        while True:
+            await answer("book", book)
+
+    async with app.workers():
+        handle = await trip.submit().stored()
+        await handle.ask("book", 1, "single")
+    submitter = TaskSubmitter(app.tasks)
+    assert submitter.parameters("book", task_id=handle.id) == {"nights": {"int"}, "room": {"choice"}}
+    assert sorted(submitter.choices("book", task_id=handle.id)["room"]) == ["double", "single"]
+    assert submitter.parameters("leave", task_id=handle.id) == {"**": {"any"}}
+
+
 async def test_ask_reads_the_numbers_and_dates_of_a_file_as_submit_does(converge, app, tmp_path):
     def book(nights: int, price: Decimal, day: date) -> str:
         return f"{nights!r} {price} {day}"

@@ -65,7 +65,9 @@ def _read_as_submit_does(given: dict[str, Plain], manager: TaskManager, task_id:
     """Return the arguments from a file, with numbers and dates in the form that their parameters take."""
     from converge.cli._row_cleaner import ReadOptions, RowCleaner  # the other commands do not need it
 
-    parameters, choices = TaskSubmitter(manager)._types_of_question(task_id, name)
+    submitter = TaskSubmitter(manager)
+    parameters = submitter.parameters(name, task_id=task_id) or {}
+    choices = submitter.choices(name, task_id=task_id)
     no_options = ReadOptions({}, {}, None, None, (), (), None)
     try:
         return RowCleaner(None if "**" in parameters else parameters, choices, no_options).json(given)
