@@ -568,3 +568,18 @@ class TestDecisions:
         )
         assert not ran
         assert "0 to 50" in errors[0]
+
+
+async def test_a_program_can_ask_why_the_grant_of_a_task_has_ended():
+    app = App()
+
+    @app.task
+    async def look() -> None: ...
+
+    async with app:
+        handles = [look.options(user="ann").submit(), look.options(user="bob").submit(), look.submit()]
+        for handle in handles:
+            await handle
+        app.tasks.revoke_grants("ann")
+        reasons = [app.tasks.why_grant_ended(app.tasks.get_task(handle.id)) for handle in handles]
+    assert reasons == ["the grant of this task has been revoked", None, None]
