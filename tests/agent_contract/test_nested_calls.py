@@ -279,13 +279,15 @@ async def test_an_agent_in_the_process_of_a_plain_tool_has_keys_and_rules_too(mo
     assert "delete needs a person's approval" in inner.requests[-1].text
 
 
-async def test_outside_an_agents_task_an_inner_call_changes_nothing():
+async def test_outside_an_agents_task_an_inner_call_keeps_the_key_and_only_refuses():
     app = App("memory")
 
     @app.task
     async def plain() -> bool:
         outer = current_call()
-        async with InnerCall("pay", {}, needs_approval=True):
+        with pytest.raises(Refused, match="needs a person's approval"), InnerCall("pay", {}, needs_approval=True):
+            return False
+        async with InnerCall("pay", {}):
             return current_call().once_key == outer.once_key
 
     with InnerCall("pay", {}):

@@ -11,6 +11,7 @@ from tests.packaging.test_layers import run_on, settings
 PUBLIC = {
     "converge.a2a": ".",
     "converge.acp": ".",
+    "converge.adapters": ".",
     "converge.app": ".",
     "converge.application": ". application config tools",
     "converge.chat": ".",
@@ -24,7 +25,7 @@ PUBLIC = {
     ),
     "converge.dashboard": ".",
     "converge.extensions.crypto": ".",
-    "converge.extensions.llm": ". chat errors testing",
+    "converge.extensions.llm": ". adapters chat errors testing",
     "converge.extensions.mcp": ".",
     "converge.extensions.otel": ".",
     "converge.extensions.storage": "memory",

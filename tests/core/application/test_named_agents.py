@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from converge.adapters import AgentTraits
 from converge.app import App, Worker, agent_by_name
 from converge.application.application import Application
 from converge.application.config import load_config
@@ -141,8 +142,7 @@ async def test_an_undeclared_option_of_your_own_class_names_the_cure(running, en
 
 async def test_the_warning_of_an_agent_is_logged_once_for_all_its_replicas(caplog):
     class Mailer(Worker):
-        def converge_warnings(self):
-            return ["its mails have no sender"]
+        converge_traits = AgentTraits(list_warnings=lambda: ["its mails have no sender"])
 
     app = App()
     app.add("mailer", Mailer, count=3)

@@ -36,7 +36,7 @@ class Declared(NamedTuple):
 
 def hidden_inputs_of(agent: Agent) -> Collection[str]:
     """Return the inputs that `agent` keeps from its model. `LLMAgent` and the adapters have some."""
-    return getattr(agent, "_hidden_inputs", ())
+    return agent.converge_traits.hidden
 
 
 def publish_rules(agent: Agent, driver: object) -> None:

@@ -1,7 +1,7 @@
 """Which agents of a test have a replaced model, and the errors of `Sandbox.replace_model`.
 
-An agent is built with its own model, so that budgets keep that model's prices. Then its `_replace_model` or
-`_defer_model_errors` is called. Only `LLMAgent` has these methods; they are found by name, as converge-llm is optional.
+An agent is built with its own model, so that budgets keep that model's prices. Then one of its traits is called:
+`replace_model` or `defer_model_errors`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from converge.application._program_config import ProgramAgent
 from converge.application._project import find_config
 from converge.application._registry import Registered
 from converge.application.config import load_config
+from converge.core._agent_traits import NO_TRAITS
 from converge.core.agent import Agent
 from converge.core.text import did_you_mean
 from converge.plugins import PluginManager, PluginOptionsError, default_manager
@@ -170,13 +171,13 @@ class ModelReplacements:
         self._built.append((key, agent))
         if is_replaced:
             self._apply(agent, self._providers[key])
-        elif hasattr(agent, "_defer_model_errors"):
-            self._undo.callback(agent._defer_model_errors(key[1]))
+        elif (defer_errors := agent.converge_traits.defer_model_errors) is not None:
+            self._undo.callback(defer_errors(agent, key[1]))
         return agent  # type: ignore[no-any-return]  # as `real` has returned it
 
     def _apply(self, agent: Any, provider: object) -> None:  # noqa: ANN401  # an `LLMAgent`, once it is checked
         _check_kind(agent.name, type(agent))  # a factory or a class of converge.toml shows its kind only now
-        self._undo.callback(agent._replace_model(provider))
+        self._undo.callback(agent.converge_traits.replace_model(agent, provider))
 
 
 class _UnbuiltProvider:
@@ -262,7 +263,7 @@ def _check_registered(agent: Registered) -> None:
 def _check_kind(name: str, kind: object) -> None:
     """Raise `TypeError` if `kind` is a class other than `LLMAgent`. What a factory makes is not known yet."""
     __tracebackhide__ = True
-    if isinstance(kind, type) and not hasattr(kind, "_replace_model"):
+    if isinstance(kind, type) and getattr(kind, "converge_traits", NO_TRAITS).replace_model is None:
         _refuse_framework(name, kind)
         raise TypeError(
             f"{name} is a {kind.__name__}, and replace_model is for an LLMAgent; "

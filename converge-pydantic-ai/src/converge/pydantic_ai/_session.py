@@ -1,4 +1,4 @@
-"""The history of a session, in the form of `latest_turns`."""
+"""The history of a session, as the messages of Pydantic AI."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from converge.extensions.llm import Attachment
+    from converge.extensions.llm.adapters import PastTurn
 
 _KEY = "pydantic-ai"
 
@@ -31,16 +32,16 @@ def with_files(prompt: str | Sequence[Any], files: Sequence[Attachment]) -> str 
     return [*parts, *(BinaryContent(file.data, media_type=file.media_type) for file in files)]
 
 
-def history_of(turns: Sequence[tuple[str, str, Sequence[Any], Sequence[Attachment]]]) -> list[ModelMessage]:
+def history_of(turns: Sequence[PastTurn]) -> list[ModelMessage]:
     """Return the messages of earlier `turns`."""
     history: list[ModelMessage] = []
-    for question, answer, extras, files in turns:
-        if extras and _KEY in extras[0]:
-            messages = ModelMessagesTypeAdapter.validate_json(extras[0][_KEY])
+    for turn in turns:
+        if _KEY in turn.messages:
+            messages = ModelMessagesTypeAdapter.validate_json(turn.messages[_KEY])
         else:
-            messages = [ModelRequest.user_text_prompt(question), ModelResponse([TextPart(answer)])]
+            messages = [ModelRequest.user_text_prompt(turn.question), ModelResponse([TextPart(turn.answer)])]
         if (prompt := _first_prompt(messages)) is not None:
-            prompt.content = with_files(prompt.content, files)
+            prompt.content = with_files(prompt.content, turn.files)
         history += messages
     return history
 
@@ -69,7 +70,7 @@ def stored_messages(messages: list[ModelMessage]) -> dict[str, str]:
     return {_KEY: ModelMessagesTypeAdapter.dump_json(kept).decode()}
 
 
-def rebuilt_messages(turn: tuple[str, str, Sequence[Any], Sequence[Attachment]], has_calls: bool) -> dict[str, str]:
+def rebuilt_messages(turn: PastTurn, has_calls: bool) -> dict[str, str]:
     """Like `stored_messages`, for a turn of which only the texts and the files are left."""
     return {_KEY: ModelMessagesTypeAdapter.dump_json(history_of([turn])).decode()} if has_calls else {}
 

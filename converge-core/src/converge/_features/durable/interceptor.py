@@ -37,6 +37,9 @@ class Interceptor(Protocol):
     def note_call(self, call: Call, request: Request) -> None:
         """Learn of a call that the body has made."""
 
+    def note_tool_with_effects(self, name: str) -> None:
+        """Learn that the agent is about to call a tool of this name that is not read-only."""
+
     def take_subtask(self, call: Call, task: Task) -> Entry:
         """Take over a subtask, which is not submitted. Return the fields that name its task in the journal."""
 

@@ -20,8 +20,11 @@ from converge.coordination._snapshots import FOUND_MARK, fingerprint
 from converge.coordination._tasks.rules import REPLACES_HISTORY
 from converge.coordination._unfinished_turns import CALL_MARK, HANDOFF_MARK, TURN_MARK
 from converge.coordination.errors import TaskConflict
+from converge.core._grants.chain import inherit_grants
 from converge.core._lineage import digest, first_id
 from converge.core.plain import check, pack, unpack_own
+from converge.core.task import Task
+from converge.core.tools import current_call
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +43,7 @@ _open_call: ContextVar[str | None] = ContextVar("converge_open_call", default=No
 
 
 class SessionTurn:
-    """One attempt at a task, for Converge's own agents and adapters. Use it on the event loop of the task."""
+    """One attempt at a task, for `ToolUse` and converge-llm. Use it on the event loop of the task."""
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
@@ -68,6 +71,12 @@ class SessionTurn:
         except TaskConflict as conflict:
             raise GiveUp(str(conflict)) from None
         return self._session
+
+    async def load_session_of(self, capability: str, session: str) -> Plain:
+        """Return the state of a session in which this task has asked another agent."""
+        task = Task(required_capabilities=[capability], constraints={"session": session})
+        inherit_grants(task, current_call()._grants)
+        return await self.sessions.load_other(task)
 
     async def read(self, read: Callable[[TaskManager], Any]) -> Any:  # noqa: ANN401  # its result
         """Return `read(tasks)`, which may block, and is repeated while the store is down."""

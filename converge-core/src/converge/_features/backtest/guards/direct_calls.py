@@ -25,6 +25,7 @@ from converge.core.tools import FunctionTool, _needs_approval
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
+    from converge.core._tool_traits import ToolTraits
     from converge.core.tools import Tool
 
 _TOOLS_OF_FRAMEWORKS: Final = {
@@ -94,6 +95,11 @@ class DirectCalls:
         for tool in tools:
             if not isinstance(tool, FunctionTool):
                 self._add(tool.run, tool.name, "tool", needs_approval=_needs_approval(tool))
+
+    def guard_functions_of(self, tools: Iterable[ToolTraits]) -> None:
+        """Guard the functions behind the tools that an adapter lists, whatever its framework."""
+        for tool in tools:
+            self._add(tool.function, tool.name, "tool", needs_approval=tool.approval)
 
     def _add_tool(self, tool: FunctionTool[..., object]) -> None:
         self._add(tool._function, tool.name, "tool", needs_approval=tool.approval)

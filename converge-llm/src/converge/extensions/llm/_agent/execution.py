@@ -8,17 +8,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from attrs import evolve
 
+from converge.adapters import AgentSteps, ToolTraits
 from converge.app import current_journal
 from converge.core.agent import Outcome
 from converge.core.decisions import Decision, InvokeTool
 from converge.extensions.llm._agent.audience import explain
+from converge.extensions.llm._agent.delegation import AGENT_IS_GONE, known_outcome
 from converge.extensions.llm._agent.long.reader import READER, read
-from converge.extensions.llm._agent.long.repeats import FailedCalls, ToolUse, key_of, may_have_acted
+from converge.extensions.llm._agent.long.repeats import FailedCalls, WrittenCall, key_of
 from converge.extensions.llm._agent.long.together import group_calls, is_lookup
 from converge.extensions.llm._agent.page_calls import PageCalls
 from converge.extensions.llm._agent.prompt import without
 from converge.extensions.llm._agent.reply_reader import ENDINGS
-from converge.extensions.llm._agent.specialists import AgentTool, Handoff
+from converge.extensions.llm._agent.specialists import AgentTool, Handoff, permitted_params
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -67,12 +69,15 @@ class Execution:
         self._save_spending = save_spending
         self._prompt_room = prompt_room
         self._journal = current_journal()
+        self._steps = AgentSteps()
         self._page_calls = PageCalls(agent, task)
 
     def plan(self, calls: Mapping[int, InvokeTool]) -> tuple[dict[str, Repeat], list[list[int]]]:
         """Return the `repeats` and `together` of a new reply, given its `calls` of tools by place."""
         tools = {place: self._tool_of(call) for place, call in calls.items() if call.tool_name != READER}
-        repeats = self._failed.repeats_among({place: ToolUse(calls[place], is_lookup(tools[place])) for place in tools})
+        repeats = self._failed.repeats_among(
+            {place: WrittenCall(calls[place], is_lookup(tools[place])) for place in tools}
+        )
         return repeats, [] if self._agent._long is None else group_calls(tools, repeats)
 
     async def execute(self, round_number: int, choices: Choices) -> None:
@@ -86,7 +91,7 @@ class Execution:
                 continue
             await self._save_spending()
             for step, outcome in zip(steps, await self._run_together(steps), strict=True):
-                await self._take_outcome(step, outcome)
+                await self._take_outcome(step, evolve(outcome, decision=step.decision))  # `talk` finds its call by that
                 if outcome.status == "done":
                     succeeded.add(step.place)
 
@@ -140,8 +145,12 @@ class Execution:
         if self._page_calls.takes(call, step.key):
             return partial(self._page_calls.call, call, step.key, repeats)
 
-        events = self._journal._turn  # writes the items of the stream
         tool = self._tool_of(call)
+        may_ask_agent = tool is None or isinstance(tool, AgentTool)  # a deploy may have removed a handoff
+        if not may_ask_agent:
+            return await self._use_tool(call, tool, step.key, repeats)
+
+        events = self._journal._turn  # writes the items of the stream
         specialist = tool._specialist.name if isinstance(tool, Handoff) else None
         shown_params = without(call.params, self._agent.hidden)
 
@@ -158,11 +167,20 @@ class Execution:
         async def wait_and_show() -> Outcome:
             outcome = await wait()
             if self._delegation.ending is None:
-                may_be_done = not is_lookup(tool) and may_have_acted(outcome.error or "")
-                end_call(outcome.status, outcome.value, may_be_done=may_be_done)
+                end_call(outcome.status, outcome.value, may_be_done=outcome.may_be_done)
             return outcome
 
         return wait_and_show
+
+    async def _use_tool(
+        self, call: InvokeTool, tool: object, key: str, repeats: str | None
+    ) -> Callable[[], Awaitable[Outcome]]:
+        """Like `_begin`, for a tool that asks no agent."""
+        traits = ToolTraits(call.tool_name, read_only=is_lookup(tool))  # the executor knows which tools need approval
+        outcome = await self._steps.use(traits, call.params, key=key, repeats=repeats).run()
+        if permitted_params(outcome.value) is not None:  # before a deploy, an agent had this name
+            outcome = Outcome(call, "failed", error=AGENT_IS_GONE)
+        return partial(known_outcome, outcome)
 
     async def _read_result(self, call: InvokeTool, key: str) -> Outcome:
         """Call the reader. Its step has the form of any tool's, so that 0.6 can replay it."""
@@ -174,7 +192,7 @@ class Execution:
                 return {"status": "failed", "value": None, "error": str(error)}
             return {"status": "done", "value": value, "error": None}
 
-        recorded: Any = await self._journal._agent_step(READER, answer, key=key, purpose="bookkeeping")
+        recorded: Any = await self._steps.step(READER, answer, key=key, purpose="bookkeeping")
         return Outcome(call, recorded["status"], recorded["value"], recorded["error"])
 
     async def _take_outcome(self, step: _Step, outcome: Outcome) -> None:
@@ -188,10 +206,10 @@ class Execution:
         is_read = written is not None and written.tool_name == READER
         self._talk.take_outcome(outcome, self._agent.hidden, is_lookup=is_read or is_lookup(tool))
         if written is not None and not is_read:
-            self._note_end(step, ToolUse(written, is_lookup(tool)), outcome)
+            self._note_end(step, WrittenCall(written, is_lookup(tool)), outcome)
         await explain(self._agent, self._talk, outcome)  # tells the model if no work will follow from it
 
-    def _note_end(self, step: _Step, use: ToolUse, outcome: Outcome) -> None:
+    def _note_end(self, step: _Step, use: WrittenCall, outcome: Outcome) -> None:
         """Keep track of which calls have failed, and which of those may be repeated."""
         if outcome.status == "done":
             self._failed.note_success(use)

@@ -7,7 +7,6 @@ failed call may have acted before it failed, so its repeat gets its `once_key`.
 from __future__ import annotations
 
 import json
-import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
@@ -20,27 +19,23 @@ if TYPE_CHECKING:
     from converge.core.agent import Outcome
     from converge.core.decisions import InvokeTool
 
-# An error has crossed a process and the journal, so only its text is left. Most begin with the name of their class.
-_MAY_STILL_RUN: Final = re.compile(
-    r"[\w.]*(Timeout|TimedOut|MCPServerUnavailable)\w*(:|$)|its process |it ended its process "
-)
 _HAS_RUN: Final = "the tool has run, but "
 
 
-class ToolUse(NamedTuple):
+class WrittenCall(NamedTuple):
     """A call as the model has written it, and whether its tool is `read_only`."""
 
     call: InvokeTool
     is_lookup: bool
 
-    def unlocks(self, failed: ToolUse) -> bool:
+    def unlocks(self, failed: WrittenCall) -> bool:
         """Return whether its success may have removed the cause for which another call has `failed`."""
         return failed.is_lookup or not self.is_lookup
 
 
 @define
 class _Failure:
-    use: ToolUse
+    use: WrittenCall
     key: str
     """That of the step whose `once_key` the call had."""
     tries: int
@@ -55,7 +50,7 @@ class FailedCalls:
         self._lookup_tries = lookup_tries
         self._failures: dict[str, _Failure] = {}  # by `key_of` the call
 
-    def note_success(self, use: ToolUse) -> None:
+    def note_success(self, use: WrittenCall) -> None:
         """Learn that a call has succeeded."""
         if not self._failures:
             return
@@ -64,7 +59,7 @@ class FailedCalls:
             if use.unlocks(failure.use):
                 failure.tries = 0
 
-    def note_failure(self, use: ToolUse, outcome: Outcome, key: str) -> None:
+    def note_failure(self, use: WrittenCall, outcome: Outcome, key: str) -> None:
         """Learn that a call has failed or was refused. It had the `once_key` of the step `key`."""
         call_key = key_of(use.call)
         earlier = self._failures.get(call_key)
@@ -73,7 +68,7 @@ class FailedCalls:
                 earlier.is_final = True
             return
         error = outcome.error or ""
-        is_final = error.startswith(_HAS_RUN) if use.is_lookup else may_have_acted(error)
+        is_final = error.startswith(_HAS_RUN) if use.is_lookup else outcome.may_be_done
         tries = 1 if earlier is None else earlier.tries + 1
         self._failures[call_key] = _Failure(use, key, tries, is_final=is_final)
 
@@ -83,7 +78,7 @@ class FailedCalls:
             failure.tries = 0
             failure.is_final = False
 
-    def repeats_among(self, uses: Mapping[int, ToolUse]) -> dict[str, Repeat]:
+    def repeats_among(self, uses: Mapping[int, WrittenCall]) -> dict[str, Repeat]:
         """Return the repeats that are allowed among the calls of a reply. Both go by the place in that reply."""
         repeats = {}
         earlier: dict[str, int] = {}  # the first place of each call
@@ -100,11 +95,6 @@ class FailedCalls:
                     repeats[str(place)] = Repeat(failure.key, after=unlocking)
             earlier[call_key] = place
         return repeats
-
-
-def may_have_acted(error: str) -> bool:
-    """Return whether a call with this `error` may have had its effect: it has timed out, or its result was lost."""
-    return _MAY_STILL_RUN.match(error) is not None or error.startswith(_HAS_RUN)
 
 
 def key_of(call: InvokeTool) -> str:

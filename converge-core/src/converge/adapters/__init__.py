@@ -1,0 +1,16 @@
+"""What an adapter uses to turn the agent of a framework into a worker. `LLMAgent` uses the same classes.
+
+- `AgentTraits` and `ToolTraits` say what an agent and its tools are.
+- `AgentSteps` records the loop of an agent, and `ToolUse` applies all rules to one call of a tool.
+- `Rights` says which tools a model may be offered.
+
+`converge.extensions.llm.adapters` adds the history of a session, and the tools of a request.
+"""
+
+from converge.adapters._steps import AgentSteps
+from converge.adapters._tool_use import ToolUse
+from converge.core._agent_traits import AgentTraits
+from converge.core._grants.rights import Rights
+from converge.core._tool_traits import ToolTraits
+
+__all__ = ["AgentSteps", "AgentTraits", "Rights", "ToolTraits", "ToolUse"]

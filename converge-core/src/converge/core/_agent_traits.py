@@ -1,0 +1,79 @@
+"""`AgentTraits`: what an agent with a model declares about itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NoReturn
+
+from attrs import frozen
+
+from converge.core._tool_traits import ToolTraits
+
+
+@frozen(kw_only=True)
+class AgentTraits:
+    """The value of `Agent.converge_traits`. Each default is the cautious one. A wrong type raises `TypeError`.
+
+    Set it on the class, since `backtests`, `replaces_history` and `replace_model` are read before an agent is built.
+    An instance adds what depends on its options: `self.converge_traits = attrs.evolve(self.converge_traits, …)`.
+    """
+
+    backtests: bool = False
+    """Whether each model call and each effect goes through `AgentSteps`, so that a backtest may run the agent."""
+    replaces_history: bool | Callable[[Collection[object]], bool | None] = False
+    """Whether the agent gets its history from a `Conversation`, so that a chat may edit that history.
+
+    If that depends on the options, the class gives a function of their values, which returns None if it cannot tell.
+    The instance then sets a bool.
+    """
+    hidden: Collection[str] = ()
+    """The inputs that the agent keeps from its model. Converge keeps their values out of logs and errors."""
+    hidden_advice: str = "rename that parameter"
+    """Ends the warning about a tool that has a parameter with the name of a hidden input."""
+    list_tools: Callable[[], Iterable[ToolTraits]] = tuple
+    """Returns the tools that are known without a task. It is called after `on_start`, as are the next two."""
+    list_agents: Callable[[], Mapping[str, object]] = dict
+    """Returns what `App.add` has returned for each agent that the model can ask, by name. `"*": None` is any agent."""
+    list_warnings: Callable[[], Iterable[str]] = tuple
+    """Returns warnings about the configuration. A run logs each once, however many replicas the agent has."""
+    replace_model: Callable[[Any, Any], Callable[[], None]] | None = None
+    """For `Sandbox.replace_model`: takes an agent and a provider, and sends the agent's requests to that provider.
+
+    It returns the function that undoes this.
+    """
+    defer_model_errors: Callable[[Any, str], Callable[[], None]] | None = None
+    """For an agent whose start fails without an API key: takes an agent and its name, and lets only its calls fail.
+
+    A sandbox calls it unless the test has replaced the model. It returns the function that undoes this.
+    """
+
+    def __attrs_post_init__(self) -> None:
+        if type(self.backtests) is not bool:
+            self._reject("backtests", "True or False")
+        if type(self.replaces_history) is not bool and not callable(self.replaces_history):
+            self._reject("replaces_history", "True, False or a function")
+        if isinstance(self.hidden, str) or not isinstance(self.hidden, Collection):
+            self._reject("hidden", "a list of the names of inputs")
+        if type(self.hidden_advice) is not str:
+            self._reject("hidden_advice", "a text")
+        for name in ("list_tools", "list_agents", "list_warnings"):
+            if not callable(getattr(self, name)):
+                self._reject(name, "a function without parameters")
+        for name in ("replace_model", "defer_model_errors"):
+            if getattr(self, name) is not None and not callable(getattr(self, name)):
+                self._reject(name, "a function or None")
+
+    def _reject(self, name: str, expected: str) -> NoReturn:
+        raise TypeError(f"AgentTraits: {name} must be {expected}, not {getattr(self, name)!r:.80}")
+
+
+NO_TRAITS = AgentTraits()
+"""The traits of an agent that declares none."""
+
+
+def adapter_class(agent: object) -> type | None:
+    """Return the first class in the ancestry of `agent` that has declared traits. Its subclasses are a user's code."""
+    for kind in reversed(type(agent).__mro__):
+        if vars(kind).get("converge_traits", NO_TRAITS) is not NO_TRAITS:
+            return kind
+    return None

@@ -1,0 +1,65 @@
+"""`OfferedTools`: the tools of one request, and what `Guard.call` does with them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import frozen
+
+from converge.adapters import AgentSteps
+from converge.extensions.llm._providers.unchecked import (
+    ADD_THE_AGENT,
+    USE_OWN_TOOLS,
+    OfferedTool,
+    hosted_names_in,
+    is_under_may,
+    refuse_unchecked,
+    tools_in,
+)
+
+
+@frozen(kw_only=True)
+class OfferedTools:
+    """The tools that one request offers to a model, for `Guard.call`. A wrong type raises `TypeError`."""
+
+    functions: Sequence[str] = ()
+    """The names of the tools that the framework runs."""
+    hosted: Sequence[str] = ()
+    """The names of the tools that the vendor runs, such as a web search."""
+    settings: Sequence[object] = ()
+    """Further parts of the request that may add tools, in any vendor's JSON, such as an `extra_body`."""
+
+    def __attrs_post_init__(self) -> None:
+        for name in ("functions", "hosted", "settings"):
+            value = getattr(self, name)
+            if not isinstance(value, list | tuple):  # a check would find no tool in a text, or in the keys of a dict
+                raise TypeError(f"OfferedTools: {name} must be a list, not a {type(value).__name__}")
+
+    @classmethod
+    def from_json(cls, tools: object) -> OfferedTools:
+        """Read the list `tools` of a request, in the JSON of OpenAI, Anthropic, Gemini or Bedrock. None is empty."""
+        found = [*tools_in({"tools": tools})]
+        functions = [tool.name for tool in found if not tool.is_hosted]
+        hosted = [tool.name for tool in found if tool.is_hosted]
+        return cls(functions=functions, hosted=hosted)
+
+
+def declare_request(offered: OfferedTools, digest: str | None) -> None:
+    """Tell the journal of a request. Under `may`, raise `GiveUp` if nothing would check one of its tools."""
+    has_may = is_under_may()
+    if has_may:
+        refuse_unchecked((OfferedTool(name, is_hosted=True) for name in offered.hosted), USE_OWN_TOOLS)
+        for body in offered.settings:
+            refuse_unchecked(tools_in(body), USE_OWN_TOOLS)
+
+    hosted = [*offered.hosted]
+    for body in offered.settings:
+        hosted += hosted_names_in(body)
+    has_steps = AgentSteps.note_request(digest, offered.functions, hosted)
+    if has_may and not has_steps:
+        refuse_functions(offered.functions)
+
+
+def refuse_functions(names: Sequence[str]) -> None:
+    """Under `may`, raise `GiveUp` for the first of these tools of an agent without steps."""
+    refuse_unchecked((OfferedTool(name, is_hosted=False) for name in names), ADD_THE_AGENT)

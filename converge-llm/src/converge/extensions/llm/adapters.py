@@ -1,0 +1,6 @@
+"""What an adapter needs of converge-llm, beside `Guard` and `InnerCall`. `converge.adapters` has the rest."""
+
+from converge.extensions.llm._adapters.conversation import Conversation, PastTurn
+from converge.extensions.llm._adapters.offered_tools import OfferedTools
+
+__all__ = ["Conversation", "OfferedTools", "PastTurn"]
