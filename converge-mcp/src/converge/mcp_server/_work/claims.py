@@ -88,7 +88,7 @@ def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
 
 def _refusal(tasks: TaskManager, task: Task) -> str | None:
     """Return why the grants of `task` do not let a coding agent begin it, or None."""
-    if task._chain.has_may:
+    if task.rights.has_may:
         return (
             "a coding agent has taken this task, and its grant cannot check the tools of that agent; "
             "leave out `may`, or give the task to another agent"
