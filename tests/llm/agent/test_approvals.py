@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from converge.coordination.approvals import Approvals
+from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity
 from converge.core.message import Message
+from converge.core.task import Task
 from converge.core.tools import tool
-from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+from converge.extensions.llm import DecisionRules, LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.policy.approval import ApprovalPolicy
@@ -63,3 +65,31 @@ async def test_a_tool_that_needs_a_person_is_called_when_one_has_said_yes(allowe
         assert wired == ([10] if allowed else [])
     await mail.stop()
     provider.assert_consumed()
+
+
+async def test_a_call_in_a_task_waits_if_the_judge_leaves_it_to_a_person():
+    wired = []
+
+    @tool
+    async def wire(euros: int) -> None:
+        """Send money."""
+        wired.append(euros)
+
+    class AsksTheJudge(ApprovalPolicy):
+        def asks(self, name, decision):
+            return agent.asks(decision)
+
+    calls = tuple(ToolCall(str(euros), "wire", {"euros": euros}) for euros in (5, 900))
+    rules = DecisionRules(judge=lambda call: "ask" if call.params["euros"] > 100 else "allow", can_ask=True)
+    agent = LLMAgent(Identity.generate(), ScriptedProvider([Reply("", calls)]), tools=[wire], rules=rules)
+    tasks = TaskManager(MemoryStore())
+    approvals = Approvals(tasks.store)
+    task_id = tasks.submit(Task(objective="Pay."))
+    transport = LocalTransport(agent.id)
+    async with AgentRuntime(
+        agent, transport, task_manager=tasks, approvals=approvals, approval_policy=AsksTheJudge(())
+    ):
+        await until(approvals.waiting)
+    assert wired == [5]
+    (request,) = approvals.waiting()
+    assert request.decision == {"type": "InvokeTool", "tool_name": "wire", "params": {"euros": 900}, "task_id": task_id}
