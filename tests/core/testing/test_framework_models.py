@@ -1,4 +1,4 @@
-"""For the agent of another framework, `replace_model` names that framework's own way, and the way works."""
+"""What `replace_model` refuses of other frameworks. Each framework's own way works in the sandbox."""
 
 import re
 from types import SimpleNamespace
@@ -25,7 +25,9 @@ def test_pydantic_ai_overrides_its_model(converge_sandbox):
 
     app, agent = App(), Agent("openai:gpt-5.4-mini", defer_model_check=True)
     sorter = app.add("sorter", agent)
-    check_advice(converge_sandbox, [sorter, agent], "with agent.override(model=TestModel()):")
+    check_advice(converge_sandbox, [agent], "not an object of Pydantic AI; pass what app.add returned")
+    with pytest.raises(TypeError, match="not a TestModel of Pydantic AI; write the replies as a list"):
+        converge_sandbox.replace_model(sorter, TestModel())
     with agent.override(model=TestModel(custom_output_text="spam")):
         assert app.run(sorter.submit("You won!")) == "spam"
 
@@ -52,6 +54,8 @@ def test_the_openai_agents_sdk_gets_a_scripted_model(converge_sandbox, monkeypat
 
     app, agent = App(), Agent(name="Sorter", model="gpt-5.4-mini")
     sorter = app.add("sorter", agent)
-    check_advice(converge_sandbox, [sorter, agent], 'monkeypatch.setattr(agent, "model", ScriptedModel(')
+    check_advice(converge_sandbox, [agent], "not an object of the OpenAI Agents SDK; pass what app.add returned")
+    with pytest.raises(TypeError, match="not a ScriptedModel of the OpenAI Agents SDK; write the replies as a list"):
+        converge_sandbox.replace_model(sorter, ScriptedModel([]))
     monkeypatch.setattr(agent, "model", ScriptedModel([[assistant_message("spam")]]))
     assert app.run(sorter.submit("You won!")) == "spam"

@@ -33,25 +33,14 @@ if TYPE_CHECKING:
     from converge.application._registry import Program
     from converge.application.config import AgentConfig
 
-_PYDANTIC_AI = (
-    "Pydantic AI. Run the app inside `with agent.override(model=TestModel()):`, with TestModel from "
-    "pydantic_ai.models.test. With `Agent(…, defer_model_check=True)`, importing the agent needs no key"
-)
-_LANGGRAPH = (
-    "LangGraph. Build the graph with `GenericFakeChatModel(messages=iter([…]))`, from "
-    "langchain_core.language_models, or monkeypatch that in place of the model that its nodes call"
-)
-_OPENAI_AGENTS = (
-    'the OpenAI Agents SDK. Write `monkeypatch.setattr(agent, "model", ScriptedModel([[assistant_message("…")]]))`, '
-    "with both names from agents.testing"
-)
 _FRAMEWORKS = {
-    "pydantic_ai": _PYDANTIC_AI,
-    "langgraph": _LANGGRAPH,
-    "agents.agent": _OPENAI_AGENTS,
-    "openai_agents": _OPENAI_AGENTS,
+    "pydantic_ai": "Pydantic AI",
+    "agents.agent": "the OpenAI Agents SDK",  # a user's own package may be named `agents` too
+    "agents.models.interface": "the OpenAI Agents SDK",
+    "langgraph": "LangGraph",
+    "langchain_core": "LangChain",
 }
-"""Each framework and its own way, by the module of its agents or of Converge's adapter for them."""
+"""The name of each framework, by the module of its agents, of its models, or of Converge's adapter for it."""
 
 _Key = tuple["Program | None", str]
 """The app and the name of an agent. An agent that only a config file has, has no app."""
@@ -114,7 +103,12 @@ class ModelReplacements:
         if isinstance(agent, str):
             return self._find_name(agent, apps)
         if not isinstance(agent, Registered):
-            _refuse_framework("this", type(agent))
+            _refuse_graph("this graph", type(agent))
+            if framework := _framework_of(type(agent)):
+                raise TypeError(
+                    f"replace_model takes an added agent, not an object of {framework}; "
+                    "pass what app.add returned for it, or the name that you gave to app.add"
+                )
             raise TypeError(f"replace_model takes what app.add returned, or an agent's name, not {agent!r:.80}")
         if not hasattr(agent, "_program"):  # from `agent_by_name`
             return self._find_name(agent.name, apps)
@@ -175,7 +169,7 @@ class ModelReplacements:
             self._undo.callback(defer_errors(agent, key[1]))
         return agent  # type: ignore[no-any-return]  # as `real` has returned it
 
-    def _apply(self, agent: Any, provider: object) -> None:  # noqa: ANN401  # an `LLMAgent`, once it is checked
+    def _apply(self, agent: Any, provider: object) -> None:  # noqa: ANN401  # it has the trait, once checked
         _check_kind(agent.name, type(agent))  # a factory or a class of converge.toml shows its kind only now
         self._undo.callback(agent.converge_traits.replace_model(agent, provider))
 
@@ -229,13 +223,17 @@ def _entries_in_files(apps: Collection[Program]) -> dict[str, AgentConfig]:
 def _provider_for(model: Any) -> object:  # noqa: ANN401  # whatever the test has passed
     """Return `model` if it is a provider, or else a `ScriptedProvider` of it."""
     __tracebackhide__ = True
-    from converge.extensions.llm import ScriptedProvider  # installed, since the agent is an `LLMAgent`
+    from converge.extensions.llm import ScriptedProvider  # installed, since the agent has a model
 
     if isinstance(model, type):
         raise TypeError(f"replace_model takes a provider, not its class; write {model.__name__}(…)")
     if hasattr(model, "complete") or hasattr(model, "chat"):
         return model
-    _refuse_framework("this", type(model))
+    if framework := _framework_of(type(model)):
+        raise TypeError(
+            f"replace_model takes a list of replies, a function or a provider, not a {type(model).__name__} of "
+            f'{framework}; write the replies as a list, such as ["text"]'
+        )
     is_list = hasattr(model, "__iter__") and not isinstance(model, str | bytes | dict)
     if not is_list and not callable(model):
         example = f"[{model!r:.60}]" if isinstance(model, str) else '["text"], with JSON as the text of a typed result'
@@ -261,21 +259,32 @@ def _check_registered(agent: Registered) -> None:
 
 
 def _check_kind(name: str, kind: object) -> None:
-    """Raise `TypeError` if `kind` is a class other than `LLMAgent`. What a factory makes is not known yet."""
+    """Raise `TypeError` if `kind` is a class without the trait. What a factory makes is not known yet."""
     __tracebackhide__ = True
     if isinstance(kind, type) and getattr(kind, "converge_traits", NO_TRAITS).replace_model is None:
-        _refuse_framework(name, kind)
+        _refuse_graph(name, kind)
         raise TypeError(
-            f"{name} is a {kind.__name__}, and replace_model is for an LLMAgent; "
-            "if it calls a provider, monkeypatch that with a ScriptedProvider"
+            f"{name} is a {kind.__name__}, and replace_model is for an LLMAgent, or an agent whose adapter declares "
+            "AgentTraits.replace_model; if it calls a provider, monkeypatch that with a ScriptedProvider, "
+            "and otherwise give it a test model of its own framework"
         )
 
 
-def _refuse_framework(name: str, kind: type) -> None:
-    """Raise `TypeError` with the framework's own way if `kind` belongs to another framework."""
+def _refuse_graph(name: str, kind: type) -> None:
+    """Raise `TypeError` with LangGraph's own way if `kind` is a graph or its adapter."""
     __tracebackhide__ = True
+    if _framework_of(kind) == "LangGraph":
+        raise TypeError(
+            f"replace_model cannot reach the model of {name}, because the nodes of LangGraph call their own. Build the "
+            "graph with `GenericFakeChatModel(messages=iter([…]))`, from langchain_core.language_models, or "
+            "monkeypatch that in place of the model that its nodes call"
+        )
+
+
+def _framework_of(kind: type) -> str | None:
     for base in kind.__mro__:
         path = f"{base.__module__.removeprefix('converge.')}."
-        for module, way in _FRAMEWORKS.items():
+        for module, framework in _FRAMEWORKS.items():
             if path.startswith(f"{module}."):
-                raise TypeError(f"replace_model is for an LLMAgent, but {name} belongs to {way}")
+                return framework
+    return None
