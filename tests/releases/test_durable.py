@@ -21,9 +21,9 @@ from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases import durable_programs_0_4 as programs_0_4
-from tests.releases import programs_0_5, programs_0_6
+from tests.releases import programs_0_5, programs_0_6, programs_0_7
 from tests.releases.durable_programs import QUOTE
-from tests.releases.recorded import DURABLE_STORES, RELEASES, since
+from tests.releases.recorded import DURABLE_STORES, RELEASES, since, version_of
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
 
 READS_DURABLE_WORK = True  # for conftest.py
@@ -189,12 +189,14 @@ async def test_names_keep_their_seats_bids_votes_and_durable_work(keys, upgrade,
     assert sorted(board.effects) == ["ann bids", "ann votes", "bob bids", "bob votes", "draft"]
 
 
-async def test_controls_hold_until_they_are_ended_and_stay_in_the_audit_trail(upgrade, store):
+async def test_controls_hold_until_they_are_ended_and_stay_in_the_audit_trail(upgrade, written, store):
     billing = upgrade(programs_0_3.Controls)
     name = billing.invoice.name
     controls = {(control.name, control.where, control.running, control.by) for control in StoreView(store).controls()}
     assert controls == {(name, ("tenant", "acme"), None, "erin"), (name, None, 1, "erin")}
-    assert [(entry.action, entry.reason) for entry in read_audit(store)] == [("limit", None), ("pause", "unpaid")]
+    redo = [("retry", None)] if version_of(written.release) >= (0, 7) else []  # of programs_0_7.py
+    trail = [(entry.action, entry.reason) for entry in read_audit(store)]
+    assert trail == [*redo, ("limit", None), ("pause", "unpaid")]
     async with billing.app.workers():
         await billing.invoice.submit("late")
         assert billing.effects == ["early", "late"]
@@ -377,3 +379,80 @@ async def test_a_call_that_a_grant_has_refused_is_not_compensated(upgrade):
             await handle
         await until(lambda: "deposit 20" in bank.effects)  # compensations run in reverse order
     assert bank.effects == ["withdraw 20", "deposit 20"]
+
+
+@since(0, 7)
+def test_the_release_has_closed_the_tasks_that_0_6_would_replay_wrongly(store):
+    records = [record for record, _version in store.get_many(store.list("task:")).values()]
+    assert sum("of release 0.7 or later" in repr(record) for record in records) == 6  # see programs_0_7.py
+
+
+@since(0, 7)
+async def test_the_interrupted_repeat_of_a_failed_call_keeps_the_key_of_that_call(upgrade):
+    bank = upgrade(programs_0_7.Repeats)
+    assert await bank.finish() == "paid"
+    remit = bank.effects[0]
+    assert bank.effects == [remit, "log in", remit, remit]
+
+
+@since(0, 7)
+async def test_a_long_task_goes_on_from_its_summary(upgrade):
+    study = upgrade(programs_0_7.LongTask)
+    before = study.effects
+    assert "summary" in before
+    assert await study.finish() == "Quentin"
+    assert study.effects == [*before, "chapter 17", "model 18"]
+
+
+@since(0, 7)
+@pytest.mark.parametrize(
+    ("program", "orders"),
+    [(programs_0_7.InnerAgent, "12123"), (programs_0_7.Script, "1223"), (programs_0_7.GraphTasks, "1223")],
+)
+async def test_each_nested_call_keeps_its_own_key(upgrade, program, orders):
+    shop = upgrade(program)
+    assert await shop.finish() == "Done."
+    assert shop.effects_without_keys == [*orders]
+    keys = {effect.partition(": ")[2] for effect in shop.effects}
+    assert len(set(shop.effects)) == len(keys) == 3
+
+
+@since(0, 7)
+async def test_the_interrupted_call_of_each_kind_of_agent_keeps_its_key_and_counts_once(upgrade):
+    office = upgrade(programs_0_7.Totals)
+    before = {kind: office.effects_of(kind) for kind in office.agents}
+    async with office.app.workers():
+        for kind, agent in office.agents.items():
+            assert await agent.handle(office.saved(kind)) == "spent spent spent refused", kind
+            repeated, *later = office.effects_of(kind)[len(before[kind]) :]
+            assert repeated == before[kind][-1], kind
+            assert [effect.partition(":")[0] for effect in later] == ["model 2", "spend 30", "model 3", "model 4"], kind
+
+
+@since(0, 7)
+async def test_a_waiting_call_of_a_page_takes_its_answer(upgrade):
+    shop = upgrade(programs_0_7.PageCalls)
+    part = {"toolCallId": shop.saved("call"), "state": "output-available", "output": "XXL"}
+    with clock_set_to(WRITTEN_AT + 200):  # before the call times out
+        async with shop.app.workers():
+            answer = await shop.post({"role": "assistant", "parts": [part]})
+    assert programs_0_5.text_of(answer) == 'Size "XXL".'
+    assert shop.effects == ["model", "model"]
+
+
+@since(0, 7)
+@pytest.mark.parametrize("program", [programs_0_7.EditWithFiles, programs_0_7.GraphEditWithFiles])
+async def test_an_interrupted_edit_finds_the_file_and_the_text_that_it_names(upgrade, program):
+    office = upgrade(program)
+    async with office.app.workers():
+        answer = await office.say("m2", "Late?")  # the same message joins its answer
+    assert programs_0_5.text_of(answer) == "Invoice Late (1 file)"
+
+
+@since(0, 7)
+async def test_an_interrupted_redo_keeps_its_new_key_and_repeats_no_other_step(upgrade):
+    shop = upgrade(programs_0_7.Redo)
+    welcome, bad, redone = shop.effects
+    assert bad != redone
+    assert await shop.finish() == 20
+    assert shop.effects == [welcome, bad, redone, redone]

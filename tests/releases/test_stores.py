@@ -54,7 +54,7 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases import programs_0_5, programs_0_6
+from tests.releases import programs_0_5, programs_0_6, programs_0_7
 from tests.releases.guests import gateway, guests_command, lab
 from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, ROOT, since, version_of
 from tests.releases.samples import (
@@ -442,7 +442,7 @@ def test_a_guest_keeps_its_allowance_and_its_large_result(written, store, tasks,
 
 @pytest.fixture
 def upgrade(store, tasks, tmp_path, monkeypatch):
-    """Returns a program of programs_0_5.py or programs_0_6.py on the present code."""
+    """Returns a program of programs_0_5.py, or of a later such file, on the present code."""
     monkeypatch.setenv("CONVERGE_RUN__STATE", str(tmp_path / "state"))
     for task in tasks.list_pending_tasks():  # an agent would take those too
         tasks.cancel_task(task.id)
@@ -597,6 +597,22 @@ async def test_a_retry_of_openais_sdk_gets_the_answer_of_its_first_request(upgra
     assert shop.effects == ["send flowers"]
 
 
+def assert_verdicts(written, folder, source, task_ids, verdicts):
+    """Run a backtest of these tasks with the program `source`."""
+    (folder / "program.py").write_text(source, "utf-8")
+    converge = [sys.executable, "-m", "tests.releases.record", "converge", str(time.time())]
+    done = subprocess.run(  # a backtest takes over its process
+        [*converge, "backtest", "program.py", *task_ids, "--json"],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": str(ROOT), "CONVERGE_STORE": written.address},
+        capture_output=True,
+        text=True,
+        timeout=90,
+    )
+    found = {row["id"]: row["verdict"] for row in map(json.loads, done.stdout.splitlines())}
+    assert found == dict(zip(task_ids, verdicts, strict=True)), done.stdout + done.stderr
+
+
 CLAIMS = """
 from pathlib import Path
 from converge.app import App
@@ -614,20 +630,64 @@ def test_a_backtest_compares_the_recorded_calls_and_repeats_none(upgrade, writte
     office = upgrade(programs_0_6.Claims)
     before = office.effects
     task_ids = [office.saved(name) for name in ("greeting", "claim", "settle")]
-    (tmp_path / "claims.py").write_text(CLAIMS.format(euros=euros), "utf-8")
-    converge = [sys.executable, "-m", "tests.releases.record", "converge", str(time.time())]
-    done = subprocess.run(  # a backtest takes over its process
-        [*converge, "backtest", "claims.py", *task_ids, "--json"],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "CONVERGE_STORE": written.address},
-        capture_output=True,
-        text=True,
-        timeout=90,
-    )
-    found = {row["id"]: row["verdict"] for row in map(json.loads, done.stdout.splitlines())}
-    assert found == dict(zip(task_ids, verdicts, strict=True)), done.stdout + done.stderr
+    assert_verdicts(written, tmp_path, CLAIMS.format(euros=euros), task_ids, verdicts)
     new_requests = [] if euros == programs_0_6.Claims.EUROS else ["model", "model"]
     assert office.effects == [*before, *new_requests]
+
+
+TERMS = """
+from pathlib import Path
+from converge.app import App
+from tests.releases.programs_0_7 import Terms
+
+app = App()
+{change}
+Terms(app, None, Path.cwd(), is_upgraded=True)
+"""
+
+
+@since(0, 7)
+@pytest.mark.parametrize(("change", "verdict"), [("", "same"), ("Terms.SECONDS = Terms.DAYS = 9", "calls")])
+def test_a_backtest_compares_the_recorded_waits_and_defaults(upgrade, written, tmp_path, change, verdict):
+    inn = upgrade(programs_0_7.Terms)
+    task_ids = [inn.saved(name) for name in inn.workflows]
+    assert_verdicts(written, tmp_path, TERMS.format(change=change), task_ids, [verdict, verdict])
+
+
+@since(0, 7)
+def test_a_backtest_takes_a_history_from_a_snapshot_when_the_first_turn_is_gone(upgrade, written, tmp_path):
+    inn = upgrade(programs_0_7.Terms)
+    before = inn.effects
+    forgotten = CliRunner().invoke(cli, ["forget", inn.saved("turn 0"), "--yes", "--store", written.address])
+    assert forgotten.exit_code == 0, forgotten.output
+    assert_verdicts(written, tmp_path, TERMS.format(change=""), [inn.saved(f"turn {inn.TURNS - 1}")], ["same"])
+    assert inn.effects == before
+
+
+@since(0, 7)
+async def test_a_deleted_thread_refuses_a_late_copy_of_its_message(upgrade):
+    inn = upgrade(programs_0_7.Deletions)
+    late_copy = {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "Oops."}]}
+    async with inn.app.workers(), inn.client() as client:
+        assert (await client.post("/chat", json={"id": "t1", "messages": [late_copy]})).status_code == 409
+        assert (await client.get("/chat")).json() == []
+
+
+@since(0, 7)
+async def test_a_graph_goes_on_from_the_value_of_a_delta_channel(upgrade):
+    desk = upgrade(programs_0_7.Deltas)
+    async with desk.app.workers():
+        assert (await desk.chat.ask("three"))["words"] == ["one", "two", "three"]
+
+
+@since(0, 7)
+async def test_a_row_of_the_outbox_becomes_the_task_with_its_id(upgrade, tmp_path, monkeypatch):
+    monkeypatch.setenv("CONVERGE_OUTBOX__URL", f"sqlite:///{tmp_path / 'shop.db'}")
+    shop = upgrade(programs_0_7.Outbox)
+    async with shop.app.workers():
+        await until(lambda: shop.effects)
+        await shop.confirm_order.handle(shop.saved("order"))
+    assert shop.effects == ["confirm Decimal('19.90') for pia"]
 
 
 @pytest.mark.usefixtures("written")

@@ -28,6 +28,10 @@ if hasattr(converge.app, "recall"):  # new in 0.6
     from tests.releases import programs_0_6
 
     PROGRAMS = [*PROGRAMS, *programs_0_6.PROGRAMS]
+if importlib.util.find_spec("converge.outbox"):  # new in 0.7
+    from tests.releases import programs_0_7
+
+    PROGRAMS = [*PROGRAMS, *programs_0_7.PROGRAMS]
 
 
 async def begin_all(store, ending):
@@ -44,5 +48,6 @@ async def begin_all(store, ending):
 def write_durable(table, ending):
     """Fill the store that `table` configures. The workers end as `ending` says: "stopped" or "killed"."""
     os.environ["CONVERGE_RUN__STATE"] = str(Path.cwd() / "state")  # the agents' keys are archived with the store
+    os.environ["STORE_ADDRESS"] = table.get("url") or f"{table['use']}:{table['path']}"  # for commands
     with patch.object(SystemClock, "origin", "elsewhere"), default_manager().build("store", table) as store:
         asyncio.run(begin_all(store, ending))

@@ -71,6 +71,9 @@ if IS_SINCE_0_5:
 IS_SINCE_0_6 = IS_SINCE_0_5 and hasattr(importlib.import_module("converge.app"), "recall")
 if IS_SINCE_0_6:
     from tests.releases import programs_0_6
+IS_SINCE_0_7 = importlib.util.find_spec("converge.outbox") is not None
+if IS_SINCE_0_7:
+    from tests.releases import programs_0_7
 
 ANN, BOB = identity("ann"), identity("bob")
 WRITERS = []
@@ -163,11 +166,12 @@ async def guests(store):
 
 
 @writer
-async def finished_programs_of_0_6(store):
+async def finished_programs_since_0_6(store):
     if not IS_SINCE_0_6:
         return
     app = App(store)
-    programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in programs_0_6.FINISHED_PROGRAMS]
+    kinds = programs_0_6.FINISHED_PROGRAMS + (programs_0_7.FINISHED_PROGRAMS if IS_SINCE_0_7 else [])
+    programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in kinds]
     async with app.workers():
         for program in programs:
             await program.begin()
