@@ -102,6 +102,7 @@ async def test_a_closed_task_delays_a_rollback_and_needs_a_new_worker(converge, 
         found = rollback()
     assert (found["status"], found["task_ids"]) == ("ok", [handle.id])
     assert found["text"] == (
+        "a rollback to the previous minor release is possible; "
         f"a rollback to 0.6 has to wait for 1 open task that 0.6 cannot resume: {handle.id[:8]} "
         "(`converge doctor --json` lists the ids)"
     )
