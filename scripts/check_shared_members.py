@@ -7,6 +7,9 @@ keyword, and an agent that sets a private attribute of core's base classes. With
 
 It goes by names, not by types. So a name that two distributions define counts as shared wherever it is used on anything
 but `self`. The list has a table for the names that are alike only by chance.
+
+A private member may change in any release. So this also fails unless the two sides of each crossing are held to one
+version by a *pin*, a requirement with `==`. It fails for a pin that no crossing needs, too.
 """
 
 import argparse
@@ -17,6 +20,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+
+from packaging.requirements import Requirement
+from packaging.version import Version
 
 LIST = "scripts/shared_members.toml"
 CORE = "converge-core"
@@ -32,6 +38,8 @@ class Use(NamedTuple):
     distribution: str
     place: str
     is_on_self: bool = False
+    owners: frozenset[str] = frozenset()
+    """For a crossing, the other distributions whose member it may be."""
 
 
 class Members:
@@ -48,7 +56,12 @@ class Members:
     def crossings(self) -> list[Use]:
         """Return each use of another distribution's member, and each override of a member of core's agents."""
         overrides = [member for member in self._of_other_agents if member.name in self._of_base_agents]
-        return overrides + [use for use in self._uses if self._may_cross(use)]
+        crossings = overrides + [use for use in self._uses if self._may_cross(use)]
+        return [use._replace(owners=self._other_owners(use)) for use in crossings]
+
+    def _other_owners(self, crossing: Use) -> frozenset[str]:
+        owners = self._owners[crossing.name]
+        return frozenset({CORE} if crossing.distribution in owners else owners)
 
     def _may_cross(self, use: Use) -> bool:
         owners = self._owners[use.name]
@@ -84,6 +97,51 @@ class Members:
                 self._of_base_agents.add(name)
             elif distribution != CORE and bases & (AGENT_BASES | AGENT_BASES_ELSEWHERE):
                 self._of_other_agents.append(Use(name, distribution, f"{path}:{line}"))
+
+
+class Manifests:
+    """What the distributions require of each other, without their extras. Each goes by the name of its folder."""
+
+    def __init__(self, root: Path) -> None:
+        files = sorted(root.glob("converge-*/pyproject.toml"))
+        self._projects = {file.parent.name: tomllib.loads(file.read_text("utf-8"))["project"] for file in files}
+        folders = {project["name"]: folder for folder, project in self._projects.items()}
+        self._requirements: dict[tuple[str, str], Requirement] = {}  # by dependent and dependency
+        for folder, project in self._projects.items():
+            for requirement in map(Requirement, project["dependencies"]):
+                if requirement.name in folders:
+                    self._requirements[folder, folders[requirement.name]] = requirement
+
+    def check_pins(self, crossings: list[Use]) -> Iterator[str]:
+        """Yield a problem for each pin that the `crossings` need and lack, and for each that they do not need."""
+        clearest_last = sorted(crossings, key=lambda crossing: len(crossing.owners), reverse=True)
+        needed = {pair: crossing for crossing in clearest_last for pair in self._pairs_to_pin(crossing)}
+        for pair in sorted(needed.keys() | self._requirements.keys()):
+            dependent, dependency = pair
+            version = Version(self._projects[dependent]["version"])
+            requirement = self._requirements.get(pair) or Requirement(self._projects[dependency]["name"])
+            bounds = str(requirement.specifier)
+            if pair in needed and bounds != f"=={version}":
+                wanted = f"=={version}"
+                reason = f"{needed[pair].place} uses the private member {needed[pair].name}"
+            elif pair not in needed and "==" in bounds:
+                wanted = f">={version.major}.{version.minor},<{version.major}.{version.minor + 1}"
+                reason = "no private member needs the exact version"
+            else:
+                continue
+            line = str(requirement).removesuffix(bounds) + wanted
+            yield f'{dependent}/pyproject.toml: write "{line}" in `dependencies`, because {reason}'
+
+    def _pairs_to_pin(self, crossing: Use) -> set[tuple[str, str]]:
+        """Return each dependent and dependency whose pin holds the two sides of `crossing` to one version."""
+        user = crossing.distribution
+        if pairs := {(user, owner) for owner in crossing.owners} & self._requirements.keys():
+            return pairs
+        # Core cannot require the plugin whose member it uses, nor converge-llm the adapter. So the owner has the pin.
+        if pairs := {(owner, user) for owner in crossing.owners} & self._requirements.keys():
+            return pairs
+        # Neither requires the other, but an environment has only one version of core.
+        return {(distribution, CORE) for distribution in {user, *crossing.owners} - {CORE}}
 
 
 def is_private(name: str) -> bool:
@@ -142,6 +200,7 @@ def main() -> str | None:
     problems = [f"{use.place}: {use.name} is private to another distribution; see {LIST}" for use in forbidden]
     unused = sorted(listed - {use.name for use in crossings})
     problems += [f"{LIST}: nobody uses the entry {entry}; delete it" for entry in [*unused, *needless]]
+    problems += Manifests(arguments.checkout).check_pins([use for use in crossings if use not in forbidden])
     return "\n".join(problems) or None
 
 

@@ -64,6 +64,10 @@ def test_the_distributions_accept_each_others_versions() -> None:
     assert [(name, each) for name, each in wanted if ours[each.name]["version"] not in each.specifier] == []
 
 
+def test_all_distributions_have_one_version() -> None:
+    assert len({project["version"] for project in projects(ROOT).values()}) == 1
+
+
 def test_no_module_repeats_the_version_of_its_distribution() -> None:
     for name, project in projects(ROOT).items():
         assert [
