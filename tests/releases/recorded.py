@@ -22,6 +22,7 @@ def version_of(release):
 PREVIOUS_RELEASE = max(RELEASES, key=version_of)
 SHUT_OUT_RELEASE = "e29b501"  # 0.4, the last one that the gate keeps out
 RELEASE_0_5 = "61b7eda"  # it has no facts, budgets of users, edits or backtests
+RELEASE_0_6 = "8b8a6f9"  # the last one that leaves closed tasks alone
 
 
 def since(*version):

@@ -25,6 +25,7 @@ from converge.inspection import StoreView
 
 SIDE = os.environ["SIDE"]  # "old" or "new"
 IS_SINCE_0_5 = find_spec("converge.chat") is not None
+IS_SINCE_0_7 = find_spec("converge.outbox") is not None
 SHARED = Path(os.environ["SHARED_FOLDER"])  # the only files that both sides see
 SCENARIOS = {}
 app = App()
@@ -35,7 +36,8 @@ if IS_SINCE_0_5:
 def do(name, effect):
     """Note an effect on the world, for the scenario with this `name`."""
     with (SHARED / f"{name}.effects").open("a", encoding="utf-8") as file:
-        file.write(json.dumps([effect, SIDE]) + "\n")
+        # Not `SIDE`: a backtest takes a function for changed if a constant that it reads has another value.
+        file.write(json.dumps([effect, os.environ["SIDE"]]) + "\n")
 
 
 def is_handed_over(name):

@@ -1,6 +1,6 @@
 """A backtest tries what the previous release has recorded or finished, and skips what 0.5 has.
 
-The previous release ignores the snapshots of histories, and erases them.
+0.6 ignores the snapshots of histories. Both it and the previous release erase them.
 """
 
 import json
@@ -10,7 +10,12 @@ import pytest
 
 from tests.releases import test_side_by_side
 from tests.releases.test_customers_beside import DESK, output_of
-from tests.releases.test_side_by_side import beside_0_5, beside_the_previous_release, stored
+from tests.releases.test_side_by_side import (
+    beside_0_5,
+    beside_0_6_and_the_previous_release,
+    beside_the_previous_release,
+    stored,
+)
 
 pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite"])]
 address = test_side_by_side.address
@@ -110,15 +115,15 @@ def verdicts_by_title(new):
     return {verdict["title"]: verdict["verdict"] for verdict in verdicts}
 
 
-@beside_the_previous_release
-def test_the_previous_release_goes_on_with_a_chat_that_has_snapshots_and_erases_them(old, new, address):
+@beside_0_6_and_the_previous_release
+def test_an_earlier_release_goes_on_with_a_chat_that_has_snapshots_and_erases_them(old, new, address):
     for side in (old, new):
         side.add_to_program(SHORT_MEMORY)
     chat_under(old, "I am Lovelace.", "Yes, Lovelace.")
     output_of(old.run("-c", EXPIRE))
     assert "Lovelace" not in str(stored(address, "task:"))
 
-    # The first turn after the upgrade takes a snapshot, and the previous release ends that turn.
+    # The first turn after the upgrade takes a snapshot, and the earlier release ends that turn.
     new.start_worker()
     output_of(new.run("-c", WAIT_FOR_APPROVAL.replace('key="both"', IN_CHAT)))
     new.end_worker()

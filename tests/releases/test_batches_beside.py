@@ -1,4 +1,4 @@
-"""The previous release writes its batches through the routine that the present code has put into its store."""
+"""An earlier release and the present code write their batches through one routine, which replaces that of 0.6."""
 
 import subprocess
 import sys
@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 from tests.releases import test_side_by_side
-from tests.releases.test_side_by_side import beside_the_previous_release
+from tests.releases.recorded import RELEASE_0_6
+from tests.releases.test_side_by_side import beside_0_6_and_the_previous_release
 from tests.storage_postgres.test_revision import routine_text, was_locked_first
 
 pytestmark = test_side_by_side.pytestmark
@@ -32,7 +33,7 @@ with PostgresStore(url) as store:
 """
 
 
-@beside_the_previous_release
+@beside_0_6_and_the_previous_release
 def test_both_releases_count_on_the_same_rows_and_lose_no_write(release, install, postgres):
     old, _ = install(release)
     schema = f"test_{uuid4().hex}"
@@ -42,7 +43,7 @@ def test_both_releases_count_on_the_same_rows_and_lose_no_write(release, install
         return subprocess.check_output(command, text=True).strip()
 
     assert count_up(old, 1) == "1"
-    assert "-- revision" not in routine_text(postgres, schema)
+    assert ("-- revision" in routine_text(postgres, schema)) == (release != RELEASE_0_6)
     assert count_up(sys.executable, 1) == "2"
     assert count_up(old, 1) == "3"
     assert "-- revision" in routine_text(postgres, schema)

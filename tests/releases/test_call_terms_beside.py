@@ -1,12 +1,13 @@
-"""The previous release replays and erases the digests, durations and defaults that backtests compare."""
+"""0.6 and the previous release replay and erase the digests, durations and defaults that backtests compare."""
 
 import json
 
 import pytest
 
 from tests.releases import test_side_by_side
+from tests.releases.recorded import RELEASE_0_6
 from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_the_previous_release, effects_in, stored
+from tests.releases.test_side_by_side import beside_0_6_and_the_previous_release, effects_in, stored
 
 pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 address = test_side_by_side.address
@@ -79,8 +80,8 @@ def backtest(new):
     return {verdict["title"]: verdict["verdict"] for verdict in verdicts}, ended.stdout + (ended.stderr or "")
 
 
-@beside_the_previous_release
-def test_each_release_finishes_the_tasks_of_the_other_and_a_backtest_compares_what_it_can(old, new, address, tmp_path):
+@beside_0_6_and_the_previous_release
+def test_each_release_finishes_the_others_tasks_and_a_backtest_compares_them(release, old, new, address, tmp_path):
     for side in (old, new):
         side.add_to_program(PROGRAM)
     for count, (name, first, second) in enumerate([("new", new, old), ("old", old, new)], 1):
@@ -101,9 +102,13 @@ def test_each_release_finishes_the_tasks_of_the_other_and_a_backtest_compares_wh
     new.add_to_program("MOST_EUROS, PATIENCE = 90, 6")
     verdicts, report = backtest(new)
     begun_by_new = {"new": "skipped", "booking(name='new')": "calls"}
-    assert verdicts == begun_by_new | {"old": "same", "booking(name='old')": "same"}
-    terms = "the code of instructions, the defaults of give_back, the defaults of hold, the duration of confirm"
-    assert f"{terms} (recorded by a worker of 0.6)" in report
+    if release == RELEASE_0_6:
+        assert verdicts == begun_by_new | {"old": "same", "booking(name='old')": "same"}
+        terms = "the code of instructions, the defaults of give_back, the defaults of hold, the duration of confirm"
+        assert f"{terms} (recorded by a worker of 0.6)" in report
+    else:
+        assert verdicts == begun_by_new | {"old": "skipped", "booking(name='old')": "calls"}
+        assert "a worker of 0.6" not in report
 
     assert output_of(old.converge("store", "check")).startswith("sound")
     output_of(old.converge("forget", "--user", "ann", "--yes"))

@@ -1,4 +1,4 @@
-"""Each release goes on with a graph's session that the other has stored, although only this one folds its writes."""
+"""Each release goes on with a graph's session that the other has stored, although 0.6 does not fold its writes."""
 
 import json
 
@@ -6,8 +6,9 @@ import pytest
 
 from converge.core.plain import pack
 from tests.releases import test_side_by_side
+from tests.releases.recorded import RELEASE_0_6
 from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_the_previous_release, stored
+from tests.releases.test_side_by_side import beside_0_6_and_the_previous_release, stored
 
 pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite"])]
 address = test_side_by_side.address
@@ -56,10 +57,12 @@ def stored_pages(address):
     return len(pack(session["state"])) // PAGE_BYTES
 
 
-@beside_the_previous_release
-def test_each_release_continues_a_session_with_delta_channels(old, new, address):
-    assert (words_after(old, "abc"), stored_pages(address)) == (["abc", "abc"], 3)
+@beside_0_6_and_the_previous_release
+def test_each_release_continues_a_session_with_delta_channels(release, old, new, address):
+    old_pages = 3 if release == RELEASE_0_6 else 1
+    assert (words_after(old, "abc"), stored_pages(address)) == (["abc", "abc"], old_pages)
     assert (words_after(new, "d"), stored_pages(address)) == (["abcd", "abcd"], 1)
-    assert (words_after(old, "ef"), stored_pages(address)) == (["abcdef", "abcdef"], 3)  # with a snapshot of `words`
+    # These turns take a snapshot of `words`.
+    assert (words_after(old, "ef"), stored_pages(address)) == (["abcdef", "abcdef"], old_pages)
     assert (words_after(new, "gh"), stored_pages(address)) == (["abcdefgh", "abcdefgh"], 1)
     output_of(old.converge("store", "check"))

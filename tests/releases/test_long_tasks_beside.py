@@ -9,9 +9,13 @@ import pytest
 from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC
 from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_the_previous_release
+from tests.releases.test_side_by_side import (
+    beside_0_6,
+    beside_0_6_and_the_previous_release,
+    beside_the_previous_release,
+)
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
+pytestmark = test_side_by_side.pytestmark
 address = test_side_by_side.address
 old = test_side_by_side.old
 new = test_side_by_side.new
@@ -111,7 +115,7 @@ writer = ScriptedProvider(author_model)
 writer.context_tokens = 12_000
 editor = app.add("editor", LLMAgent, ScriptedProvider(editor_model))
 cashier = app.add("cashier", LLMAgent, ScriptedProvider(cashier_model), tools=[transfer, log_in, cheque])
-new_options = {"long_tasks": True} if SIDE == "new" else {}
+new_options = {"long_tasks": True} if IS_SINCE_0_7 else {}
 author = app.add("author", LLMAgent, writer, tools=[source, chapter, editor], **new_options)
 '''
 RESULT = f"from jobs import *\nprint({{}}.handle({{!r}}).result({PATIENCE_SEC}))"
@@ -139,6 +143,7 @@ def result_of(side, agent, task_id):
     return output_of(side.run("-c", RESULT.format(agent, task_id))).strip()
 
 
+@beside_0_6
 @pytest.mark.parametrize("kind", ["sqlite"])
 @pytest.mark.parametrize(
     ("first", "place", "paid_by"),
@@ -156,8 +161,9 @@ def test_a_task_without_a_repeat_is_taken_over_and_pays_once(old, new, clerks, t
     assert [what for what, _, _ in effects_in(tmp_path)] == [paid_by]
 
 
+@beside_0_6
 @pytest.mark.parametrize(("kind", "place"), [("sqlite", "after the payment"), ("postgres", "in the repeat")])
-def test_the_previous_release_leaves_a_task_with_a_repeat_alone(old, new, clerks, tmp_path, place):
+def test_0_6_leaves_a_task_with_a_repeat_alone(old, new, clerks, tmp_path, place):
     def wait_until_left_alone(task_id):
         deadline = time.monotonic() + PATIENCE_SEC
         while "Only an agent of the kind" not in old.converge("why", task_id).stdout:
@@ -167,7 +173,7 @@ def test_the_previous_release_leaves_a_task_with_a_repeat_alone(old, new, clerks
     old.start_worker()
     wait_until_left_alone(task_id)
 
-    # Neither a cancel nor a retry by the previous release opens the task to that release.
+    # Neither a cancel nor a retry by 0.6 opens the task to that release.
     output_of(old.converge("cancel", task_id))
     output_of(old.converge("retry", task_id))
     retry_id = f"{task_id}~2"
@@ -181,8 +187,25 @@ def test_the_previous_release_leaves_a_task_with_a_repeat_alone(old, new, clerks
     )
 
 
+@beside_the_previous_release
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize(
+    ("kind", "place"), [("sqlite", "before the repeat"), ("postgres", "in the repeat"), ("sqlite", "after the payment")]
+)
+def test_a_task_with_a_repeat_is_taken_over_and_pays_under_one_key(old, new, clerks, tmp_path, first, place):
+    first, second = (old, new) if first == "old" else (new, old)
+    task_id = submit_and_die(first, "cashier", tmp_path, place)
+    second.start_worker()
+    assert result_of(second, "cashier", task_id) == "Done."
+    payers = {"before the repeat": [second], "in the repeat": [first, second], "after the payment": [first]}[place]
+    effects = effects_in(tmp_path)
+    _, key, _ = effects[0]
+    assert effects == [("transfer", key, side.name) for side in payers]
+
+
+@beside_0_6_and_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite"])
-def test_a_long_task_goes_to_the_previous_release_and_back_without_repeating_a_call(old, new, clerks, tmp_path):
+def test_a_long_task_goes_to_an_earlier_release_and_back_without_repeating_a_call(old, new, clerks, tmp_path):
     task_id = submit_and_die(new, "author", tmp_path, "round 15")
     (tmp_path / "round 20").touch()
     old.start_worker()

@@ -8,9 +8,9 @@ from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC
 from tests.releases.test_customers_beside import output_of
 from tests.releases.test_long_tasks_beside import effects_in, result_of, submit_and_die
-from tests.releases.test_side_by_side import beside_the_previous_release
+from tests.releases.test_side_by_side import beside_0_6, beside_the_previous_release
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
+pytestmark = test_side_by_side.pytestmark
 address = test_side_by_side.address
 old = test_side_by_side.old
 new = test_side_by_side.new
@@ -90,8 +90,9 @@ def assert_one_key_for_each_order(folder, agent):
     return effects
 
 
+@beside_0_6
 @pytest.mark.parametrize(("agent", "kind"), [("lead", "sqlite"), ("scripter", "postgres")])
-def test_a_task_that_the_previous_release_has_begun_keeps_its_keys(old, new, agents, tmp_path, agent):
+def test_a_task_that_0_6_has_begun_keeps_its_keys(old, new, agents, tmp_path, agent):
     task_id = submit_and_die(old, agent, tmp_path, "in refund 2")
     new.start_worker()
     assert result_of(new, agent, task_id) == "Done."
@@ -99,6 +100,7 @@ def test_a_task_that_the_previous_release_has_begun_keeps_its_keys(old, new, age
     assert [side for _, _, side in effects[1:3]] == ["old", "new"]
 
 
+@beside_0_6
 @pytest.mark.parametrize("kind", ["sqlite"])
 def test_so_does_a_task_that_it_has_taken_over_before_the_first_nested_call(old, new, agents, tmp_path):
     task_id = submit_and_die(new, "lead", tmp_path, "before the refunds")
@@ -111,8 +113,9 @@ def test_so_does_a_task_that_it_has_taken_over_before_the_first_nested_call(old,
     assert [side for _, _, side in effects] == ["old", "old", "new", "new", "new"]
 
 
+@beside_0_6
 @pytest.mark.parametrize(("agent", "kind"), [("lead", "postgres"), ("scripter", "sqlite")])
-def test_the_previous_release_leaves_a_task_with_own_keys_alone(old, new, agents, tmp_path, agent):
+def test_0_6_leaves_a_task_with_own_keys_alone(old, new, agents, tmp_path, agent):
     def wait_until_left_alone(task_id):
         deadline = time.monotonic() + PATIENCE_SEC
         while "Only an agent of the kind" not in old.converge("why", task_id).stdout:
@@ -122,7 +125,7 @@ def test_the_previous_release_leaves_a_task_with_own_keys_alone(old, new, agents
     old.start_worker()
     wait_until_left_alone(task_id)
 
-    # With `--changed`, the previous release writes to the journal.
+    # With `--changed`, 0.6 writes to the journal.
     output_of(old.converge("cancel", task_id))
     output_of(old.converge("retry", task_id, "--changed"))
     wait_until_left_alone(f"{task_id}~2")
@@ -133,4 +136,19 @@ def test_the_previous_release_leaves_a_task_with_own_keys_alone(old, new, agents
     assert len({key for _, key, _ in effects}) == 3
     assert {side for _, _, side in effects} == {"new"}
     output_of(old.converge("task", f"{task_id}~2"))
+    output_of(old.converge("store", "check"))
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize(("agent", "kind"), [("lead", "sqlite"), ("scripter", "postgres")])
+def test_a_task_with_own_keys_is_taken_over_and_keeps_them(old, new, agents, tmp_path, agent, first):
+    first, second = (old, new) if first == "old" else (new, old)
+    task_id = submit_and_die(first, agent, tmp_path, "in refund 2")
+    second.start_worker()
+    assert result_of(second, agent, task_id) == "Done."
+    effects = assert_one_key_for_each_order(tmp_path, agent)
+    assert len({key for _, key, _ in effects}) == 3
+    assert [side for _, _, side in effects[1:3]] == [first.name, second.name]
+    output_of(old.converge("task", task_id))
     output_of(old.converge("store", "check"))

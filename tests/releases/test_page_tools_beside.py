@@ -1,4 +1,4 @@
-"""The previous release leaves a call that waits for a page alone, and shows and erases its thread."""
+"""The previous release goes on with a call that waits for a page, and 0.6 leaves it alone. Both erase its thread."""
 
 import json
 import time
@@ -8,9 +8,9 @@ import pytest
 from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC
 from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_the_previous_release, stored
+from tests.releases.test_side_by_side import beside_0_6, beside_the_previous_release, stored
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
+pytestmark = test_side_by_side.pytestmark
 address = test_side_by_side.address
 old = test_side_by_side.old
 new = test_side_by_side.new
@@ -25,7 +25,7 @@ def desk_model(messages):
     return Reply("", (ToolCall("1", "pick_size", {}),))
 
 page_tools = []
-if SIDE == "new":
+if IS_SINCE_0_7:
     from converge.extensions.llm import page_tool
     page_tools = [page_tool(pick_size)]
 desk = app.add("desk", LLMAgent, ScriptedProvider(desk_model), tools=page_tools)
@@ -61,19 +61,33 @@ def wait_for(condition):
         assert time.monotonic() < deadline
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-def test_a_call_of_a_page_waits_for_this_release(old, new, address):
-    for side in (old, new):
-        side.add_to_program(DESK)
-    new.start_worker()
-    _, stream = request(new, {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "A shirt."}]})
+def leave_a_call_waiting(side):
+    """Return the id of the task, and the message with which a page answers its call."""
+    side.start_worker()
+    _, stream = request(side, {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "A shirt."}]})
     chunks = [json.loads(line[6:]) for line in stream.splitlines() if line.startswith("data: {")]
     task_id = chunks[0]["messageId"]
     [call_id] = [chunk["toolCallId"] for chunk in chunks if chunk.get("providerExecuted") is False]
-    new.end_worker()
+    side.end_worker()
+    answer = {"role": "assistant", "parts": [{"toolCallId": call_id, "state": "output-available", "output": "XXL"}]}
+    return task_id, answer
+
+
+def check_and_erase(old, address):
+    output_of(old.converge("store", "check"))
+    assert "XXL" in repr(stored(address, "event:"))
+    output_of(old.converge("forget", "--user", "ann", "--yes"))
+    assert "XXL" not in repr(stored(address, ""))
+
+
+@beside_0_6
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_0_6_leaves_a_call_of_a_page_alone(old, new, address):
+    for side in (old, new):
+        side.add_to_program(DESK)
+    task_id, answer = leave_a_call_waiting(new)
 
     old.start_worker()
-    answer = {"role": "assistant", "parts": [{"toolCallId": call_id, "state": "output-available", "output": "XXL"}]}
     assert request(old, answer)[0] == 400
     assert request(new, answer)[0] == 202
     wait_for(lambda: "Only an agent of the kind" in old.converge("why", task_id).stdout)
@@ -83,8 +97,20 @@ def test_a_call_of_a_page_waits_for_this_release(old, new, address):
     wait_for(lambda: "new got" in request(new)[1])
     assert 'new got \\"XXL\\"' in request(old)[1]
     new.end_worker()
+    check_and_erase(old, address)
 
-    output_of(old.converge("store", "check"))
-    assert "XXL" in repr(stored(address, "event:"))
-    output_of(old.converge("forget", "--user", "ann", "--yes"))
-    assert "XXL" not in repr(stored(address, ""))
+
+@beside_the_previous_release
+@pytest.mark.parametrize(("first", "kind"), [("old", "sqlite"), ("new", "postgres")])
+def test_each_release_takes_the_answer_to_a_call_of_the_other(old, new, address, first):
+    for side in (old, new):
+        side.add_to_program(DESK)
+    first, second = (old, new) if first == "old" else (new, old)
+    _, answer = leave_a_call_waiting(first)
+
+    assert request(second, answer)[0] == 202
+    second.start_worker()
+    wait_for(lambda: f"{second.name} got" in request(second)[1])
+    assert f'{second.name} got \\"XXL\\"' in request(first)[1]
+    second.end_worker()
+    check_and_erase(old, address)

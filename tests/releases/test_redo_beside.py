@@ -1,4 +1,4 @@
-"""A worker of the previous release obeys `converge retry --redo`, which only the present command has."""
+"""A worker of the previous release obeys `converge retry --redo` of the present code."""
 
 import time
 

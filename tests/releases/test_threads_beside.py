@@ -6,7 +6,7 @@ import pytest
 
 from tests.releases import test_side_by_side
 from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_0_5, beside_the_previous_release, stored
+from tests.releases.test_side_by_side import beside_0_5, beside_0_6, beside_the_previous_release, stored
 
 pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 address = test_side_by_side.address
@@ -127,7 +127,33 @@ def test_each_release_edits_lists_and_shows_a_thread_of_the_other(old, new, addr
 
 
 @beside_the_previous_release
-def test_the_previous_release_leaves_an_edit_that_names_its_files_and_erases_it(old, new, address):
+def test_each_release_answers_an_edit_of_the_other_that_names_its_files(old, new, address):
+    def count_closed_tasks():
+        return sum("closed_to_older_release" in repr(task) for task in stored(address, "task:").values())
+
+    for side in (old, new):
+        side.add_to_program(DESK_WITH_FILES)
+    old.start_worker()
+    assert "Files: 1." in answer_in(send(new, "m1", "Invoice."))
+    assert "Files: 1." in answer_in(send(new, "m2", "Paid?"))
+    assert "Files: 1." in answer_in(send(new, "m2", "Due?"))
+    assert count_closed_tasks() == 1  # so the live worker was not taken for one of 0.6
+    old.end_worker()
+
+    new.start_worker()
+    assert "Files: 1." in answer_in(send(old, "m2", "Late?"))
+    assert count_closed_tasks() == 2
+    new.end_worker()
+
+    output_of(new.run("-c", DELETE_ANOTHER))
+    output_of(old.converge("store", "check"))
+    output_of(old.converge("forget", "--user", "ann", "--yes"))
+    assert stored(address, "agent-session:") == stored(address, "grant-session:") == {}
+    assert "Invoice" not in str(stored(address, ""))
+
+
+@beside_0_6
+def test_0_6_leaves_an_edit_that_names_its_files_and_erases_it(old, new, address):
     for side in (old, new):
         side.add_to_program(DESK_WITH_FILES)
     old.start_worker()
