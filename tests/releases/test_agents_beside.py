@@ -1,0 +1,105 @@
+"""A worker is killed inside a tool of each kind of agent, and a worker of the other release finishes the turn."""
+
+import json
+import shutil
+import signal
+
+import pytest
+
+from tests.releases import agent_kinds, test_side_by_side
+from tests.releases.deployment import PATIENCE_SEC
+from tests.releases.test_customers_beside import output_of
+from tests.releases.test_side_by_side import beside_the_previous_release, effects_in
+
+pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
+address = test_side_by_side.address
+old = test_side_by_side.old
+new = test_side_by_side.new
+
+# The total is 60, and the kill comes while 20 are being spent. If that call counted twice, 30 would be refused. If it
+# did not count, 1 would be spent.
+SPENDERS = '''
+from agent_kinds import ADD_AGENT
+
+AMOUNTS = (10, 900, 20, 30, 1)
+
+
+def add_spender(kind):
+    name = f"kill.{kind}"
+
+    async def spend(euros: int) -> str:
+        """Spend money."""
+        do(name, f"spend {euros}: {current_call().once_key}")
+        if euros == 20:
+            await hang_until_the_handover(name)
+        return "receipt"
+
+    def decide(results):
+        do(name, f"model {len(results)}")
+        if len(results) < len(AMOUNTS):
+            return "spend", {"euros": AMOUNTS[len(results)]}
+        return " ".join("spent" if "receipt" in result else "refused" for result in results)
+
+    return ADD_AGENT[kind](app, f"{kind}_spender", decide, [spend])
+
+
+spenders = {kind: add_spender(kind) for kind in ADD_AGENT}
+
+
+def submit_turns(key):
+    options = {"key": key, "user": "ann", "session": "s", "may": {"spend": {"euros": {"total": 60}}}}
+    return {kind: agent.options(**options).submit("Go ahead.") for kind, agent in spenders.items()}
+'''
+BEGIN = f"""
+from jobs import *
+
+deadline = time.monotonic() + {PATIENCE_SEC}
+for kind in submit_turns("first"):
+    effects = SHARED / f"kill.{{kind}}.effects"
+    while not (effects.exists() and "hang" in effects.read_text()):
+        assert time.monotonic() < deadline, kind
+        time.sleep(0.05)
+"""
+ANSWER = f"""
+from jobs import *
+
+print(json.dumps({{kind: turn.result({PATIENCE_SEC}) for kind, turn in submit_turns(sys.argv[1]).items()}}))
+"""
+BEFORE_THE_KILL = ["model 0", "spend 10", "model 1", "model 2", "spend 20", "hang"]
+AFTER_THE_KILL = ["spend 20", "hang", "model 3", "spend 30", "model 4", "model 5"]
+
+
+def answers_to(side, turn):
+    return json.loads(output_of(side.run("-c", ANSWER, turn)).splitlines()[-1])
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_only_the_interrupted_call_runs_again_with_its_key_and_counts_once(old, new, tmp_path, first):
+    for side in (old, new):
+        shutil.copy(agent_kinds.__file__, side.folder)
+        side.add_to_program(SPENDERS)
+    first, second = (old, new) if first == "old" else (new, old)
+    first.start_worker()
+    output_of(first.run("-c", BEGIN))
+    first.end_worker(signal.SIGKILL)
+    (tmp_path / "kill.handed-over").touch()
+    second.start_worker()
+
+    agents = agent_kinds.ADD_AGENT
+    assert answers_to(second, "first") == dict.fromkeys(agents, "spent refused spent spent refused")
+    expected = [(effect, first.name) for effect in BEFORE_THE_KILL]
+    expected += [(effect, second.name) for effect in AFTER_THE_KILL]
+    for agent in agents:
+        effects = effects_in(tmp_path / f"kill.{agent}.effects")
+        assert [(effect.partition(": ")[0], side) for effect, side in effects] == expected, agent
+        keys = [effect.partition(": ")[2] for effect, _ in effects if effect.startswith("spend")]
+        earlier, interrupted, repeated, later = keys
+        assert repeated == interrupted, agent
+        assert len({earlier, interrupted, later}) == 3, agent
+
+    # The first release goes on with the session that the second has saved, and finds its total used up.
+    second.end_worker()
+    first.start_worker()
+    assert answers_to(first, "next") == dict.fromkeys(agents, "refused refused refused refused refused")
+    output_of(old.converge("store", "check"))
