@@ -103,3 +103,69 @@ def test_only_the_interrupted_call_runs_again_with_its_key_and_counts_once(old, 
     first.start_worker()
     assert answers_to(first, "next") == dict.fromkeys(agents, "refused refused refused refused refused")
     output_of(old.converge("store", "check"))
+
+
+CLAIM = '''
+import pydantic_ai
+from pydantic_ai.models.function import FunctionModel
+
+from converge.app import receive, tool
+from converge.pydantic_ai import durable
+
+
+@tool(approval=True)
+async def pay_claim() -> str:
+    """Pay a claim."""
+    do("claim", "pay")
+    return "paid"
+
+
+def decide_claim(messages, _info):
+    if len(messages) == 1:
+        return pydantic_ai.ModelResponse([pydantic_ai.ToolCallPart("pay_claim", {}, "1")])
+    return pydantic_ai.ModelResponse([pydantic_ai.TextPart(str(messages[-1].parts[0].content))])
+
+
+@app.workflow
+async def settle_claim() -> str:
+    run = await durable(pydantic_ai.Agent(FunctionModel(decide_claim), tools=[pay_claim])).run("Pay.")
+    await receive("closed")
+    return run.output
+'''
+BEGIN_CLAIM = f"""
+from jobs import *
+from converge.coordination.approvals import Approvals
+
+settle_claim.options(key="1").submit()
+deadline = time.monotonic() + {PATIENCE_SEC}
+while not (Approvals(app.tasks.store).waiting() or (SHARED / "claim.effects").exists()):
+    assert time.monotonic() < deadline
+    time.sleep(0.05)
+"""
+END_CLAIM = f"""
+from jobs import *
+from converge.coordination.approvals import Approvals
+
+approvals = Approvals(app.tasks.store)
+for request in approvals.waiting():
+    approvals.deny(request.id, by="ann")
+claim = settle_claim.options(key="1").submit()
+claim.send("closed", None)
+print(claim.result({PATIENCE_SEC}))
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+@pytest.mark.parametrize(("first", "answer"), [("old", "paid"), ("new", "ann denied")])
+def test_a_marked_tool_under_durable_is_replayed_as_it_was_recorded(old, new, tmp_path, first, answer):
+    """0.7 pays without asking, but obeys the request that 0.8 has made."""
+    for side in (old, new):
+        side.add_to_program(CLAIM)
+    first, second = (old, new) if first == "old" else (new, old)
+    first.start_worker()
+    output_of(first.run("-c", BEGIN_CLAIM))
+    first.end_worker()
+    (tmp_path / "claim.effects").touch()
+    second.start_worker()
+    assert answer in output_of(second.run("-c", END_CLAIM))
+    assert effects_in(tmp_path / "claim.effects") == ([("pay", "old")] if first is old else [])

@@ -2,8 +2,10 @@
 
 import asyncio
 import re
+import sys
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from attrs import frozen
@@ -186,3 +188,9 @@ def test_a_class_keeps_its_own_arguments(app):
 
     patient = app.add("patient", Patient, retries="many", hidden=128)
     assert app.run(patient.submit("")) == [{"retries": "many", "hidden": 128}, ["claim_ttl_sec"]]
+
+
+def test_a_plugin_may_name_the_class_by_its_public_path(app, monkeypatch):
+    monkeypatch.setitem(sys.modules, "birds", SimpleNamespace(Bird=Parrot))
+    monkeypatch.setattr(ParrotWorker, "converge_wraps", "birds.Bird")
+    assert app.run(app.add("bird", Parrot()).submit("hello")) == "hello"

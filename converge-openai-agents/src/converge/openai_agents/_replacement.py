@@ -5,11 +5,9 @@ Each agent still has its own model, whose name sets the prices. Only the sending
 
 from __future__ import annotations
 
-import json
 from base64 import b64decode
-from contextlib import aclosing, contextmanager, suppress
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, NoReturn
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import agents
 from agents.models import get_default_model
@@ -23,58 +21,27 @@ from converge.app import GiveUp
 from converge.extensions.llm import (
     Attachment,
     ChatMessage,
-    FallbackProvider,
     Reply,
-    ScriptExhausted,
     ToolCall,
     ToolSpec,
-    as_chat_provider,
 )
+from converge.extensions.llm.adapters import ModelReplacement
 from converge.openai_agents._model import Attempt, messages_of, parse_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
-_current: ContextVar[Replacement | None] = ContextVar("converge_openai_agents_replacement", default=None)
-
-
-class Replacement:
-    """Holds the provider that a test has given to one added agent. Each request reads it, also in a running task."""
-
-    def __init__(self) -> None:
-        self.provider: FallbackProvider | None = None
-
-    def set(self, provider: object) -> Callable[[], None]:
-        """Send the agent's requests to `provider`, and return the function that undoes this."""
-        former = self.provider
-        # The wrapper has `stream` and takes `schema`, which a user's provider need not.
-        self.provider = FallbackProvider([as_chat_provider(provider)])
-
-        def undo() -> None:
-            self.provider = former
-
-        return undo
-
-    @contextmanager
-    def applying(self) -> Iterator[None]:
-        """Enclose a task of the agent."""
-        token = _current.set(self)
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # the coroutine is closed in another context
-                _current.reset(token)
+ADAPTER: Final = "openai-agents"
 
 
-def replacing_provider() -> FallbackProvider | None:
-    """Return the provider that replaces the models of the current task, if a test has set one."""
-    replacement = _current.get()
-    return None if replacement is None else replacement.provider
+def current_replacement() -> ModelReplacement | None:
+    """Return what replaces the models of the current task, if a test has set a provider."""
+    return ModelReplacement.current(ADAPTER)
 
 
 def find_model(models: agents.ModelProvider, name: str | None) -> agents.Model:
     """Return the model of that name. If a test has replaced it, it needs no key and no library."""
-    if replacing_provider() is None:
+    if current_replacement() is None:
         return models.get_model(name)
     library, _, name_in_library = (name or "").partition("/")
     if library in ("litellm", "any-llm"):
@@ -98,18 +65,17 @@ class _NamedModel(agents.Model):
 
 
 class ReplacedAttempt(Attempt):
-    """Sends its request to the `replacing_provider`, and not to its model."""
+    """Sends its request to the `current_replacement`, and not to its model."""
 
     async def send(self, *, streams: bool) -> Attempt:
         """Make the request, and return this attempt."""
-        provider = replacing_provider()
-        assert provider is not None  # the run has just checked
+        replacement = current_replacement()
+        assert replacement is not None  # the run has just checked
         request = self._request
         output = request.get("output_schema")
         schema = None if output is None or output.is_plain_text() else output.json_schema()
         messages = _chat_messages(request["system_instructions"], request["input"])
-        reply = await _ask(
-            provider,
+        reply = await replacement.ask(
             messages,
             self._call.add_text if streams else None,
             tools=[*_tool_specs(request)],
@@ -121,7 +87,7 @@ class ReplacedAttempt(Attempt):
         reply = evolve(reply, tool_calls=calls, model="")  # the name of the real model sets the price
         self._call.finish(reply)
         if schema is not None and not calls:
-            reply = evolve(reply, text=_as_result(reply.text, schema))
+            reply = evolve(reply, text=ModelReplacement.result_json(reply.text, schema))
         self.result = _response_of(reply)
         return self
 
@@ -189,52 +155,5 @@ def _response_of(reply: Reply) -> agents.ModelResponse:
     return agents.ModelResponse(output, usage, None)
 
 
-async def _ask(
-    provider: FallbackProvider, messages: list[ChatMessage], on_text: Callable[[str], None] | None, **options: Any
-) -> Reply:
-    """Return the reply of `provider`, which is streamed if there is `on_text`."""
-    try:
-        if on_text is None:
-            return await provider.complete(messages, **options)
-        reply = Reply("", finish="")  # for a stream that breaks off
-        async with aclosing(provider.stream(messages, **options)) as pieces:
-            async for piece in pieces:
-                if isinstance(piece, Reply):
-                    reply = piece
-                else:
-                    on_text(piece)
-    except ScriptExhausted as error:  # no retry can help
-        raise GiveUp(f"ScriptExhausted: {error}") from error
-    return reply
-
-
 def _arguments_text(call: ToolCall) -> str:
     return call.raw if call.raw or call.arguments is None else to_json(call.arguments).decode()
-
-
-def _as_result(text: str, schema: dict[str, Any]) -> str:
-    """Return a typed result as JSON for `schema`, which may enclose the value in an object with one field.
-
-    As for an `LLMAgent`, `text` is the value as JSON, `{"result": value}`, or a string without its quotes.
-    """
-    fields = schema.get("properties", {})
-    value = _parse(text)
-    if isinstance(value, dict) and value.keys() == {"result"} and "result" not in fields:
-        text = text.partition(":")[2].rpartition("}")[0]  # keeps all digits of a number
-        value = value["result"]
-    has_all_fields = isinstance(value, dict) and value.keys() == fields.keys()
-    if has_all_fields or list(fields) != ["response"]:
-        return text
-    [(name, inner)] = fields.items()
-    if isinstance(value, str):
-        text = json.dumps(value)
-    elif inner.get("type") == "string":
-        text = json.dumps(text)
-    return f'{{"{name}": {text}}}'
-
-
-def _parse(text: str) -> object:
-    try:
-        return json.loads(text)
-    except ValueError:
-        return text

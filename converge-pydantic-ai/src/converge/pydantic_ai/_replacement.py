@@ -6,8 +6,7 @@ The run still chooses its own model, whose name sets the prices. Only the sendin
 from __future__ import annotations
 
 import json
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from pydantic_ai import BinaryContent, ModelResponse, RequestUsage, TextPart, ToolCallPart
@@ -21,18 +20,16 @@ from converge.app import GiveUp
 from converge.extensions.llm import (
     Attachment,
     ChatMessage,
-    FallbackProvider,
     Reply,
-    ScriptExhausted,
     ToolCall,
     ToolSpec,
-    as_chat_provider,
     result_validator,
 )
+from converge.extensions.llm.adapters import ModelReplacement
 from converge.pydantic_ai._model import FINISH, layers, reply_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
     from pydantic_ai import ModelMessage, ModelRequestPart, ModelSettings, RunContext, ToolDefinition
     from pydantic_ai.models import ModelRequestParameters, StreamedResponse
@@ -42,47 +39,18 @@ if TYPE_CHECKING:
 
 _FINISH_REASONS: Final[dict[str, Any]] = {ours: theirs for theirs, ours in FINISH.items()}
 
-_current: ContextVar[Replacement | None] = ContextVar("converge_pydantic_ai_replacement", default=None)
+ADAPTER: Final = "pydantic-ai"
 
 
-class Replacement:
-    """Holds the provider that a test has given to one added agent. Each request reads it, also in a running task."""
-
-    def __init__(self) -> None:
-        self.provider: FallbackProvider | None = None
-
-    def set(self, provider: object) -> Callable[[], None]:
-        """Send the agent's requests to `provider`, and return the function that undoes this."""
-        former = self.provider
-        # The wrapper has `stream` and takes `schema`, which a user's provider need not.
-        self.provider = FallbackProvider([as_chat_provider(provider)])
-
-        def undo() -> None:
-            self.provider = former
-
-        return undo
-
-    @contextmanager
-    def applying(self) -> Iterator[None]:
-        """Enclose a task of the agent."""
-        token = _current.set(self)
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # the coroutine is closed in another context
-                _current.reset(token)
-
-
-def replacing_provider() -> FallbackProvider | None:
-    """Return the provider that replaces the models of the current task, if a test has set one."""
-    replacement = _current.get()
-    return None if replacement is None else replacement.provider
+def current_replacement() -> ModelReplacement | None:
+    """Return what replaces the models of the current task, if a test has set a provider."""
+    return ModelReplacement.current(ADAPTER)
 
 
 def keyless_model(model_id: str) -> Model | None:
     """Return a model of that name that needs no key. None leaves the name to Pydantic AI, which reports a wrong one."""
     vendor, _, name = model_id.partition(":")
-    if replacing_provider() is None or not name:
+    if current_replacement() is None or not name:
         return None
     try:
         with suppress(ImportError):  # the test needs no library of the vendor
@@ -132,13 +100,13 @@ class _NamedModel(Model):
 
 
 class ReplacedModel(_NamedModel):
-    """Gets its replies from `provider`, under the name of the `real` model. Its text goes to the call of `steps`."""
+    """Gets its replies from `replacement`, under the name of the `real` model. Its text goes to `steps`."""
 
-    def __init__(self, real: Model, provider: FallbackProvider, steps: Steps) -> None:
+    def __init__(self, real: Model, replacement: ModelReplacement, steps: Steps) -> None:
         while isinstance(inner := layers(real)[-1], FallbackModel):
             real = inner.models[0]
         super().__init__(real.system, real.model_name, real.settings)
-        self._replying = provider
+        self._replying = replacement
         self._steps = steps
 
     @asynccontextmanager
@@ -163,8 +131,7 @@ class ReplacedModel(_NamedModel):
         specs = [ToolSpec(tool.name, tool.description or "", tool.parameters_json_schema) for tool in tools]
         schema = None if output is None else output.json_schema
         on_text = self._steps.call.add_text if streams else None
-        reply = await _ask(
-            self._replying,
+        reply = await self._replying.ask(
             [*_chat_messages(messages)],
             on_text,
             tools=specs,
@@ -226,9 +193,11 @@ def _response_parts(reply: Reply, parameters: ModelRequestParameters, result_id:
         return [TextPart(reply.text)]
     if parameters.output_tools and not parameters.allow_text_output:
         tool = _output_tool_for(reply.text, parameters.output_tools)
-        return [ToolCallPart(tool.name, _as_result(reply.text, tool.parameters_json_schema), result_id)]
+        return [
+            ToolCallPart(tool.name, ModelReplacement.result_json(reply.text, tool.parameters_json_schema), result_id)
+        ]
     if parameters.output_object is not None:
-        return [TextPart(_as_result(reply.text, parameters.output_object.json_schema))]
+        return [TextPart(ModelReplacement.result_json(reply.text, parameters.output_object.json_schema))]
     return [TextPart(reply.text)]
 
 
@@ -237,57 +206,10 @@ def _output_tool_for(text: str, tools: list[ToolDefinition]) -> ToolDefinition:
     for tool in tools:
         schema = tool.parameters_json_schema
         with suppress(ValueError):
-            result_validator(schema)(json.loads(_as_result(text, schema)))
+            result_validator(schema)(json.loads(ModelReplacement.result_json(text, schema)))
             return tool
     return tools[0]
 
 
-async def _ask(
-    provider: FallbackProvider, messages: list[ChatMessage], on_text: Callable[[str], None] | None, **options: Any
-) -> Reply:
-    """Return the reply of `provider`, which is streamed if there is `on_text`."""
-    try:
-        if on_text is None:
-            return await provider.complete(messages, **options)
-        reply = Reply("", finish="")  # for a stream that breaks off
-        async with aclosing(provider.stream(messages, **options)) as pieces:
-            async for piece in pieces:
-                if isinstance(piece, Reply):
-                    reply = piece
-                else:
-                    on_text(piece)
-    except ScriptExhausted as error:  # no retry can help
-        raise GiveUp(f"ScriptExhausted: {error}") from error
-    return reply
-
-
 def _arguments_text(call: ToolCall) -> str:
     return call.raw if call.raw or call.arguments is None else to_json(call.arguments).decode()
-
-
-def _as_result(text: str, schema: dict[str, Any]) -> str:
-    """Return a typed result as JSON for `schema`, which may enclose the value in an object with one field.
-
-    As for an `LLMAgent`, `text` is the value as JSON, `{"result": value}`, or a string without its quotes.
-    """
-    fields = schema.get("properties", {})
-    value = _parse(text)
-    if isinstance(value, dict) and value.keys() == {"result"} and "result" not in fields:
-        text = text.partition(":")[2].rpartition("}")[0]  # keeps all digits of a number
-        value = value["result"]
-    has_all_fields = isinstance(value, dict) and value.keys() == fields.keys()
-    if has_all_fields or list(fields) not in (["response"], ["result"]):
-        return text
-    [(name, inner)] = fields.items()
-    if isinstance(value, str):
-        text = json.dumps(value)
-    elif inner.get("type") == "string":
-        text = json.dumps(text)
-    return f'{{"{name}": {text}}}'
-
-
-def _parse(text: str) -> object:
-    try:
-        return json.loads(text)
-    except ValueError:
-        return text

@@ -2,5 +2,6 @@
 
 from converge.extensions.llm._adapters.conversation import Conversation, PastTurn
 from converge.extensions.llm._adapters.offered_tools import OfferedTools
+from converge.extensions.llm._adapters.replacement import ModelReplacement
 
-__all__ = ["Conversation", "OfferedTools", "PastTurn"]
+__all__ = ["Conversation", "ModelReplacement", "OfferedTools", "PastTurn"]

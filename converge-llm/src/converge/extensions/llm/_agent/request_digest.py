@@ -43,7 +43,7 @@ def _settings_of(provider: object) -> list[object]:
 
 def _added_fields_of(provider: object) -> list[object]:
     """Return what one provider adds to each request. That of Pydantic AI has the settings of its model."""
-    model_settings = getattr(provider, "__dict__", {}).get("_model_settings", ())
+    model_settings = getattr(provider, "__dict__", {}).get("request_settings", ())
     return [getattr(provider, "extra_body", None), *model_settings]
 
 
