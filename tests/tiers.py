@@ -250,6 +250,7 @@ MAIN_PATHS = {
         "llm/agent/test_serving.py::test_a_deploy_repeats_only_the_call_in_flight_and_the_stream_says_so",
         "agent_contract/test_llm_agent.py::TestLLMAgent::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
         "agent_contract/test_llm_agent.py::TestLLMAgent::test_a_session_remembers_its_tool_calls",
+        "agent_contract/test_llm_agent.py::TestLLMAgent::test_the_stream_ties_each_result_and_approval_to_its_call",
     ],
     "models": [
         "llm/providers/test_agent.py",
@@ -376,6 +377,7 @@ MAIN_PATHS = {
         "with_pydantic_ai/test_agent.py::test_a_budget_of_two_stops_at_two",
         "with_pydantic_ai/test_agent.py::test_the_stream_has_the_items_of_an_llm_agent",
         "agent_contract/test_pydantic_ai.py::TestPydanticAI::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
+        "agent_contract/test_pydantic_ai.py::TestPydanticAI::test_a_marked_tool_is_refused_where_a_task_runs_the_agent",
     ],
     "langgraph": [
         "with_langgraph/test_agent.py::test_a_chat_graph_gets_a_message_streams_and_shows_its_calls",

@@ -19,6 +19,10 @@ SOAK = re.compile(
     | as_the_agent_alone\[plain]
     | stops_at_the_budget\[tokens]
     | after_a_cancel\[consult]
+    | Test(?!LLMAgent|LangGraph)\w+::test_after_kill_9_inside_a_tool
+    | Test(?!LLMAgent)\w+::test_a_backtest_sends_only
+    | ::test_a_grant_holds_(in_an_inner_agent|where_a_task_runs_the_agent)\[(unlisted|limit)]
+    | marked_tool_is_refused_in_an_inner_agent\[consult]
     """,
     re.VERBOSE,
 )

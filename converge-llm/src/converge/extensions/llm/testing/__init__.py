@@ -6,7 +6,8 @@ They need pytest and the SQLite store. In a clone:
 
 import pytest
 
-pytest.register_assert_rewrite(f"{__name__}._contract", f"{__name__}._scene")  # so that a failure shows its values
+# So that a failure shows its values.
+pytest.register_assert_rewrite(*(f"{__name__}.{module}" for module in ("_base", "_processes", "_scenarios", "_scene")))
 
 from converge.extensions.llm.testing._contract import AgentContract  # noqa: E402  # the rewriting has to come first
 

@@ -9,10 +9,12 @@ from functools import reduce
 from pathlib import Path
 from typing import Any
 
-from converge.extensions.llm.testing._scene import Scene
+from converge.extensions.llm.testing._scene import INSTRUCTIONS, Scene
 
 
-def load_scene(file: str, module_name: str, class_name: str, url: str, folder: str, store: str) -> Scene:
+def load_scene(
+    file: str, module_name: str, class_name: str, url: str, folder: str, store: str, instructions: str = INSTRUCTIONS
+) -> Scene:
     """Return a scene of the named subclass of the contract, with its agent added."""
     spec = importlib.util.spec_from_file_location(module_name, file)  # pytest's name for a module may not be importable
     assert spec is not None
@@ -21,6 +23,7 @@ def load_scene(file: str, module_name: str, class_name: str, url: str, folder: s
     spec.loader.exec_module(module)
     contract: Any = reduce(getattr, class_name.split("."), module)
     scene = Scene(contract(), url, Path(folder), store)
+    scene.instructions = instructions
     scene.add()
     return scene
 

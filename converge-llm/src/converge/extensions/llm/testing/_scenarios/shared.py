@@ -1,0 +1,71 @@
+"""The calls and helpers that several subjects use."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+import pytest
+
+from converge.core.agent import Agent
+from converge.extensions.llm import LLMAgent
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Sequence
+
+    from converge.extensions.llm.testing._model import Call
+    from converge.extensions.llm.testing._scene import Scene
+
+LOOK_UP: Final = ("look_up", "tea")
+PAY: Final = ("pay", "tea")
+LOOK_UPS: Final = [("look_up", f"item-{number}") for number in range(8)]
+REASON: Final = "too expensive"
+WHOLE: Final = [(0, "whole"), (1, "whole"), (2, "whole")]
+
+
+async def require_traits(scene: Scene) -> Agent:
+    """Return a sample of the agent under test. Skip the scenario unless that agent declares traits."""
+    agent = await scene.sample_agent()
+    if agent.converge_traits is Agent.converge_traits:
+        pytest.skip(f"{type(agent).__name__} declares no converge_traits; set them to an AgentTraits to run this test")
+    return agent
+
+
+async def require_framework(scene: Scene) -> None:
+    """Like `require_traits`, for a scenario about the tool calls in `run_alone`."""
+    if isinstance(await require_traits(scene), LLMAgent):
+        pytest.skip("an LLMAgent runs only as a worker, so no tool or task can run it itself")
+
+
+async def run_together(*checks: Awaitable[object]) -> None:
+    """Run `checks` at once, so that their pauses overlap. Raise the first error when all have ended."""
+    for ending in await asyncio.gather(*checks, return_exceptions=True):
+        if isinstance(ending, BaseException):
+            raise ending
+
+
+async def await_and_approve(scene: Scene, work: Awaitable[object], denied: Sequence[Call]) -> object:
+    """Return the result of `work`, and meanwhile approve all calls but the `denied` ones."""
+    running = asyncio.ensure_future(work)
+    approvals = scene.approvals
+    while not running.done():
+        for asked in approvals.waiting():
+            if any(text in repr(asked.readable) for _, text in denied):
+                approvals.deny(asked.id, by="ann", reason=REASON)
+            else:
+                approvals.approve(asked.id, by="ann")
+        await asyncio.wait([running], timeout=0.02)
+    return running.result()
+
+
+def streamed_text(items: Sequence[Any]) -> str:
+    """Return the text that a reader of the stream keeps: a round that repeats replaces its earlier text."""
+    texts: dict[object, str] = {}
+    round_number = None
+    for item in items:
+        if item["type"] == "turn":
+            round_number = item["turn"]
+            texts[round_number] = ""
+        elif item["type"] == "text":
+            texts[round_number] = texts.get(round_number, "") + item["text"]
+    return "".join(texts.values())

@@ -1,0 +1,73 @@
+"""The stream of a task has what a chat needs to show its calls, and to ask for their approval."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from converge.extensions.llm.testing._base import ContractBase, scenario
+from converge.extensions.llm.testing._scenarios.shared import (
+    LOOK_UP,
+    PAY,
+    REASON,
+    require_traits,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.app import Handle
+    from converge.extensions.llm.testing._model import Model
+    from converge.extensions.llm.testing._scene import Scene
+
+
+class StreamScenarios(ContractBase):
+    """A part of `AgentContract`."""
+
+    @scenario
+    async def test_the_stream_ties_each_result_and_approval_to_its_call(self, scene: Scene, model: Model) -> None:
+        await require_traits(scene)
+        agent = scene.add(["pay"])
+        script = model.script("order", LOOK_UP, PAY, ("pay", "yacht"))
+        async with scene.app:
+            handle = agent.submit(script.prompt)
+            items = await _read_and_decide(scene, handle)
+            assert await handle == script.answer
+
+        calls = _items_by_id(items, "tool_call")
+        shown = [(call["name"], call["arguments"].get("text")) for call in calls.values()]
+        assert shown == [LOOK_UP, PAY, ("pay", "yacht")], (
+            "a chat cannot show these calls; run each with ToolUse.run, under a key that is the same in each replay"
+        )
+        looked_up, approved, denied = calls
+        approvals = _items_by_id(items, "approval")
+        asked_about = [approval.get("call") for approval in approvals.values()]
+        assert asked_about == [approved, denied], "a chat cannot ask its user; let the call's ToolUse ask for approval"
+
+        results = _items_by_id(items, "tool_result")
+        statuses = {call_id: result["status"] for call_id, result in results.items()}
+        expected = {looked_up: "done", approved: "done", denied: "refused"}
+        assert statuses == expected, "end each call with its status, through ToolUse.run or ToolUse.end"
+        assert results[approved].get("result") == "receipt-for-tea", (
+            "give ToolUse.run a function `shown` that takes the tool's own result from the stored value"
+        )
+
+
+async def _read_and_decide(scene: Scene, handle: Handle[Any]) -> list[dict[str, Any]]:
+    """Return the items of a stream. Like a chat's user, decide on each approval in it: deny only the yacht."""
+    items: list[Any] = []
+    async for _, item in handle.stream(all=True, results=True):
+        items.append(item)
+        shown_approvals = _items_by_id(items, "approval")
+        for asked in scene.approvals.waiting():
+            if asked.id not in shown_approvals:
+                continue
+            if "yacht" in repr(asked.readable):
+                scene.approvals.deny(asked.id, by="ann", reason=REASON)
+            else:
+                scene.approvals.approve(asked.id, by="ann")
+    return items
+
+
+def _items_by_id(items: Sequence[dict[str, Any]], kind: str) -> dict[str, dict[str, Any]]:
+    """Return the items of one type. As in a chat, an item that is repeated replaces the earlier one."""
+    return {item["id"]: item for item in items if item["type"] == kind}
