@@ -250,7 +250,6 @@ MAIN_PATHS = {
         "llm/agent/test_serving.py::test_a_deploy_repeats_only_the_call_in_flight_and_the_stream_says_so",
         "agent_contract/test_llm_agent.py::TestLLMAgent::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
         "agent_contract/test_llm_agent.py::TestLLMAgent::test_a_session_remembers_its_tool_calls",
-        "agent_contract/test_llm_agent.py::TestLLMAgent::test_the_stream_ties_each_result_and_approval_to_its_call",
     ],
     "models": [
         "llm/providers/test_agent.py",
@@ -377,7 +376,6 @@ MAIN_PATHS = {
         "with_pydantic_ai/test_agent.py::test_a_budget_of_two_stops_at_two",
         "with_pydantic_ai/test_agent.py::test_the_stream_has_the_items_of_an_llm_agent",
         "agent_contract/test_pydantic_ai.py::TestPydanticAI::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
-        "agent_contract/test_pydantic_ai.py::TestPydanticAI::test_a_marked_tool_is_refused_where_a_task_runs_the_agent",
     ],
     "langgraph": [
         "with_langgraph/test_agent.py::test_a_chat_graph_gets_a_message_streams_and_shows_its_calls",
@@ -391,6 +389,10 @@ MAIN_PATHS = {
         "with_openai_agents/test_agent.py::test_a_retry_runs_only_the_tool_that_has_raised",
         "with_openai_agents/test_agent.py::test_returning_sets_the_output_type_also_after_a_handoff",
         "agent_contract/test_openai_agents.py::TestOpenAIAgents::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
+    ],
+    "write-an-adapter": [
+        "agent_contract/test_llm_agent.py::TestLLMAgent::test_the_stream_ties_each_result_and_approval_to_its_call",
+        "agent_contract/test_pydantic_ai.py::TestPydanticAI::test_a_marked_tool_is_refused_where_a_task_runs_the_agent",
     ],
     "any-framework": [
         "llm/relay/test_relay.py::test_a_call_is_charged_once_whichever_way_it_passes",
