@@ -241,6 +241,7 @@ MAIN_PATHS = {
         "core/testing/test_sandbox.py::test_correct_code_survives_a_crash_at_each_step_sleep_and_subtask",
         "core/testing/test_replace_model.py::test_a_replaced_model_needs_no_key_and_no_library",
         "core/testing/test_replace_model.py::test_a_chat_gets_the_replies",
+        "core/testing/test_replace_added_models.py::test_a_script_calls_tools_and_shows_what_was_sent",
         "core/testing/test_simulation.py::test_the_functions_of_a_program_run_in_virtual_time",
     ],
     # Models.

@@ -18,10 +18,15 @@ def test_a_message_names_the_old_form_only_to_advise_a_workflow():
                 assert "@app.workflow" in node.value, f"{path}:{node.lineno}"
 
 
+def advises_old_form(code):
+    is_adapter = "converge_traits = AgentTraits(" in code  # its steps have keys, so no edit of its code repeats one
+    return OLD_FORM.search(code) and not is_adapter
+
+
 def test_no_example_has_the_old_form():
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("converge-*/src/**/*.md")]
     for page in pages:
         for block in re.findall(r"^```.*?^```", page.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE):
-            assert not OLD_FORM.search(block), page
+            assert not advises_old_form(block), page
     for program in ROOT.glob("examples/**/*.py"):
-        assert not OLD_FORM.search(program.read_text(encoding="utf-8")), program
+        assert not advises_old_form(program.read_text(encoding="utf-8")), program

@@ -23,6 +23,7 @@ NOT_METRICS = {
     "probe",
     "recording",
     "sandbox",
+    "traits",
     "wraps",
 }
 """Any other string in the code that starts with `converge_` counts as a metric, unless it names a context variable."""

@@ -1,6 +1,7 @@
 """`converge.adapters`, as an adapter outside the namespace `converge` uses it."""
 
 import asyncio
+from functools import wraps
 
 import pytest
 
@@ -123,6 +124,16 @@ async def test_limits_refuse_a_tool_that_does_not_say_how_it_parses_its_argument
     assert "limits on pay, which cannot be checked" in await result_of(loop, may=TOTAL)
 
 
+async def test_a_model_is_told_which_argument_keeps_a_limit_from_being_checked():
+    def parse(_arguments):
+        raise ToolParameterError("order must be a number")
+
+    async def loop(steps):
+        return (await steps.use(ToolTraits("pay", parse=parse), {"order": "x"}, key="1").run(once_key)).error
+
+    assert "order must be a number" in await result_of(loop, may=TOTAL)
+
+
 async def test_a_repeat_has_the_key_of_the_first_call():
     async def loop(steps):
         uses = [steps.use(PAY, {}, key="1"), steps.use(PAY, {}, key="2", repeats="1"), steps.use(PAY, {}, key="3")]
@@ -178,6 +189,8 @@ def test_an_adapter_cannot_turn_off_the_marks_of_a_function():
 
     traits = ToolTraits("look", function=look, approval=False)
     assert (traits.approval, traits.read_only) == (True, True)
+    wrapped = ToolTraits("look", function=wraps(look, updated=())(lambda: None))
+    assert (wrapped.approval, wrapped.read_only) == (True, False)
 
 
 @pytest.mark.parametrize(

@@ -57,6 +57,7 @@ class ContractBase:
 
         `url` is the base URL of a Chat Completions API that takes any key and model name. `tools` are plain and
         coroutine functions with type hints and docstrings. A person must approve those that `needs_approval` names.
+        For an agent with traits, one may be the object that `@tool` returns; a wrapper of it needs `functools.wraps`.
         """
         raise NotImplementedError("override `build`: return an agent with this model, instructions and tools")
 

@@ -125,6 +125,11 @@ def _check_refusal_at_start(text: str) -> None:
 
 def _check_refused_call(scene: Scene, script: Script, ending: object) -> None:
     """Check that the marked tool has not run, and that the model of `script` was told why and has gone on."""
+    offered = [request.body.get("tools") for request in script.requests]
+    assert "close_account" in repr(offered), (
+        "the model was not offered a marked tool; @tool returns an object, so if the framework takes only functions, "
+        f"wrap it with functools.wraps in `build`. The task ended with {ending!r}"
+    )
     assert _CLOSE not in scene.effects, (
         "a marked tool has run unasked; wherever InnerCall.is_needed(), even if Guard.current() is None, "
         "enclose each tool call in InnerCall(…, needs_approval=ToolTraits(name, function=…).approval)"
