@@ -28,7 +28,7 @@ LAZY_FRONTS = {"converge.app", "converge.application", "converge.observability.h
 KERNEL = {
     name: tree
     for name, tree in MODULES.items()
-    if not re.match(r"converge\.(_features|inspection|testing)\b", name) and name not in FRONTS | LAZY_FRONTS
+    if not re.match(r"converge\.(_features|adapters|inspection|testing)\b", name) and name not in FRONTS | LAZY_FRONTS
 }
 
 
