@@ -66,6 +66,8 @@ class JournalWriter:
 
     own_keys: bool | None = None
     """What `nested_calls.settle_keys` has found, once it was called."""
+    leaves_task = False
+    """Whether the body ends in order to leave its task to other agents, so that `Runner` has to call `discard`."""
 
     def __init__(self, attempt: Attempt, kind: str | None) -> None:
         assert attempt.context.tasks is not None  # it has given the task
@@ -276,6 +278,18 @@ class JournalWriter:
                 write.cancel()
             self.on_error = _log.debug  # nobody is left to tell
             self._is_closed = True
+
+    async def discard(self) -> None:
+        """After `close`, delete the journal and its kind, and keep this worker from claiming the task again.
+
+        The kind goes last, so that no crash shows the journal to a worker of another kind. Raises `ClaimLost`.
+        """
+        task = self._task
+        pages = await self.on_store(self.log.page_versions)
+        # The renewal shows that no later attempt has written any of these pages, or is about to build on them.
+        await self.on_store(self.tasks._change, task.id, TaskRecord.renew, task.assigned_to, claim_id(task))
+        await self.on_store(self.tasks._tasks.store.delete_unchanged, pages)
+        await self.on_store(self.tasks._leave_task, task)
 
     async def delete_late_writes(self) -> None:
         """After `close`, delete what this attempt has stored between the erasure of its task and noticing that."""
