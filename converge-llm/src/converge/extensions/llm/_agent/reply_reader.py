@@ -163,6 +163,33 @@ class ReplyReader:
         self._agent.counts.add("decisions", len(decisions))
         return decisions
 
+    def is_for_others(self, talk: Talk, reply: Reply) -> bool:
+        """Return whether the first `reply` to a task shows that the agent has submitted that task for others.
+
+        A model that plans answers `[]`, no decisions, to the task that it has just submitted. That does not count if
+        the task names the agent, or if `[]` is a valid result.
+        """
+        agent = self._agent
+        task = talk.task
+        if task is None or task.submitted_by != agent.id:
+            return False
+        is_whole_text = not reply.tool_calls and reply.finish not in ("length", "refused", "invalid")
+        if not is_whole_text or reply.text.strip() != "[]":
+            return False
+        required = task.required_capabilities
+        is_named = agent.id in required or agent._is_named_in(required)
+        if is_named or task.constraints.get("award_only"):
+            return False
+        return not self._accepts_empty_list(talk)
+
+    def _accepts_empty_list(self, talk: Talk) -> bool:
+        """Return whether `_read_ending` takes the reply `[]` for a result: as a list, or as a text."""
+        try:
+            self._checked_result(talk, [], "[]")
+        except Refused:
+            return False
+        return talk.result is not None
+
     def remember(self, talk: Talk, answer: str) -> None:
         """Add the message of `talk` and its answer to the history of its sender, which keeps no files."""
         if talk.memory is not None:
