@@ -214,8 +214,8 @@ async def test_an_agent_with_turns_of_its_own_obeys_too(app, tools, ran):
     assert ran == [("ann", 9)]
 
 
-@pytest.mark.parametrize(("kind", "expected"), [(LLMAgent, [9]), (OwnTurns, [])])
-async def test_a_handler_that_knows_no_grants_gets_no_call_beyond_one(converge_sandbox, tools, kind, expected):
+@pytest.mark.parametrize("kind", [LLMAgent, OwnTurns])
+async def test_a_handler_that_knows_no_grants_gets_no_call_beyond_one(converge_sandbox, tools, kind):
     handled, tasks = [], TaskManager()
     model = Model(("refund", {"euros": 900}), ("refund", {"euros": 9}))
     desk = kind(Identity.generate(), model, tools=tools)
@@ -224,7 +224,7 @@ async def test_a_handler_that_knows_no_grants_gets_no_call_beyond_one(converge_s
     async with AgentRuntime(desk, LocalTransport(desk.id), task_manager=tasks, executor_kwargs=executor):
         await desk.context.wait_for_tasks([tasks.submit(Task(objective="Go.", constraints={"grants": [grant]}))])
     assert len(model.offered) == 3
-    assert handled == expected
+    assert handled == [9]
 
 
 async def test_a_session_s_history_belongs_to_its_first_user(app):

@@ -86,7 +86,9 @@ def _make_tool(skill: Skill, files: Mapping[str, str | bytes]) -> _SkillTool:
     # Other frameworks take the name and the description from the function.
     read_skill.__name__ = skill.tool_name
     read_skill.__doc__ = description = f"{skill.description} Returns instructions to follow."
-    return tool(description=description, read_only=True, part_of_prompt=True)(read_skill)
+    skill_tool = tool(description=description, read_only=True, part_of_prompt=True)(read_skill)
+    vars(skill_tool)["converge_inline"] = True  # the files are in the memory of this process, under any executor
+    return skill_tool
 
 
 def _describe_files(paths: list[str]) -> str:

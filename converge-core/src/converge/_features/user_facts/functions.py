@@ -58,6 +58,11 @@ async def remember(about: str, fact: str | None) -> str:
         return str(refusal)  # a model has called it, and in some frameworks an exception would fail the user's turn
 
 
+# Facts are in the store, which another process would reach only through the worker. `tool` copies this attribute.
+vars(recall)["converge_inline"] = True
+vars(remember)["converge_inline"] = True
+
+
 def recall_tool() -> Tool:
     """Build the tool plugin `recall`."""
     return tool(recall)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from attrs import frozen
 
 from converge.core.errors import ToolNotImportable
+from converge.core.tools import FunctionTool
 from converge.runtime._main_guard import importing_program
 
 if TYPE_CHECKING:
@@ -62,6 +63,14 @@ class ToolReference:
             raise ToolNotImportable(f"{function!r:.80} is not a global of its module, where another process finds it")
         return cls(*_module_origin(found[0]), found[1], is_class=False)
 
+    def in_this_process(self) -> ToolReference:
+        """Return a reference to `__main__` if this process runs the program already, which must not be loaded twice."""
+        try:
+            is_own_program = self.origin != "module" and _module_origin("__main__") == (self.origin, self.module)
+        except ToolNotImportable:  # an interactive session
+            return self
+        return ToolReference("module", "__main__", self.path, self.is_class) if is_own_program else self
+
     def resolve(self) -> Tool:
         """Import and return the tool. Raises `ToolNotImportable`, or the import's own error."""
         value: Any = self.load()
@@ -82,6 +91,23 @@ class ToolReference:
         if self.origin == "module":
             return importlib.import_module(self.module)
         return _load_main(self.origin == "main_module", self.module)
+
+
+def prepare_tool(tool: Tool) -> None:
+    """Do what precedes the first call of `tool` in a process other than its worker's. Safe to repeat."""
+    if isinstance(tool, FunctionTool):
+        _ = tool.parameters  # built at first use, which must not count towards the timeout
+        _run_start_hooks(tool.__module__)
+
+
+def _run_start_hooks(module: str) -> None:
+    """Run `@app.on_process_start` of the apps that the module of a tool defines or imports."""
+    registry = sys.modules.get("converge.application._registry")  # no app exists without it, and it is slow to import
+    if registry is None or module not in sys.modules:
+        return
+    for value in [*vars(sys.modules[module]).values()]:
+        if issubclass(type(value), registry.Program) and value._hooks is not None:
+            value._hooks.start()
 
 
 def _locate_function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a Tool with optional attributes

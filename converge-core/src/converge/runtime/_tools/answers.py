@@ -1,0 +1,59 @@
+"""What a child process and a detached call share: the span of a tool's call, and the form of its result or failure."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core._typed_values import as_plain
+from converge.core.plain import pack
+from converge.runtime._tools.limits import UNSTORABLE_REMEDY
+
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
+    from converge.core.tools import ToolCall
+
+_MAX_ERROR: Final = 10_000
+_NO_SPAN: Final = nullcontext()
+
+
+class UnfitResult(Exception):
+    """A tool has run, but its result cannot be sent back. The text is that of the failed call."""
+
+
+def pack_result(value: object, max_bytes: int) -> bytes:
+    """Return `value` packed. Raises `UnfitResult` if it cannot be made plain data, or exceeds `max_bytes`."""
+    try:
+        try:
+            packed = pack(value, "the result")
+        except TypeError:
+            packed = pack(as_plain(value, "the result"))
+    except TypeError as error:
+        other_way = "only an agent with a decide of its own can get other objects, with isolation='thread'"
+        raise UnfitResult(f"TypeError: {error}; {UNSTORABLE_REMEDY}; {other_way}") from None
+    if len(packed) > max_bytes:
+        size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
+        raise UnfitResult(f"ValueError: {size}; store it, and return its key")
+    return packed
+
+
+def failure_texts(text: str, traceback: str = "") -> list[str]:
+    """Return the text and the traceback of a failed call, shortened and made valid UTF-8."""
+    if len(traceback) > 2 * _MAX_ERROR:  # the frames come before a long message, and after a long cause
+        traceback = f"{traceback[:_MAX_ERROR]}\n… [left out] …\n{traceback[-_MAX_ERROR:]}"
+    return [part.encode(errors="backslashreplace").decode() for part in (text[:_MAX_ERROR], traceback)]
+
+
+def span_of(call: ToolCall) -> AbstractContextManager[None]:
+    """Return a block inside the trace of the call, which was started in the runtime's process."""
+    if call.traceparent is None:
+        return _NO_SPAN
+    from converge.observability.tracing import continuing  # only needed with tracing
+
+    return continuing(call.traceparent)
+
+
+async def as_coroutine(value: Any) -> object:  # noqa: ANN401  # any awaitable
+    """Wrap any awaitable in a coroutine, which `asyncio.run` requires."""
+    return await value
