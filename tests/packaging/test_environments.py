@@ -21,9 +21,9 @@ CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-fil
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
 DASHBOARD, GUESTS, NATS = "converge-dashboard", "converge-guests", "converge-nats"
 A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
-OPENAI_AGENTS = "converge-openai-agents"
+DASK, OPENAI_AGENTS = "converge-dask", "converge-openai-agents"
 CHAT, OUTBOX, SKILLS = "converge-chat", "converge-outbox", "converge-skills"
-ADAPTERS = {A2A, CHAT, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
+ADAPTERS = {A2A, CHAT, DASK, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
 WHEEL: Mode = "wheel"
 EDITABLE: Mode = "editable"
 WAYS: dict[str, dict[str, Mode]] = {
@@ -38,6 +38,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core and mcp, wheels": {CORE: WHEEL, MCP: WHEEL},
     "core and llm, wheels": {CORE: WHEEL, LLM: WHEEL},
     "core, cli, outbox and skills, wheels": {CORE: WHEEL, CLI: WHEEL, OUTBOX: WHEEL, SKILLS: WHEEL},
+    "core, cli and dask, wheels": {CORE: WHEEL, CLI: WHEEL, DASK: WHEEL},
     "core and a2a, wheels": {CORE: WHEEL, A2A: WHEEL},
     "core, llm and chat, wheels": {CORE: WHEEL, LLM: WHEEL, CHAT: WHEEL},
     "core, llm and langgraph, wheels": {CORE: WHEEL, LLM: WHEEL, LANGGRAPH: WHEEL},
@@ -105,6 +106,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},
     OUTBOX: {"converge.outbox": "submit_in"},
     SKILLS: {"converge.skills": ""},
+    DASK: {"converge.dask": "DaskExecutor DaskExecutorOptions"},
     DASHBOARD: {"converge.dashboard": ""},
     GUESTS: {"converge.guests": "guest"},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},
@@ -237,6 +239,16 @@ def test_the_command_runs_wherever_it_is_installed(environment: Environment) -> 
     assert {plugin["version"] for plugin in listed} == {VERSION}
     table = environment.run("converge", "plugins", "list").stdout
     assert ("SQLiteStore" in table) == (SQLITE in environment.modes)
+
+
+@pytest.mark.parametrize("environment", ways(DASK), indirect=True)
+def test_the_dask_executor_is_listed_and_loads(environment: Environment) -> None:
+    listed = json.loads(environment.run("converge", "plugins", "list", "--json").stdout)
+    assert [(plugin["kind"], plugin["name"]) for plugin in listed if plugin["distribution"] == DASK] == [
+        ("executor", "dask")
+    ]
+    checked = json.loads(environment.run("converge", "plugins", "check", "--kind", "executor", "--json").stdout)
+    assert {plugin["name"]: plugin["status"] for plugin in checked}["dask"] == "ok"
 
 
 @pytest.mark.parametrize("environment", ways(SQLITE), indirect=True)

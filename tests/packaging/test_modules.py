@@ -24,6 +24,7 @@ PUBLIC = {
         ". agent capability clock decisions errors identity message plain pool store task text tools topic trust"
     ),
     "converge.dashboard": ".",
+    "converge.dask": ".",
     "converge.extensions.crypto": ".",
     "converge.extensions.llm": ". adapters chat errors testing",
     "converge.extensions.mcp": ".",

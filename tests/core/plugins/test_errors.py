@@ -58,6 +58,7 @@ def test_an_ending_without_text_of_its_own_still_says_who() -> None:
         ("transport", "nats", "converge-nats"),
         ("transport", "websocket", "converge-websocket"),
         ("hooks", "otel", "converge-otel"),
+        ("executor", "dask", "converge-dask"),
         ("tool", "mcp", "converge-mcp"),
         ("command", "mcp", "converge-mcp"),
         ("command", "dashboard", "converge-dashboard"),

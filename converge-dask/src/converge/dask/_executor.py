@@ -1,0 +1,118 @@
+"""The executor named "dask"."""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+from converge.dask._cluster import Cluster
+from converge.dask._envelope import unwrap_reply, wrap_job
+from converge.dask._options import DaskExecutorOptions
+from converge.dask._placement import resource_problems, unexpected_reason, why_local
+from converge.plugins import PluginOptionsError
+from converge.runtime.executor import DEFAULT_TOOL_TIMEOUT_SEC, StandardExecutor
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from converge.core.tools import Tool, ToolCall, ToolRegistry
+
+_MAX_WAIT_SEC = 10.0  # enough for a scheduler or a Dask worker to restart
+_log = logging.getLogger("converge.dask")
+
+
+class DaskExecutor(StandardExecutor):
+    """A `StandardExecutor` that runs on a Dask cluster each tool that would have run in a child process.
+
+    `address` is that of the scheduler. `resources` maps the name of a tool to the Dask resources that a call takes,
+    such as `{"embed": {"GPU": 1}}`. The other arguments are those of `StandardExecutor`, except `tool_limits`. Raises
+    `ValueError` or `TypeError` for a setting that it cannot apply.
+
+    It connects at the first such call, with Dask's own settings for TLS. A call waits for the scheduler and a suitable
+    Dask worker for 10 s, or half its timeout if that is less, and then fails with `ToolNotStarted`. A timeout or a
+    cancellation withdraws a job that has not started, but cannot stop one that runs.
+    """
+
+    converge_options: ClassVar[type] = DaskExecutorOptions
+
+    def __init__(
+        self,
+        agent_id: str,
+        *args: Any,
+        address: str,
+        resources: Mapping[str, Mapping[str, float]] | None = None,
+        tool_registry: ToolRegistry | None = None,
+        tool_timeout_sec: float | None = DEFAULT_TOOL_TIMEOUT_SEC,
+        tool_isolation: Literal["auto", "process"] = "auto",
+        **options: Any,
+    ) -> None:
+        if options.get("tool_limits") is not None:
+            raise TypeError(
+                "tool_limits cannot apply on a Dask worker; remove it, and use `dask worker --memory-limit`"
+            )
+        self._dask_options = DaskExecutorOptions(
+            address=address,
+            resources={} if resources is None else resources,
+            tool_timeout_sec=tool_timeout_sec,
+            tool_isolation=tool_isolation,
+        )
+        super().__init__(
+            agent_id,
+            *args,
+            tool_registry=tool_registry,
+            tool_timeout_sec=None if tool_timeout_sec == math.inf else tool_timeout_sec,
+            tool_isolation=tool_isolation,
+            **options,
+        )
+        self._tool_registry = tool_registry
+        self._cluster = Cluster(address)
+        self._has_made_call = False
+        self._check_tools()
+
+    async def run_elsewhere(self, job: Callable[[], object], call: ToolCall) -> object:
+        """Run `job` on a Dask worker, and return its result."""
+        if not self._has_made_call:
+            self._has_made_call = True
+            self._warn_of_unused_resources()  # only now: an agent may get further tools while it starts
+        reply = await self._cluster.run(
+            wrap_job(job),
+            tool=call.tool,
+            resources=self._dask_options.resources.get(call.tool, {}),
+            wait_sec=min(_MAX_WAIT_SEC, (call.timeout_sec or math.inf) / 2),
+        )
+        return unwrap_reply(reply, call.tool)
+
+    async def close(self) -> None:
+        """Close the Dask client. The executor remains usable, and connects again at its next call."""
+        try:
+            await self._cluster.close()
+        finally:
+            await super().close()
+
+    def _check_tools(self) -> None:
+        """Refuse `resources` that cannot apply, and warn of each plain tool that will not reach the cluster."""
+        tools = self._tools_by_name()
+        isolation = self._dask_options.tool_isolation
+        found = resource_problems(self._dask_options.resources, tools, isolation)
+        if problems := [(f"resources.{name}", problem) for name, problem in found]:
+            raise PluginOptionsError("executor", "dask", problems=problems)
+        for name, tool in tools.items():
+            if (reason := unexpected_reason(tool, isolation)) is not None:
+                _log.warning("the tool %r will not run on the Dask cluster: %s", name, reason)
+
+    def _warn_of_unused_resources(self) -> None:
+        tools = self._tools_by_name()
+        for name, needed in self._dask_options.resources.items():
+            if name in tools:
+                reason = why_local(tools[name], self._dask_options.tool_isolation)
+            else:
+                reason = f"its tools are {', '.join(tools)}; correct the name, unless another agent has that tool"
+            if needed and reason is not None:
+                _log.warning("the resources of %r do not apply to agent %s: %s", name, self.agent_id, reason)
+
+    def _tools_by_name(self) -> dict[str, Tool]:
+        registry = self._tool_registry
+        if registry is None:
+            return {}
+        return {name: tool for name in registry.list_names() if (tool := registry.get(name)) is not None}
