@@ -414,6 +414,9 @@ MAIN_PATHS = {
         "mcp/test_work.py::test_the_client_of_the_sdk_is_a_worker",
         "mcp/test_work.py::test_a_disconnected_client_is_replaced_and_its_late_report_refused",
     ],
+    "dask": [
+        "with_dask/test_cluster.py::test_a_total_holds_and_a_rejected_call_gives_its_amount_back",
+    ],
     # Production.
     "service": [
         "cli/test_run.py::test_the_agents_of_the_file_run_until_they_are_done",
