@@ -36,7 +36,7 @@ def not_importable():
         ({"resources": {"pay": {"GPU": "1"}}}, r"resources\.pay\.GPU: expected float"),
         ({"resources": {"pay": {"GPU": 0}}}, "resources: .*'pay' needs 0.* above 0"),
         ({"resources": {"pay": {"GPU": math.nan}}}, "resources: .*'pay' needs nan"),
-        ({"tool_limits": {"memory_mb": 512}}, "tool_limits: is not an option"),
+        ({"tool_limits": {"memory_mb": 512}}, "tool_limits: .*remove it, and use `dask worker --memory-limit`"),
         ({"tool_timeout_sec": math.inf}, "not on the cluster; set tool_timeout_sec"),
         ({"tool_timeout_sec": 0}, "tool_timeout_sec: .*above 0"),
         ({"tool_isolation": "thread"}, "tool_isolation: expected one of 'auto', 'process'"),

@@ -47,15 +47,12 @@ class DaskExecutor(StandardExecutor):
         tool_isolation: Literal["auto", "process"] = "auto",
         **options: Any,
     ) -> None:
-        if options.get("tool_limits") is not None:
-            raise TypeError(
-                "tool_limits cannot apply on a Dask worker; remove it, and use `dask worker --memory-limit`"
-            )
         self._dask_options = DaskExecutorOptions(
             address=address,
             resources={} if resources is None else resources,
             tool_timeout_sec=tool_timeout_sec,
             tool_isolation=tool_isolation,
+            tool_limits=options.get("tool_limits"),
         )
         super().__init__(
             agent_id,
@@ -115,4 +112,5 @@ class DaskExecutor(StandardExecutor):
         registry = self._tool_registry
         if registry is None:
             return {}
-        return {name: tool for name in registry.list_names() if (tool := registry.get(name)) is not None}
+        found = {name: registry.get(name) for name in registry.list_names()}
+        return {name: tool for name, tool in found.items() if tool is not None}

@@ -18,8 +18,8 @@ _RESOURCES_EXAMPLE = "write a table for each tool, such as resources = { embed =
 class DaskExecutorOptions:
     """`executor = { use = "dask", … }`: the scheduler's `address`, and the Dask `resources` that each tool needs.
 
-    The other options are those of the executor "standard". There is no `tool_limits`, because a tool has no process of
-    its own on a Dask worker: use `dask worker --memory-limit`.
+    The other options are those of the executor "standard". `tool_limits` is refused, because a tool has no process of
+    its own on a Dask worker.
     """
 
     address: str = field()
@@ -30,6 +30,7 @@ class DaskExecutorOptions:
         default=fields(StandardExecutorOptions).max_result_bytes.default, validator=validators.ge(1)
     )
     tool_isolation: Literal["auto", "process"] = field(default="auto")
+    tool_limits: object = field(default=None)  # as an unknown option, it would be taken for a typo
 
     @address.validator
     def _check_address(self, _: object, address: object) -> None:
@@ -68,6 +69,13 @@ class DaskExecutorOptions:
                 f'with tool_isolation = {isolation!r}, no tool would run on the cluster; write "auto" or "process"'
             )
 
+    @tool_limits.validator
+    def _refuse_limits(self, _: object, limits: object) -> None:
+        if limits is not None:
+            raise ValueError(
+                "tool_limits cannot apply on a Dask worker; remove it, and use `dask worker --memory-limit`"
+            )
+
 
 def _is_address(address: object) -> bool:
     if not isinstance(address, str):
@@ -80,4 +88,6 @@ def _is_address(address: object) -> bool:
 
 
 def _is_positive_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and 0 < value < math.inf
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return False
+    return 0 < value < math.inf
