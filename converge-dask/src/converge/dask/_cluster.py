@@ -179,10 +179,11 @@ async def _has_worker_with(client: Client, resources: Mapping[str, float]) -> bo
     if client.scheduler is None:  # the client has been closed
         return False
     cluster = await client.scheduler.identity(n_workers=-1)
-    return any(
-        all(worker["resources"].get(name, 0) >= amount for name, amount in resources.items())
-        for worker in cluster["workers"].values()
-    )
+    for worker in cluster["workers"].values():
+        offered = worker["resources"]
+        if all(offered.get(name, 0) >= amount for name, amount in resources.items()):
+            return True
+    return False
 
 
 def _no_worker_text(address: str, resources: Mapping[str, float]) -> str:
