@@ -137,11 +137,11 @@ async def test_equal_calls_each_run_through_one_client_which_ends_with_the_execu
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_only_an_agent_that_calls_a_tool_connects(app, cluster):
+async def test_the_agents_of_an_app_share_one_client(app, cluster):
     clerk = add_clerk(app, tools.process_id)
-    add_clerk(app, tools.process_id, name="idle")
+    other = add_clerk(app, tools.process_id, name="other")
     async with app.workers():
-        await clerk.ask(request_for(("process_id", {})))
+        await asyncio.gather(*(agent.ask(request_for(("process_id", {}))) for agent in (clerk, other)))
         await until_scheduler_has(cluster, clients_are(1))
     await until_scheduler_has(cluster, clients_are(0))
 

@@ -1,10 +1,12 @@
 """A setting of the executor "dask" is applied or refused. None of this needs a cluster."""
 
 import math
+import os
 
 import pytest
 
 from converge.app import App, tool
+from converge.core.decisions import InvokeTool
 from converge.dask import DaskExecutor
 from converge.plugins import PluginOptionsError, default_manager
 from converge.runtime.executor import ToolLimits
@@ -98,8 +100,15 @@ def test_agents_with_different_tools_share_the_resources_and_start_without_a_sch
     assert "Results" in app.run(clerk.ask(request_for(("async_process_id", {}))))
 
 
-def test_a_plain_tool_that_cannot_reach_the_cluster_is_logged(caplog):
-    given = tools.record, tools.async_process_id, tools.thread_process_id, not_importable()
-    DaskExecutor("agent", address=ADDRESS, tool_registry=registry_of(*given))
+def test_the_sandbox_runs_a_tool_with_resources_without_a_scheduler(converge_sandbox):
+    app = App("memory", executor={"use": "dask", "address": ADDRESS, "resources": {"process_id": GPU}})
+    clerk = add_clerk(app, tools.process_id)
+    assert str(os.getpid()) in app.run(clerk.ask(request_for(("process_id", {}))))
+
+
+async def test_a_plain_tool_that_cannot_reach_the_cluster_is_logged_once(caplog):
+    given = tools.async_process_id, tools.thread_process_id, not_importable()
+    executor = DaskExecutor("agent", address=ADDRESS, tool_registry=registry_of(*given))
+    await executor.execute([InvokeTool(tool.name) for tool in given * 2])
     (message,) = caplog.messages
-    assert message.startswith("the tool 'nested' will not run on the Dask cluster")
+    assert message.startswith("the executor cannot run a tool elsewhere: the tool 'nested'")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from converge.dask._cluster import Cluster
 from converge.dask._envelope import unwrap_reply, wrap_job
 from converge.dask._options import DaskExecutorOptions
-from converge.dask._placement import resource_problems, unexpected_reason, why_local
+from converge.dask._resources import resource_problems
 from converge.plugins import PluginOptionsError
 from converge.runtime.executor import DEFAULT_TOOL_TIMEOUT_SEC, StandardExecutor
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from converge.core.tools import Tool, ToolCall, ToolRegistry
+    from converge.runtime.node import Node
 
 _MAX_WAIT_SEC = 10.0  # enough for a scheduler or a Dask worker to restart
 _log = logging.getLogger("converge.dask")
@@ -63,16 +64,17 @@ class DaskExecutor(StandardExecutor):
             **options,
         )
         self._tool_registry = tool_registry
-        self._cluster = Cluster(address)
+        self._sharing_node: Node | None = options.get("node")
+        self._own_cluster = Cluster(address)  # used only without a node
         self._has_made_call = False
-        self._check_tools()
+        self._check_resources()
 
     async def run_elsewhere(self, job: Callable[[], object], call: ToolCall) -> object:
         """Run `job` on a Dask worker, and return its result."""
         if not self._has_made_call:
             self._has_made_call = True
             self._warn_of_unused_resources()  # only now: an agent may get further tools while it starts
-        reply = await self._cluster.run(
+        reply = await self._find_cluster().run(
             wrap_job(job),
             tool=call.tool,
             resources=self._dask_options.resources.get(call.tool, {}),
@@ -81,28 +83,29 @@ class DaskExecutor(StandardExecutor):
         return unwrap_reply(reply, call.tool)
 
     async def close(self) -> None:
-        """Close the Dask client. The executor remains usable, and connects again at its next call."""
+        """Close the Dask client, unless it is that of a node. The executor remains usable."""
         try:
-            await self._cluster.close()
+            await self._own_cluster.close()
         finally:
             await super().close()
 
-    def _check_tools(self) -> None:
-        """Refuse `resources` that cannot apply, and warn of each plain tool that will not reach the cluster."""
-        tools = self._tools_by_name()
-        isolation = self._dask_options.tool_isolation
-        found = resource_problems(self._dask_options.resources, tools, isolation)
+    def _find_cluster(self) -> Cluster:
+        """Return the connection that the agents of the node share. The node closes it."""
+        if self._sharing_node is None:
+            return self._own_cluster
+        address = self._dask_options.address
+        return self._sharing_node.shared((Cluster, address), lambda: Cluster(address))
+
+    def _check_resources(self) -> None:
+        found = resource_problems(self._dask_options.resources, self._tools_by_name(), self.why_in_worker)
         if problems := [(f"resources.{name}", problem) for name, problem in found]:
             raise PluginOptionsError("executor", "dask", problems=problems)
-        for name, tool in tools.items():
-            if (reason := unexpected_reason(tool, isolation)) is not None:
-                _log.warning("the tool %r will not run on the Dask cluster: %s", name, reason)
 
     def _warn_of_unused_resources(self) -> None:
         tools = self._tools_by_name()
         for name, needed in self._dask_options.resources.items():
             if name in tools:
-                reason = why_local(tools[name], self._dask_options.tool_isolation)
+                reason = self.why_in_worker(tools[name])
             else:
                 reason = f"its tools are {', '.join(tools)}; correct the name, unless another agent has that tool"
             if needed and reason is not None:

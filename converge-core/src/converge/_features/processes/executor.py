@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from converge.core.errors import ToolNotImportable
-from converge.runtime._tools.calls import is_inline
+from converge.runtime._tools.placement import is_inline
 from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime.executor import ProcessExecutorOptions, StandardExecutor
 

@@ -84,7 +84,8 @@ class GuardedExecutor:
     async def _may_meet_grants(self, decisions: list[Decision]) -> bool:
         """Return whether a call that follows another of `decisions` may be for a task with grants."""
         grants = self.checker._grant_checks
-        if grants is None or not any(isinstance(decision, _CALLS) for decision in decisions[1:]):
+        has_later_call = any(isinstance(decision, _CALLS) for decision in decisions[1:])
+        if grants is None or not has_later_call:
             return False
         if grants.held_grants():
             return True
@@ -121,7 +122,7 @@ class _Turn:
     async def ask_for_approval(self, decision: Decision) -> None:
         """Queue `decision` for approval, after those before it: it belongs to a claim that they may make."""
         await self.hand_over_batch()
-        async with handing_over(self._new_handover(None)):
+        async with handing_over(self._new_handover([], None)):
             # A plugin of another class need not run the registered tools, so their schemas say nothing about a call.
             validates = isinstance(self._plugin, StandardExecutor)
             self.outcomes += await self._checker._hold_for_plugin(decision, validates=validates)
@@ -132,7 +133,7 @@ class _Turn:
         if not batch:
             return
         self.batch = []
-        handover = self._new_handover(permit)
+        handover = self._new_handover(batch, permit)
         async with handing_over(handover):
             answer: Any = await call_user_code(self._plugin.execute, batch)
             outcomes = [*(answer or ())]
@@ -140,8 +141,10 @@ class _Turn:
                 await handover.give_back()
         self.outcomes += outcomes
 
-    def _new_handover(self, permit: Permit | None) -> Handover:
-        handover = Handover(self._checker.agent_id, self._checker._tool_calls.keys, permit, self._has_begun)
+    def _new_handover(self, batch: list[Decision], permit: Permit | None) -> Handover:
+        keys = self._checker._tool_calls.keys
+        decisions = tuple(batch)  # the plugin may change its list
+        handover = Handover(self._checker.agent_id, keys, decisions, permit, continues_turn=self._has_begun)
         self._has_begun = True
         return handover
 

@@ -7,12 +7,14 @@ The second check takes the `Permit` of the first from the current `Handover`, so
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
 from attrs import define
 
+from converge.core.decisions import Decision
 from converge.runtime._tools.keys import CallKeys, NextKey
 from converge.runtime.errors import Refused
 
@@ -38,6 +40,8 @@ class Handover:
     agent_id: str
     keys: CallKeys
     """Both checks number the calls here, so that no two calls count under one key."""
+    decisions: Sequence[Decision] = ()
+    """They have any approval that they need, and so does an equal copy."""
     permit: Permit | None = None
     """Until a later check has taken it. A call with a permit is handed over alone."""
     continues_turn: bool = False
@@ -86,6 +90,7 @@ async def handing_over(handover: Handover) -> AsyncIterator[None]:
         if handover.permit is not None:  # the plugin may have made the call itself
             handover.permit.key.use()
         # An asyncio task that the plugin has started still sees this handover when it executes later decisions.
+        handover.decisions = ()
         handover.permit = None
         handover.continues_turn = False
         with suppress(ValueError):  # the event loop has ended
