@@ -10,6 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
+from attrs import evolve
 from langgraph.graph import START, MessagesState, StateGraph
 from openai import AsyncOpenAI
 from pydantic_ai import Agent, FunctionToolset, Tool
@@ -17,9 +18,13 @@ from pydantic_ai import Agent, FunctionToolset, Tool
 from converge.adapters import AgentSteps, ToolTraits
 from converge.app import App, TaskFailed, Worker, tool
 from converge.coordination.approvals import Approvals
+from converge.core.agent import Outcome
+from converge.core.decisions import InvokeTool
 from converge.extensions.llm import ChatMessage, Guard, InnerCall, LLMAgent, OpenAIProvider, ToolSpec, once, relay
+from converge.plugins import default_manager
 from converge.pydantic_ai import durable
 from converge.runtime.errors import ConfigError, Refused
+from converge.runtime.executor import StandardExecutor
 from tests.agent_contract.test_grants import LANGGRAPH, PYDANTIC_AI, SDK, Model, refunds
 
 FRAMEWORKS = {"pydantic-ai": PYDANTIC_AI, "openai-agents": SDK, "langgraph": LANGGRAPH}
@@ -46,6 +51,8 @@ class Way(NamedTuple):
     approval: str | None = ENFORCED
     grant: str | None = ENFORCED
     total: str | None = ENFORCED
+    executor: Callable | None = None
+    """Takes the function that pays, and returns the class of the app's executor."""
 
 
 # -- agents with steps
@@ -216,6 +223,59 @@ def without_steps(run, place):
     return lambda shop: place(shop, partial(run, shop))
 
 
+# -- executors of plugins
+
+
+def subclass_that_pays(pay):
+    class Paying(StandardExecutor):
+        async def execute(self, decisions):
+            outcomes = []
+            for decision in decisions:
+                if isinstance(decision, InvokeTool) and decision.tool_name == "refund":
+                    outcomes.append(Outcome(decision, "done", await pay(**decision.params)))
+                else:
+                    outcomes += await super().execute([decision])
+            return outcomes
+
+    return Paying
+
+
+def subclass_that_copies(_pay):
+    class Copying(StandardExecutor):
+        async def execute(self, decisions):
+            outcomes = await super().execute([evolve(decision) for decision in decisions])
+            return [evolve(outcome, decision=decision) for outcome, decision in zip(outcomes, decisions, strict=True)]
+
+    return Copying
+
+
+def handler_that_pays(pay):
+    class Handling(StandardExecutor):
+        def __init__(self, agent_id, **context):
+            handlers = {InvokeTool: lambda decision: pay(**decision.params)}
+            super().__init__(agent_id, **context | {"custom_handlers": handlers})
+
+    return Handling
+
+
+def wrapper(_pay):
+    class Wrapping:
+        def __init__(self, agent_id, **context):
+            self.execute = StandardExecutor(agent_id, **context).execute
+
+    return Wrapping
+
+
+def stranger_that_pays(pay):
+    class Stranger:
+        """Accepts the rules, and ignores them."""
+
+        def __init__(self, agent_id, task_manager, **_rules):
+            self.execute = subclass_that_pays(pay)(agent_id, task_manager=task_manager).execute
+
+    return Stranger
+
+
 WAYS = {
     "LLMAgent": Way(llm_agent),
     "LLMAgent with decide": Way(partial(llm_agent, kind=Deciding)),
@@ -245,6 +305,12 @@ for name, framework in FRAMEWORKS.items():
     for place in (in_task, in_step, in_workflow, in_tool):
         build = without_steps(partial(run_framework, framework), place)
         WAYS[f"{name} {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, ADD_IT, ADD_IT)
+for executor in (subclass_that_pays, subclass_that_copies, handler_that_pays, wrapper, stranger_that_pays):
+    agents = ["LLMAgent", "LLMAgent with decide", "ToolUse.run"]
+    if executor in (subclass_that_copies, wrapper):  # only its adapter knows the form of a framework's result
+        agents += ["added pydantic-ai", "added openai-agents"]
+    for name in agents:
+        WAYS[f"{name} under a {executor.__name__}"] = WAYS[name]._replace(executor=executor)
 
 
 async def finish(app, handle, paid):
@@ -276,8 +342,9 @@ async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, c
         paid.append(euros)
         return "paid"
 
-    app = App("memory")
-    with Model() as model, Model() as outer:
+    executor = StandardExecutor if WAYS[way].executor is None else WAYS[way].executor(refund)
+    app = App("memory", executor="own")
+    with default_manager().override("executor", "own", executor), Model() as model, Model() as outer:
         model.calls = refunds(40, 40, 40)
         outer.calls = [("consult", {})]
         entry = WAYS[way].build(Shop(app, refund, model.url, outer))

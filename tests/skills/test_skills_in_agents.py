@@ -4,8 +4,9 @@ import pytest
 
 from converge.app import App
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
-from converge.plugins import PluginOptionsError
+from converge.plugins import PluginOptionsError, default_manager
 from converge.runtime.errors import ConfigError
+from converge.runtime.executor import StandardExecutor
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
 PNG = b"\x89PNG\r\n\x1a\n\0\0"
@@ -87,13 +88,14 @@ def test_a_wrong_option_stops_the_start(skills, options, error, text):
         app.run(clerk.ask("Hi"))
 
 
-def test_under_the_executor_process_an_agent_with_skills_needs_the_standard_one(skills):
-    app = App(executor="process")
-    clerk = app.add("clerk", LLMAgent, model_that_calls("skill_refunds"), tools=[skills])
-    boss = app.add("boss", LLMAgent, model_that_calls("skill_refunds"), tools=[skills], executor="standard")
+class Nowhere(StandardExecutor):
+    async def run_elsewhere(self, job, call):
+        raise ConnectionError("there is no cluster")
 
-    async def main():
-        assert "ToolNotImportable" in (await clerk.ask("Hi"))["error"]
-        assert "Rules of refunds." in await boss.ask("Hi")
 
-    app.run(main())
+@pytest.mark.parametrize("executor", ["process", {"use": "nowhere", "tool_isolation": "process"}])
+def test_a_skill_stays_in_the_worker_under_any_executor(skills, executor):
+    with default_manager().override("executor", "nowhere", Nowhere):
+        app = App(executor=executor)
+        clerk = app.add("clerk", LLMAgent, model_that_calls("skill_refunds"), tools=[skills])
+        assert "Rules of refunds." in app.run(clerk.ask("Hi"))

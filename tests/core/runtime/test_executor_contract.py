@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -34,6 +35,17 @@ class TestProcessExecutor(ExecutorContract):
     @pytest.fixture
     def make(self) -> MakeExecutor:
         return ProcessExecutor
+
+
+class KeepsCallsLocal(StandardExecutor):
+    async def run_elsewhere(self, job, call):
+        return await super().run_elsewhere(pickle.loads(pickle.dumps(job)), call)
+
+
+class TestRunElsewhere(ExecutorContract):
+    @pytest.fixture
+    def make(self) -> MakeExecutor:
+        return KeepsCallsLocal
 
 
 class TestAsAPlugin(ExecutorContract):

@@ -11,6 +11,7 @@ import pytest
 
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, InvokeTool, JoinPool, SendMessage, SubmitTask
+from converge.core.errors import ToolFailed
 from converge.core.tools import ToolRegistry
 from converge.policy.safety import ActionPolicy
 from converge.runtime.executor import StandardExecutor
@@ -224,7 +225,45 @@ class SubmitsInSilence(Sound):
         return [one for one in outcomes if not isinstance(one.decision, SubmitTask)]
 
 
-MISTAKES: list[tuple[type[Sound], str]] = [
+class Elsewhere(StandardExecutor):
+    async def run_elsewhere(self, job, call):
+        return await asyncio.to_thread(job)
+
+
+class RewordsErrors(Elsewhere):
+    async def run_elsewhere(self, job, call):
+        try:
+            return await super().run_elsewhere(job, call)
+        except ToolFailed as error:
+            raise ToolFailed(f"on the cluster: {error}") from None
+
+
+class CallsTwice(Sound):
+    async def execute(self, decisions):
+        await self.inner.execute(decisions)
+        return await self.inner.execute(decisions)
+
+
+class ChangesApprovedCalls(Sound):
+    async def execute(self, decisions):
+        (decision,) = decisions
+        (outcome,) = await self.inner.execute([attrs.evolve(decision, params={"a": 2, "b": 1})])
+        return [attrs.evolve(outcome, decision=decision)]
+
+
+class EmptiesTheAllowlist(Sound):
+    def options(self, options):
+        return options | {"tool_allowlist": []}
+
+
+class RunsToolsItself(StandardExecutor):
+    async def execute(self, decisions):
+        runs = [(call, self._tools.get(call.tool_name).run) for call in decisions]
+        return [Outcome(call, "done", await asyncio.to_thread(run, call.params)) for call, run in runs]
+
+
+GIVES_BACK = "a_call_that_its_tool_rejects_elsewhere_gives_its_amount_back"
+MISTAKES: list[tuple[type, str]] = [
     (LosesValues, "a_task_is_submitted_claimed_and_reported"),
     (SubmitsInSilence, "a_task_is_submitted_claimed_and_reported"),
     (StopsAtTheFirstFailure, "one_that_fails_does_not_stop_the_rest"),
@@ -259,6 +298,11 @@ MISTAKES: list[tuple[type[Sound], str]] = [
     (IgnoresThatItIsCancelled, "an_execution_that_is_cancelled_ends_and_the_next_one_is_carried_out"),
     (HasOneKey, "each_call_has_a_key_of_its_own_within_the_attempt_at_its_task"),
     (ForgetsTheTask, "a_call_for_a_task_that_the_agent_does_not_hold_is_refused"),
+    (CallsTwice, "calls_run_for_the_user_of_their_grant_and_up_to_its_total"),
+    (RewordsErrors, GIVES_BACK),
+    (ChangesApprovedCalls, "a_call_that_needs_approval_waits_and_runs_once_it_is_approved"),
+    (EmptiesTheAllowlist, "only_the_tools_on_the_allowlist_run"),
+    (RunsToolsItself, "a_call_fails_at_its_timeout_and_may_have_been_done"),
 ]  # fmt: skip
 FOUND = (AssertionError, TypeError, SystemExit, TimeoutError, ValueError)
 
@@ -278,7 +322,7 @@ def test_a_mistake_is_found(executor: type[Sound], test: str) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES}))
 def test_a_sound_executor_passes_the_same_tests(test: str) -> None:
-    getattr(ExecutorContract(), f"test_{test}")(Sound)
+    getattr(ExecutorContract(), f"test_{test}")(Elsewhere if test == GIVES_BACK else Sound)
 
 
 def test_each_test_of_the_contract_has_a_mutant() -> None:
