@@ -154,6 +154,13 @@ async def test_a_timeout_cancels_it_and_the_call_may_have_been_done():
     assert waiting.cancelled()
 
 
+async def test_the_default_timeout_does_not_advise_the_standard_executor(monkeypatch):
+    monkeypatch.setattr("converge.runtime._tools.calls.DEFAULT_TOOL_TIMEOUT_SEC", 0.01)
+    settings = {"tool_timeout_sec": 0.01}
+    [[_, error, _]] = await outcomes_of(lambda *_: asyncio.sleep(60), ["pay", {"euros": 1}], settings=settings)
+    assert error.endswith("set the executor's tool_timeout_sec")
+
+
 @pytest.mark.parametrize(
     ("error", "status", "may_be_done", "second_status"),
     [

@@ -6,6 +6,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
+from converge.core.tools import ToolCall  # noqa: TC001  # the API reference resolves it
 from converge.dask._cluster import Cluster
 from converge.dask._envelope import unwrap_reply, wrap_job
 from converge.dask._options import DaskExecutorOptions
@@ -16,7 +17,7 @@ from converge.runtime.executor import DEFAULT_TOOL_TIMEOUT_SEC, StandardExecutor
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from converge.core.tools import Tool, ToolCall, ToolRegistry
+    from converge.core.tools import Tool, ToolRegistry
     from converge.runtime.node import Node
 
 _MAX_WAIT_SEC = 10.0  # enough for a scheduler or a Dask worker to restart

@@ -109,10 +109,12 @@ class DetachedCall:
             try:
                 tool = self.reference.in_this_process().resolve()
             except BaseException as error:  # a module may raise anything
-                module = self.reference.module
+                place = f"where the executor runs the tool {self.call.tool!r}"
+                cure = "install the module there, with the packages that it needs"
+                if self.reference.origin == "main_path":
+                    cure = f"move the tool from the main script into a module, and {cure}"
                 raise ImportError(
-                    f"cannot import {module} where the executor runs the tool {self.call.tool!r}: {describe(error)}; "
-                    "install the module there, with the packages that it needs"
+                    f"cannot import {self.reference.module} {place}: {describe(error)}; {cure}"
                 ) from error
         prepare_tool(tool)
         return tool
