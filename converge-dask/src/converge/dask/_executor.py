@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable  # noqa: TC003  # the API reference resolves the hints of `run_elsewhere`
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from converge.core.tools import ToolCall  # noqa: TC001  # the API reference resolves it
+from converge.core.tools import ToolCall  # noqa: TC001  # as above
 from converge.dask._cluster import Cluster
 from converge.dask._envelope import unwrap_reply, wrap_job
 from converge.dask._options import DaskExecutorOptions
@@ -15,7 +16,7 @@ from converge.plugins import PluginOptionsError
 from converge.runtime.executor import DEFAULT_TOOL_TIMEOUT_SEC, StandardExecutor
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
     from converge.core.tools import Tool, ToolRegistry
     from converge.runtime.node import Node
