@@ -1,9 +1,11 @@
 """A program's own subclasses of Converge's errors keep their fields in a pickle."""
 
+import copyreg
 import pickle
 
 import attrs
 import pytest
+from tblib.pickling_support import pickle_exception
 
 from converge.app import GiveUp
 from converge.core.errors import ConvergeError
@@ -30,3 +32,8 @@ class Missing(ConvergeError, OSError):
 def test_a_pickled_subclass_keeps_its_fields(error, field, value):
     copy = pickle.loads(pickle.dumps(error))
     assert (type(copy), getattr(copy, field), str(copy)) == (type(error), value, str(error))
+
+
+def test_a_subclass_keeps_its_fields_under_the_pickling_that_dask_installs(monkeypatch):
+    monkeypatch.setitem(copyreg.dispatch_table, Declined, pickle_exception)
+    assert pickle.loads(pickle.dumps(Declined(3))).code == 3
