@@ -19,7 +19,7 @@ from converge.core.task import Task
 from converge.network.transport.local import LocalTransport
 from converge.plugins import default_manager
 from converge.policy.approval import ApprovalPolicy
-from converge.policy.limits import Limiter, Limits
+from converge.policy.limits import Limit, Limiter, Limits
 from converge.policy.safety import ActionPolicy
 from converge.runtime.errors import Refused
 from converge.runtime.executor import StandardExecutor, StandardExecutorOptions
@@ -342,6 +342,13 @@ async def test_the_limit_on_a_turn_counts_all_of_its_lists_and_its_requests_for_
     calls = [InvokeTool("audit", task_id="t"), refund(1), refund(2)]
     statuses = await Desk().statuses(PassingOn, *calls, needs_approval=["InvokeTool:audit"], limits=limits)
     assert statuses[:3] == ["waiting", "done", "refused"]
+
+
+async def test_a_refused_call_uses_up_its_rate_limit(plugin):
+    limits = DecisionLimits([Limiter(Limits(tool_calls=Limit(total=2)), "desk")])
+    calls = [refund(900), InvokeTool("audit", task_id="t"), refund(1)]
+    statuses = await Desk().statuses(plugin(passing_on), *calls, tool_allowlist=["refund"], limits=limits)
+    assert statuses == ["refused"] * 3
 
 
 class Caller(Worker):

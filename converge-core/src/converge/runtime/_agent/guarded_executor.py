@@ -66,8 +66,7 @@ class GuardedExecutor:
             try:
                 permit = await self._admit(decision)
             except Exception as error:  # noqa: BLE001  # becomes the outcome that the agent sees
-                await turn.hand_over_batch()
-                turn.outcomes.append(checker._report_not_admitted(decision, error))
+                await turn.report_not_admitted(decision, error)
                 continue
             turn.batch.append(decision)
             if permit is not None:
@@ -126,6 +125,12 @@ class _Turn:
             # A plugin of another class need not run the registered tools, so their schemas say nothing about a call.
             validates = isinstance(self._plugin, StandardExecutor)
             self.outcomes += await self._checker._hold_for_plugin(decision, validates=validates)
+
+    async def report_not_admitted(self, decision: Decision, error: Exception) -> None:
+        """Add the outcome of a decision that a check has ended with `error`, after those before it."""
+        await self.hand_over_batch()
+        async with handing_over(self._new_handover([], None)):
+            self.outcomes.append(await self._checker._report_not_admitted(decision, error))
 
     async def hand_over_batch(self, permit: Permit | None = None) -> None:
         """Have the plugin execute the batch. With a `permit`, the batch is that one call."""
