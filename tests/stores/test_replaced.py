@@ -42,6 +42,7 @@ def store(tmp_path: Path) -> Iterator[SQLiteStore]:
 def assert_refuses(store: Store) -> None:
     with pytest.raises(StoreReplaced, match="while this store was open; stop all processes") as raised:
         store.put("later", 1)
+    assert raised.value.__cause__ is not raised.value
     assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
     with pytest.raises(StoreReplaced):
         store.get("task")
