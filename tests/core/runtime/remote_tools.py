@@ -4,7 +4,7 @@ import asyncio
 import os
 
 from converge.app import App, current_call, emit, remember, tool
-from converge.extensions.llm import ChatMessage, OpenAIProvider, once
+from converge.extensions.llm import ChatMessage, InnerCall, OpenAIProvider, once
 
 app = App(os.environ.get("STORE_OF_REMOTE_TOOLS", "memory"))
 started = []
@@ -58,6 +58,9 @@ async def needs_its_worker(what: str) -> None:
         await remember("diet", "vegan")
     elif what == "once":
         await once(asyncio.sleep)(0)
+    elif what == "inner call":
+        async with InnerCall("pay", {"euros": 1}):
+            pass
     elif what == "submit":
         await ship.submit().stored()
     else:

@@ -150,7 +150,7 @@ async def test_calls_that_are_passed_on_count_once_and_keep_their_keys(plugin):
     expected = ["refused", "failed", "done", "done", "refused", "done"]
     assert await plain.statuses(StandardExecutor, *calls) == expected
     assert await desk.statuses(plugin(passing_on), *calls) == expected
-    assert [once_key for once_key, _ in desk.keys] == [once_key for once_key, _ in plain.keys]
+    assert desk.keys == plain.keys
     assert [outcome.error for outcome in desk.outcomes] == [outcome.error for outcome in plain.outcomes]
 
 

@@ -7,6 +7,7 @@ import pickle
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing.pool import ThreadPool
 
 import pytest
 
@@ -16,6 +17,7 @@ from converge.core.errors import ToolFailed, ToolNotStarted
 from converge.core.tools import ToolRegistry
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.plugins import default_manager
+from converge.runtime._main_guard import importing_program
 from converge.runtime.errors import Refused
 from converge.runtime.executor import StandardExecutor
 from tests.agent_contract.test_grants import Model
@@ -104,6 +106,25 @@ async def test_what_a_remote_tool_cannot_do_fails_with_the_cure(in_pool, what, t
     assert status == "failed"
     assert f"the tool 'needs_its_worker' cannot {text}" in error
     assert 'isolation="thread"' in error
+
+
+async def test_an_agent_inside_a_remote_tool_makes_no_call_under_a_grant(in_pool):
+    call = ["needs_its_worker", {"what": "inner call"}]
+    [[_, error, _]] = await outcomes_of(in_pool, call, may=["needs_its_worker", "pay"])
+    assert "cannot let an agent inside it call tools" in error
+
+
+async def test_a_thread_that_has_started_during_an_import_is_not_taken_for_the_program():
+    """A Dask worker starts further threads while the first one imports the tool."""
+
+    async def run_in_such_a_thread(job, _call):
+        with importing_program():
+            pool = ThreadPool(1)
+        with pool:
+            return await asyncio.to_thread(pool.apply, job)
+
+    [[_, error, _]] = await outcomes_of(run_in_such_a_thread, ["needs_its_worker", {"what": "submit"}])
+    assert "cannot submit a task to another store" in error
 
 
 async def test_a_remote_tool_can_submit_to_the_store_of_its_task(in_pool, tmp_path, monkeypatch):

@@ -74,7 +74,9 @@ class GrantChecks:
         try:
             receipt = await self._count(decision, Grants.of(claim._grants), claim.task_id, claim.attempt, key.once_key)
         except Refused:
-            key.use()  # as `ToolCalls` does, so that each refusal is listed
+            # `ToolCalls` uses up both keys for a refused call, so later calls get the same keys under any executor.
+            key.use()
+            keys.take_idempotency_key(claim)
             raise
         return Permit(claim.task_id, decision.tool_name, key, receipt) if receipt.has_counted else None
 
@@ -97,7 +99,8 @@ class GrantChecks:
     async def _check_without_claim(self, decision: InvokeTool | SubmitTask) -> None:
         """Check a decision that names no task which the agent holds.
 
-        The standard executor refuses more of these. A plugin may keep them as long as no limit could apply.
+        The standard executor refuses such a call under any grant. A plugin still gets the call if no limit could
+        apply, because programs with `user` but no `may` rely on that.
         """
         held = self._tasks.claims_of(self._agent_id)
         has_may = any(Grants.of(claim._grants).has_may for claim in held)

@@ -142,7 +142,7 @@ class _Turn:
         async with handing_over(handover):
             answer: Any = await call_user_code(self._plugin.execute, batch)
             outcomes = [*(answer or ())]
-            if outcomes and all(map(_has_done_nothing, outcomes)):
+            if outcomes and all(map(_is_refusal, outcomes)):
                 await handover.give_back()
         self.outcomes += outcomes
 
@@ -154,5 +154,5 @@ class _Turn:
         return handover
 
 
-def _has_done_nothing(outcome: object) -> bool:
+def _is_refusal(outcome: object) -> bool:
     return isinstance(outcome, Outcome) and outcome.status == "refused"

@@ -17,6 +17,7 @@ from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed
 from converge.core.plain import pack, unpack_own
 from converge.core.tools import ToolCall, calling
+from converge.runtime._main_guard import in_remote_tool
 from converge.runtime._tools.answers import UnfitResult, as_coroutine, failure_texts, pack_result, span_of
 from converge.runtime._tools.reference import ToolReference, prepare_tool
 from converge.runtime._work.job import RemoteJob, current_job
@@ -73,7 +74,7 @@ class DetachedCall:
     packed_params: bytes
     max_result_bytes: int
     meters: tuple[str, ...]
-    """Those of the worker, if the call has a budget or a grant that they enforce."""
+    """The meters that the worker has. Empty unless the call has a budget or `may`, which meters enforce."""
 
     @classmethod
     def of(cls, reference: ToolReference, call: ToolCall, params: object, max_result_bytes: int) -> DetachedCall:
@@ -99,7 +100,7 @@ class DetachedCall:
             failure = self._as_failure(error)
         else:
             return result
-        # Outside of `except`, it has no context. A library may pickle that too, and the worker may lack its class.
+        # Raised outside `except`, so that Dask does not pickle the original error as its `__context__`.
         raise failure
 
     def _load_tool(self) -> Tool:
@@ -131,6 +132,7 @@ class DetachedCall:
     def _run_tool(self, tool: Tool) -> object:
         call = evolve(self.call)  # a repeat of the job counts the keys of its inner calls from the start again
         current_job.set(DetachedJob(call))
+        in_remote_tool.set(True)
         params: Any = unpack_own(self.packed_params)
         guarding_agents = metered() if call._may_nest_agents else nullcontext()  # `calling` knows the other reasons
         with span_of(call), calling(call), guarding_agents:
