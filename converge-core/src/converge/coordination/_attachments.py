@@ -38,7 +38,7 @@ def update_attachment(store: Store, task: Task | TaskRecord, name: str, change: 
     return update(versioned(store), attachment_key(task, name), change)
 
 
-def delete_attachments(store: Store, task: Task) -> None:
+def delete_attachments(store: Store, task: Task | TaskRecord) -> None:
     """Delete what was attached to `task` after the task itself had been deleted. Blocks."""
     versioned(store).delete_many(store.list(_prefix(task)))
 
