@@ -13,7 +13,12 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resumes", "cleans_up"})
+RUNS_AGAIN: Final = "runs_again"
+"""The constraint of a subtask whose submitter may have run before; its value is that of `ToolCall._runs_again`.
+
+Only a workflow or agent with it looks for its earlier runs. Under a durable body, the value is an empty list.
+"""
+LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resumes", "cleans_up", RUNS_AGAIN})
 _KINDS: Final = {"detached": bool, "protected": bool, "once_key": str, "resumes": str, "cleans_up": str, "session": str}
 CLEANUP_KIND: Final = "cleanup:"
 """Begins the journal kind of a cleanup. No worker of an earlier release has such a kind: it would resume the work."""

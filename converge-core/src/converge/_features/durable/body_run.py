@@ -111,6 +111,8 @@ class BodyRun:
             await self._close()
 
         await self._reply_to_unanswered()
+        if writer.rerun is not None:
+            await writer.on_store(writer.rerun.end_round)
         await writer.restart(restart.inputs, to_carry(await self._owed_after_restart()))
         raise Parked(0.0, "its restart")
 

@@ -96,7 +96,7 @@ class CompensationRun(BodyRun):
         if compensation.subtask is None or compensation.result is not None:
             return compensation.result
         with self._replay.working():
-            subtask, cleanup = await writer.on_store(_read_subtask, writer.tasks, compensation.subtask)
+            subtask, cleanup = await writer.on_store(read_with_cleanup, writer.tasks, compensation.subtask)
             if subtask is None:
                 return None
             if (last := cleanup or subtask).is_open:
@@ -109,7 +109,7 @@ class CompensationRun(BodyRun):
         return subtask.to_task()._stored_result()
 
 
-def _read_subtask(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
+def read_with_cleanup(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
     """Return the last retry of a subtask, and its cleanup, if any.
 
     A retry has an id of its own. Without a retry, this returns the subtask itself; None if it is gone. If that task has

@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, cast
 
+from converge._features.durable.reruns.outside_steps import OutsideSteps
 from converge.app._current_replay import outside_replay
 from converge.app._writes import outlast_outage
 from converge.coordination._journal import MARK, Entry, JournalLog
@@ -26,12 +27,13 @@ from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import ClaimLost
 from converge.core._claim_id import claim_id
-from converge.core._lineage import OlderRelease, closed_kind, closed_to, journal_id
+from converge.core._lineage import OlderRelease, closed_kind, closed_to, first_id, journal_id
 from converge.core.plain import repack
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from converge._features.durable.reruns.rerun import Rerun
     from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.runtime._work.job import Attempt
@@ -68,6 +70,8 @@ class JournalWriter:
     """What `nested_calls.settle_keys` has found, once it was called."""
     leaves_task = False
     """Whether the body ends in order to leave its task to other agents, so that `Runner` has to call `discard`."""
+    rerun: Rerun | None = None
+    """Chooses the keys of new calls if the task has earlier runs; see `reruns`."""
 
     def __init__(self, attempt: Attempt, kind: str | None) -> None:
         assert attempt.context.tasks is not None  # it has given the task
@@ -96,6 +100,21 @@ class JournalWriter:
     def has_just_written(self) -> bool:
         """Whether a write has just shown that the store is up and that this attempt is not replaced."""
         return asyncio.get_running_loop().time() - self._written_at < _JUST_SEC
+
+    @property
+    def is_callee(self) -> bool:
+        """Whether the task gets its `once_key` from the code that submits it, and so runs anew with that code."""
+        constraints = self._task.constraints
+        if "parent" not in constraints or "once_key" not in constraints:
+            return False
+        return constraints["once_key"] != first_id(self._task.id)  # as for a task with a key, which runs once
+
+    @property
+    def outside_steps(self) -> OutsideSteps:
+        """The keys of the tool calls that are no steps. Any thread may ask."""
+        if "_outside_steps" not in self.__dict__:
+            self.__dict__.setdefault("_outside_steps", OutsideSteps())
+        return cast("OutsideSteps", self.__dict__["_outside_steps"])
 
     @property
     def expects_cleanup(self) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from converge.app._endings import GiveUp
 from converge.app._writes import may_pass
@@ -22,6 +22,8 @@ from converge.core._lineage import digest
 from converge.core._user_code import FailureStreak
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge._features.durable.journal_writer import JournalWriter
     from converge.core._running_task import InnerRequest, Verdict
     from converge.core.plain import Plain
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 _OWN_KEYS = "own-keys"
 _SHOWN_CHARS = 200  # of the arguments of a call, in an error
 _SHOWN_CALLS = 3
+_T = TypeVar("_T")
 
 
 def has_own_keys(writer: JournalWriter) -> bool:
@@ -56,16 +59,21 @@ def record_inner_call(writer: JournalWriter, request: InnerRequest) -> Verdict:
     This blocks, also while the store is down. The verdict "reworded" fails the task too: a framework would hand an
     error to its model, which would try again.
     """
+    return outlast_outage_blocking(writer, partial(_record_once, writer, request)) or "too late"
+
+
+def outlast_outage_blocking(writer: JournalWriter, access: Callable[[], _T]) -> _T | None:
+    """Return `access()`, repeating that while the store is down. Return None once the attempt has ended."""
     streak = FailureStreak()
     while writer.attempt.state == "running":
         try:
-            return _record_once(writer, request)
+            return access()
         except Exception as error:
             if not may_pass(error):
                 raise
         streak.failed()
         time.sleep(streak.pause)
-    return "too late"
+    return None
 
 
 def _record_once(writer: JournalWriter, request: InnerRequest) -> Verdict:

@@ -103,6 +103,23 @@ def undone_by(
     return undone, list(dict.fromkeys(possible_undos))
 
 
+def target_of_last(begun: Sequence[StartedCall], entries: Mapping[str, Entry]) -> str | None:
+    """Return the entry key of the call that the last of `begun`, an undo, takes back. None if that is not clear."""
+    *earlier, undo = begun
+    taken = {entry["takes_back"] for entry in entries.values() if "takes_back" in entry}
+    candidates = {}
+    for at, item in enumerate(earlier):
+        entry_key = item.call.entry_key
+        is_free = entry_key in entries and entry_key not in taken
+        if is_free and item.call.name in (undo.call.undoes or ()):
+            candidates[at] = item
+    try:
+        target = _find_target(undo, candidates, entries)
+    except GiveUp:
+        return None
+    return None if target is None else earlier[target].call.entry_key
+
+
 def _match(
     undos: list[int], targets: list[int], begun: Sequence[StartedCall], entries: Mapping[str, Entry]
 ) -> dict[int, int]:

@@ -1,0 +1,24 @@
+"""The `once_key`s of a workflow or agent that runs anew, because the code that has submitted it runs again.
+
+Such a workflow or agent is a *callee*. Each *run* of a callee has a journal of its own, and all its runs have the same
+`once_key`. A *rerun* is any run but the first. It makes every call again; this package only chooses the keys:
+
+1. A key whose effect was undone, or is about to be, is never used again.
+2. A call that equals an earlier one gets the key of that call, and the n-th gets the n-th.
+3. Any other call gets its *usual* key, the one that it has in a first run, since it may be an earlier call in other
+   words. If this run has used that key already, the call gets a new one.
+
+Where that may double or lose an effect, the rerun warns. A key other than the usual one is stored before its call, and
+the task is closed to release 0.7, whose workers know only usual keys.
+
+A first run reads and writes nothing for this, apart from `outside_steps`. The submitter marks a subtask that may be a
+rerun with the constraint `RUNS_AGAIN`.
+
+The files:
+
+- `run`: what one run has called, from its journal. No I/O.
+- `history`: what all earlier runs have called, and the rules above. No I/O.
+- `search`: finding the earlier runs in the tree of tasks.
+- `rerun`: one attempt at a rerun. It reads and stores the history, chooses keys, and warns.
+- `outside_steps`: the tool calls that have no entry in a journal, as those of a graph.
+"""

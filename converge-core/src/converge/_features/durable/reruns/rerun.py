@@ -1,0 +1,300 @@
+"""One attempt at a rerun: it reads the history of its callee, chooses the keys of new calls, and warns.
+
+The history is an attachment, which all runs share through their `once_key`. The first rerun makes it, by searching the
+tree of tasks. A run is added once it is *settled*: it has ended, its cleanup too, and no worker can still hold it.
+Until then, a rerun reads that run's journal before each choice.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from typing import TYPE_CHECKING, Final, cast
+
+from converge._features.durable.compensation_run import read_with_cleanup
+from converge._features.durable.reruns.history import History, KeyChooser, differing_calls
+from converge._features.durable.reruns.outside_steps import read_outside_calls
+from converge._features.durable.reruns.run import KeyedCall, Run, names_of_wrapping_steps, read_run, round_of
+from converge._features.durable.reruns.search import RunSearch
+from converge._features.durable.step_leases import lease_end
+from converge.app._endings import Parked
+from converge.coordination._attachments import attachment_key, update_attachment
+from converge.coordination._journal import JournalLog
+from converge.core._lineage import RUNS_AGAIN, journal_id, once_key_of
+
+if TYPE_CHECKING:
+    from collections import deque
+    from collections.abc import Iterable
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+_HISTORY: Final = "earlier-runs"
+_WAIT_FOR_CANCEL_SEC: Final = 5.0  # the end of a caller reaches its subtasks in a moment; a detached one runs on
+_WAIT_FOR_CLEANUP_SEC: Final = 90.0  # a cleanup may first have to wait for the lease of a worker that has died
+_MAX_COMPARED_RUNS: Final = 3  # of those with other arguments
+_CURE: Final = "To run it only once, call it from a workflow, or with options(key=current_call().once_key)"
+
+
+class _EarlierRun:
+    """The journal of another run, and how its task stands."""
+
+    def __init__(self, attempt: Attempt, journal: str) -> None:
+        assert attempt.tasks is not None  # it has given the task
+        self._tasks = attempt.tasks
+        self.journal = journal
+        self.log = JournalLog(self._tasks.store, journal)
+        self.task: TaskRecord | None = None
+        """The task that has begun the journal, or its latest retry. None if that is deleted."""
+        self.cleanup: TaskRecord | None = None
+        self.may_still_act = False
+        """Whether the task has ended while a worker held it, and that worker may not have noticed yet."""
+
+    def read(self) -> None:
+        """Read what is new. The task comes first, so that the journal of a settled task is whole."""
+        self.task, self.cleanup = read_with_cleanup(self._tasks, self.journal)
+        self.may_still_act = self.task is not None and time.time() < lease_end(self.task)
+        self.log.read()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the run has failed for good or was cancelled. Only then can its retry have another journal."""
+        task = self.task
+        return task is not None and (task.has_failed or journal_id(task.id, task.constraints) != self.journal)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the run has not ended."""
+        return self.task is not None and self.task.is_open and not self.has_failed
+
+    @property
+    def is_cleaning_up(self) -> bool:
+        """Whether its cleanup has not ended."""
+        return self.cleanup is not None and self.cleanup.is_open
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether its journal no longer changes."""
+        return not (self.is_open or self.is_cleaning_up or self.may_still_act)
+
+
+class Rerun:
+    """The keys of `attempt`, whose journal `log` is open. Thread-safe. All methods block, and are safe to repeat."""
+
+    def __init__(self, attempt: Attempt, log: JournalLog) -> None:
+        assert attempt.tasks is not None  # it has given the task
+        self._attempt = attempt
+        self._tasks = attempt.tasks
+        self._log = log
+        self._task = attempt.task
+        self._journal = journal_id(self._task.id, self._task.constraints)
+        self._has_checkpoints = attempt.agent.runs_own_tools
+        self._lock = threading.Lock()
+        self._stored = History()
+        self._others: dict[str, _EarlierRun] = {}  # by journal id: those that are not in `_stored`
+        self._chosen: dict[str, str] = {}  # by usual key
+
+    def open(self, compared_tries: deque[Plain]) -> bool:
+        """Read the history and list this run in it. Return False if the callee has no other run after all.
+
+        Raises `Parked` while it is not known yet whether an earlier run takes its calls back. `compared_tries` is the
+        worker's memory for `_warn_of_other_arguments`.
+        """
+        stored = self._tasks.store.get(attachment_key(self._task, _HISTORY))
+        if stored is not None and self._journal in History.from_plain(stored).unsummed:
+            self._stored = History.from_plain(stored)
+        elif stored is None and self._log.calls and not self._log.has_pages_of_0_7:
+            return False  # an earlier attempt has searched in vain
+        elif not self._begin(stored, compared_tries):
+            return False
+
+        self._others = {journal: self._other(journal) for journal in self._stored.unsummed if journal != self._journal}
+        if not self._log.calls:  # later, the wait would change no key that matters
+            self._wait_for_undos()
+        self._sum_up()
+        self._chooser = KeyChooser(self._history, self._journal, self._own_run())
+        return True
+
+    def _begin(self, stored: Plain, compared_tries: deque[Plain]) -> bool:
+        """Add this run to the stored history, and the earlier ones that are settled. Return False if there is none."""
+        found = self._tasks._tasks.read(self._journal)
+        if found is None:  # retention has deleted the task that this one is a retry of
+            return False
+        first, _version = found
+        search = RunSearch(self._tasks._tasks, first)
+        found_runs = search.other_runs() if stored is None else []
+        if stored is None and not found_runs:
+            self._warn_of_other_arguments(search, first, compared_tries)
+            return False
+
+        def with_this_run(stored: Plain) -> Plain:
+            history = History() if stored is None else History.from_plain(stored)
+            for run in (*found_runs, first):
+                if run.id not in history.unsummed:
+                    is_after_retry = search.has_caller_raised_retry(history.latest_at, run.submitted_at)
+                    history.begin_run(run.id, run.submitted_at, is_after_retry=is_after_retry)
+            for journal in [*history.unsummed]:
+                if journal != self._journal and (other := self._other(journal)).is_settled:
+                    self._add(history, other)
+                    del history.unsummed[journal]
+            return history.to_plain()
+
+        self._stored = History.from_plain(update_attachment(self._tasks.store, self._task, _HISTORY, with_this_run))
+        return True
+
+    def _other(self, journal: str) -> _EarlierRun:
+        """Return another run, which is read only once."""
+        if journal not in self._others:
+            other = _EarlierRun(self._attempt, journal)
+            other.read()
+            self._others[journal] = other
+        return self._others[journal]
+
+    def _wait_for_undos(self) -> None:
+        """Raise `Parked` for a short while if an earlier run may be about to take back a call that still stands."""
+        for other in self._others.values():
+            awaited = other.task if other.is_open else other.cleanup
+            if awaited is None or not awaited.is_open or not self._run_of(other).undoable_keys:
+                continue
+            record, _version = self._tasks._tasks.read_existing(self._task.id)
+            seconds = _WAIT_FOR_CANCEL_SEC if other.is_open else _WAIT_FOR_CLEANUP_SEC
+            seconds_left = record.submitted_at + seconds - time.time()
+            if seconds_left > 0:
+                self._tasks._dependents.add("wake", [(awaited.id, self._task.id)])
+                raise Parked(seconds_left, f"the end of task {awaited.id}, an earlier run of the same call")
+
+    # -- keys
+
+    def choose(self, call: KeyedCall, *, has_compensation: bool = False) -> str:
+        """Return the key of a new call, whose `key` is the usual one. The caller stores it, and closes the task."""
+        if self._is_lookup(call.name):
+            return call.key
+        with self._lock:
+            if call.key not in self._chosen:
+                self._read_unsettled()
+                # A worker that has not noticed a cancel yet may still make this call, which is then compensated.
+                may_be_undone = has_compensation and any(other.may_still_act for other in self._others.values())
+                self._chosen[call.key] = self._chooser.choose(call, may_be_undone=may_be_undone)
+            return self._chosen[call.key]
+
+    def end_round(self) -> None:
+        """Before a restart drops the journal: warn, and store the keys that a later run could not find out."""
+        self.warn_of_differences(is_complete=True, has_more_rounds=True)
+        own = self._own_run()
+        own.calls = [call for call in own.calls if call.key not in own.derived_keys]
+        if not own.calls and not own.undone_keys:
+            return
+
+        def with_round(stored: Plain) -> Plain:
+            history = self._stored.copy() if stored is None else History.from_plain(stored)
+            history.add(own, is_binding=True)
+            return history.to_plain()
+
+        update_attachment(self._tasks.store, self._task, _HISTORY, with_round)
+
+    def _read_unsettled(self) -> None:
+        unsettled = [other for other in self._others.values() if not other.is_settled]
+        for other in unsettled:
+            other.read()
+        if unsettled:
+            self._sum_up()
+            self._chooser.learn(self._history)
+
+    def _sum_up(self) -> None:
+        """Set `_history` to the stored one with all other runs, and `_unsafe_keys` to those that these may undo."""
+        self._history = self._stored.copy()
+        self._unsafe_keys: set[str] = set()
+        for other in self._others.values():
+            run = self._add(self._history, other)
+            self._unsafe_keys |= run.undone_keys
+            if not other.is_settled:
+                self._unsafe_keys |= run.undoable_keys
+
+    def _add(self, history: History, other: _EarlierRun) -> Run:
+        run = self._run_of(other)
+        history.add(run, is_binding=history.unsummed[other.journal])
+        if self._has_checkpoints and other.log.has_pages_of_0_7:
+            history.lacks_tools = True
+        return run
+
+    def _run_of(self, other: _EarlierRun) -> Run:
+        return self._read_run(other.log, other.journal, self._task, has_failed=other.has_failed)
+
+    def _own_run(self) -> Run:
+        return self._read_run(self._log, self._journal, self._task, has_failed=False)
+
+    def _read_run(self, log: JournalLog, journal: str, task: Task | TaskRecord, *, has_failed: bool) -> Run:
+        """Return the calls of a run without its lookups. `task` is any task with the `once_key` of that run."""
+        run = read_run(log, journal, once_key_of(task.id, task.constraints), has_failed=has_failed)
+        ignored = names_of_wrapping_steps(log) if self._has_checkpoints else ()
+        run.calls = [call for call in run.calls if call.name not in ignored and not self._is_lookup(call.name)]
+        if log.pages:  # or it has never begun
+            outside_calls = read_outside_calls(self._tasks._tasks.store, task, journal)
+            run.calls += [call.as_keyed() for call in outside_calls if not call.is_repeat]
+        return run
+
+    def _is_lookup(self, name: str) -> bool:
+        """Return whether the worker's own tool of this name is `read_only`. Other tools say so in their entries."""
+        return getattr(self._attempt.context.tools.get(name), "read_only", False) is True
+
+    # -- warnings
+
+    def warn_of_differences(self, *, is_complete: bool, has_more_rounds: bool = False) -> None:
+        """Warn of what the run has doubled or lost, perhaps. Call it when the body has ended."""
+        with self._lock:
+            self._read_unsettled()
+        own = self._own_run()
+        first_round = round_of(self._log)  # those before it were compared when they ended
+        last_round = first_round if has_more_rounds else math.inf
+        earlier = [call for call in self._history.calls if first_round <= call.round <= last_round]
+        differing = differing_calls(earlier, own, is_complete=is_complete)
+        if self._has_checkpoints:
+            differing = self._without_loops(differing, earlier, own)
+        if differing:
+            self._warn(f"its calls of {_names_of(differing)} differ from those of an earlier run")
+
+        undone_keys = self._history.undone_keys | self._unsafe_keys
+        if is_complete and (unsafe := [call for call in own.calls if call.key in undone_keys]):
+            self._warn(f"an earlier run, which has overlapped it, may take back its calls of {_names_of(unsafe)}")
+        if self._history.lacks_tools and (unmatched := [call for call in own.calls if not call.is_step]):
+            self._warn(f"release 0.7 has kept no record of the earlier calls of {_names_of(unmatched)}")
+
+    def _without_loops(self, differing: list[KeyedCall], earlier: list[KeyedCall], own: Run) -> list[KeyedCall]:
+        """For a graph: leave out the steps of nodes that have only run less often, or only call models and tools."""
+        moved = {call.name for call in {*own.calls}.difference(earlier)}
+        ignored = names_of_wrapping_steps(self._log) | ({call.name for call in own.calls} - moved)
+        return [call for call in differing if not (call.is_step and call.name in ignored)]
+
+    def _warn_of_other_arguments(self, search: RunSearch, first: TaskRecord, compared_tries: deque[Plain]) -> None:
+        """Warn if the calling code has submitted this function with other arguments before, and that run has acted."""
+        parent = first.rules.parent
+        times = first.constraints.get(RUNS_AGAIN)
+        # A durable parent has its subtasks in its journal, and warns of them itself.
+        if parent is None or parent.attempt is None or not times or self._log.calls:
+            return
+        # Each later subtask of that try would read all its siblings again, and find no more than this one.
+        this_try: Plain = [parent.id, times]
+        if this_try in compared_tries:
+            return
+        runs = search.runs_with_other_arguments(*cast("list[float]", times))
+        for record in runs[:_MAX_COMPARED_RUNS]:
+            other = _EarlierRun(self._attempt, record.id)
+            other.read()
+            calls = self._read_run(other.log, record.id, record, has_failed=other.has_failed).calls
+            tools = [call for call in calls if not call.is_step] if self._has_checkpoints else calls
+            if acting := tools or calls:
+                self._warn(f"its arguments differ from those of an earlier run, which has called {_names_of(acting)}")
+                break
+        compared_tries.append(this_try)
+
+    def _warn(self, problem: str) -> None:
+        function = self._task.required_capabilities[0] if self._task.required_capabilities else self._attempt.agent.name
+        text = f"{function} runs anew because its caller runs again, and {problem}, so an effect may be doubled or lost"
+        self._attempt.warn_of_effects(function, f"{text}. {_CURE}")
+
+
+def _names_of(calls: Iterable[KeyedCall]) -> str:
+    return ", ".join(sorted({call.name for call in calls}))
