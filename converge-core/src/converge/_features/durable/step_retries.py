@@ -9,6 +9,7 @@ from converge.app._endings import GiveUp, Retry
 from converge.app._options import seconds_of
 from converge.core._user_code import call_user_code
 from converge.core.clock import backoff
+from converge.runtime._work.plain_waits import PlainWaits, enclosing_waits
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,16 +39,24 @@ class StepRetries(NamedTuple):
         return cls(retries, pause, limit)
 
     async def once(self, body: Callable[[], object]) -> object:
-        """Make one try. Raises `TimeoutError` if it takes too long."""
+        """Make one try. If it takes too long, abandon the tasks that it awaits, and raise `TimeoutError`."""
         if self.timeout is None:
             return await call_user_code(body)
+        waits = PlainWaits()
+        token = enclosing_waits.set((*enclosing_waits.get(), waits))
         try:
             async with asyncio.timeout(self.timeout) as limit:
                 return await call_user_code(body)
         except TimeoutError:
             if limit.expired():
+                await waits.time_out()
                 raise TimeoutError(f"timed out after {self.timeout:g} s") from None
             raise
+        finally:
+            try:  # noqa: SIM105  # as in `calling`
+                enclosing_waits.reset(token)
+            except ValueError:  # the coroutine is closed in another context
+                pass
 
     def pause_after(self, error: Exception, failures: int) -> float | None:
         """Return the seconds until the next try, when that many have failed; None if there is none."""

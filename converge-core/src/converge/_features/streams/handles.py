@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from converge._features.streams.reader import TaskStream
     from converge.app._client import Client
     from converge.app._handle import Handle
+    from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
 _UNCLAIMED_SEC = 5.0
@@ -103,9 +104,22 @@ def exact_value(value: object, what: str) -> Plain:
     return plain
 
 
+def _way_to_store(handle: Handle[Any], key: str | None) -> Callable[[TaskManager, str, str, Plain, str | None], Plain]:
+    """Return `store_event` or, if the task's parent sends without a `key`, the `store` of its `ParentEvents`."""
+    from converge._features.streams.events import store_event  # as above
+    from converge._features.streams.repeats import ParentEvents
+
+    parent = handle._calling_parent() if key is None else None
+    if parent is None:
+        return store_event
+    new = ParentEvents(str(handle._task.constraints["once_key"]), is_lasting=parent.attempt is None)
+    events: ParentEvents = vars(handle).setdefault("_parent_events", new)  # atomic, as threads may share the handle
+    return events.store
+
+
 def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awaitable[None]:
     """Send an event once its task is stored: now or, in an event loop, when the result is awaited."""
-    from converge._features.streams.events import check_event, store_event  # as above
+    from converge._features.streams.events import check_event  # as above
 
     what = f"the event {name!r}"
     plain = as_plain(value, what)
@@ -119,9 +133,10 @@ def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awai
         key = effect_id = replay_id("send", [handle.id, name, plain])
     elif running_loop() is not None:
         effect_id = replay_id("send with key", [handle.id, name, plain, key])
+    store = _way_to_store(handle, key)
 
     def write() -> None:
-        store_event(handle._client.caller.tasks(), handle.id, name, stored, key)
+        store(handle._client.caller.tasks(), handle.id, name, stored, key)
 
     async def send_when_ready() -> None:
         await handle._confirm()
@@ -145,11 +160,13 @@ async def ask(handle: Handle[Any], name: str, values: Sequence[object], key: str
 
     arguments = [exact_value(value, f"an argument of {name!r}") for value in values]
     effect_id = replay_id("ask", [handle.id, name, [*map(plain_part, arguments)], key])
-    question = questions.new_question(name, arguments, effect_id if key is None else key)
+    lasting_key = effect_id if key is None else key
+    question = questions.new_question(name, arguments, lasting_key)
+    store = _way_to_store(handle, lasting_key)
 
     async def ask_when_ready() -> Any:  # noqa: ANN401  # a `Reply`, which is plain data
         await handle._confirm()
-        return await questions.ask(handle._client.caller.tasks(), handle.id, name, question, seconds)
+        return await questions.ask(handle._client.caller.tasks(), handle.id, name, question, seconds, store)
 
     def is_final(reply: Plain) -> bool:
         return cast("Reply", reply)["status"] != "failed"
@@ -209,7 +226,7 @@ class Stream:
     def _open(self) -> TaskStream:
         from converge._features.streams.reader import TaskStream  # as above
 
-        return TaskStream(self._client.caller.tasks(), self._handle.id, after=self._after, **self._options)
+        return TaskStream(self._client.caller.tasks(), self._handle._latest_id, after=self._after, **self._options)
 
     def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:
         """Wait for news. The threads of a process share a poll in its background loop, if it can have one."""

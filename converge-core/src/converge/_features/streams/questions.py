@@ -22,6 +22,9 @@ from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreUnavailable
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
@@ -103,16 +106,28 @@ async def ask_task(
     return Reply(status=reply["status"], value=plain_part(reply["value"]))
 
 
-async def ask(tasks: TaskManager, task_id: str, name: str, question: Question, seconds: float) -> Reply:
-    """Like `ask_task`, for values that may have an exact form."""
+async def ask(
+    tasks: TaskManager,
+    task_id: str,
+    name: str,
+    question: Question,
+    seconds: float,
+    store: Callable[[TaskManager, str, str, Plain, str], Plain] = store_event,
+) -> Reply:
+    """Like `ask_task`, for values that may have an exact form.
+
+    `store` sends the event. It may return an equal question that was asked before, whose reply is then awaited.
+    """
     now = asyncio.get_running_loop().time
     until = now() + seconds
-    key = question["key"]
-    await call_in_thread("converge-ask", store_event, tasks, task_id, event_for(name), cast("Plain", question), key)
+    event = cast("Plain", question)
+    stored = await call_in_thread("converge-ask", store, tasks, task_id, event_for(name), event, question["key"])
+    key = cast("Question", stored)["key"]
+    is_repeat = key != question["key"]
     pause = _FIRST_POLL_SEC
     while True:
         await asyncio.sleep(min(pause, until - now()))
-        reply = await call_in_thread("converge-ask", _read_reply, tasks, task_id, name, key)
+        reply = await call_in_thread("converge-ask", _read_reply, tasks, task_id, name, key, is_repeat=is_repeat)
         if reply is not None:
             return reply
         if now() >= until:
@@ -125,7 +140,7 @@ async def ask(tasks: TaskManager, task_id: str, name: str, question: Question, s
 
 def parameters_of_question(tasks: TaskManager, task_id: str, name: str) -> dict[str, Plain] | None:
     """Return the shapes of the parameters that the latest wait for a question has recorded, if any. Blocks."""
-    task, _ = tasks._tasks.read_existing(tasks._latest_retry_id(task_id))
+    task = tasks._execution_with_work(task_id)
     calls = read_calls(tasks.store, journal_id(task.id, task.constraints))
     for entry in reversed(calls.values()):
         if entry.get("name") == event_for(name):
@@ -138,15 +153,25 @@ def store_reply(store: VersionedStore, journal: str, name: str, key: str, reply:
     store.put(_reply_key(journal, name, key), cast("Plain", reply))
 
 
-def _read_reply(tasks: TaskManager, task_id: str, name: str, key: str) -> Reply | None:
+def _read_reply(tasks: TaskManager, task_id: str, name: str, key: str, *, is_repeat: bool) -> Reply | None:
+    """Return the reply, or None if it is still to come. A question that `is_repeat` was asked by an earlier run."""
     try:
-        task, _ = tasks._tasks.read_existing(tasks._latest_retry_id(task_id))  # first, since it replies before it ends
+        task = tasks._execution_with_work(task_id)  # first, since it replies before it ends
         reply = tasks.store.get(_reply_key(journal_id(task.id, task.constraints), name, key))
     except StoreUnavailable:  # the question is stored, so an error now would have the caller ask twice
         return None
     if reply is None and not task.is_open:
         raise InvalidTransition(f"task {task.id} has ended ({task.state}) without answering {name!r}", task.id)
-    return cast("Reply | None", reply)
+    found = cast("Reply | None", reply)
+    if is_repeat and found is not None and _may_be_replaced(found, task):
+        return None
+    return found
+
+
+def _may_be_replaced(reply: Reply, task: TaskRecord) -> bool:
+    """Return whether `reply` is a failure that the retry `task` may make good, as it has not ended or parked yet."""
+    is_working = task.is_open and task.waits_for is None
+    return reply["status"] == "failed" and "resumes" in task.constraints and is_working
 
 
 def _reply_key(journal: str, name: str, key: str) -> str:

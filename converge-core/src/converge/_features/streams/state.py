@@ -32,6 +32,8 @@ def latest_state(tasks: TaskManager, task_id: str) -> Plain:
     latest = tasks._tasks.latest_retry_or_self(task_id)
     if latest is None:
         raise UnknownTask(task_id)
+    if latest.stands_for is not None:
+        latest = tasks._execution_with_work(latest.id)
     return read_state(tasks.store, latest)
 
 
