@@ -31,6 +31,10 @@ _MAX_KEPT: Final = 10  # in each of those
 _MAX_DEPTH: Final = 50  # of the ancestors that are followed; parents may form a cycle
 _MAX_LINES: Final = 15  # for each function, in `_PERIOD_SEC`
 _PERIOD_SEC: Final = 600.0
+_LIMIT_REACHED: Final = (
+    "%s has had %d warnings about its effects in 10 minutes, so the log leaves out further ones; "
+    "`converge task ID` shows them"
+)
 _log = logging.getLogger(__name__)
 
 
@@ -53,8 +57,14 @@ class EffectWarnings:
         self._logged_at: defaultdict[str, deque[float]] = defaultdict(deque)
         self._limit_reported_at: dict[str, float] = {}
 
-    def add(self, task_id: str, function: str, text: str) -> None:
-        """Store and log a warning, unless this piece of work has had it before. It blocks, and raises nothing."""
+    def add(self, task_id: str | None, function: str, text: str) -> None:
+        """Store and log a warning, unless this piece of work has had it before. It blocks, and raises nothing.
+
+        Without a task, as for an `@app.agent` function, the warning is only logged.
+        """
+        if task_id is None:
+            self._log_within_limit(None, function, text)
+            return
         warning = EffectWarning(task_id=task_id, text=text, at=self._clock.time())
         try:
             is_new = self._store(warning)
@@ -106,7 +116,7 @@ class EffectWarnings:
             record, _version = found
             yield record
 
-    def _log_within_limit(self, task_id: str, function: str, text: str) -> None:
+    def _log_within_limit(self, task_id: str | None, function: str, text: str) -> None:
         """Log the warning, unless `function` has had `_MAX_LINES` in this period. Then say so, once in a period."""
         with self._lock:
             now = self._clock.monotonic()
@@ -119,13 +129,7 @@ class EffectWarnings:
                 log_warning(task_id, text)
             elif self._limit_reported_at.get(function, start) <= start:
                 self._limit_reported_at[function] = now
-                _log.warning(
-                    "%s has had %d warnings about its effects in 10 minutes, so the log leaves out further ones, "
-                    "such as that of task %s. `converge task ID` shows them",
-                    function,
-                    _MAX_LINES,
-                    task_id,
-                )
+                _log.warning(_LIMIT_REACHED, function, _MAX_LINES)
 
 
 def log_warning(task_id: str | None, text: str) -> None:
