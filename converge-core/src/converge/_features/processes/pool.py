@@ -16,6 +16,7 @@ from attrs import asdict, evolve
 
 from converge._features.processes.backends import Backend, ForkBackend, SpawnBackend
 from converge._features.processes.worker import CLEANUP_SEC, NotStarted, ToolWorker
+from converge.core._meters import framework_modules
 from converge.core._user_code import GRACE_SEC
 from converge.runtime._main_guard import check_main_guard
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
@@ -179,7 +180,7 @@ class ToolPool:
             check_main_guard()  # raises if a process that only imports the program gets here
             self._backend = ForkBackend() if name == "fork" else SpawnBackend()
         settings = evolve(self._settings, backend=name)
-        options = json.dumps([asdict(limits), asdict(settings)])
+        options = json.dumps([asdict(limits), asdict(settings), framework_modules()])
         try:
             return ToolWorker(self._backend, options, limits)
         except OSError as error:
