@@ -1,6 +1,7 @@
 """`converge.adapters`, as an adapter outside the namespace `converge` uses it."""
 
 import asyncio
+from contextlib import suppress
 from functools import wraps
 
 import pytest
@@ -223,3 +224,51 @@ def test_a_trait_of_the_wrong_type_is_refused(declare, text):
 async def test_a_wrong_call_says_what_is_wrong(loop, text):
     with pytest.raises(TaskFailed, match=text):
         await result_of(loop)
+
+
+async def test_the_call_after_a_handled_or_raised_error_has_the_key_of_the_failed_one():
+    keys = []
+
+    async def loop(steps):
+        for place, error in enumerate([ToolParameterError("no"), ConnectionError(), TimeoutError(), None, None]):
+            handled = []
+
+            async def body(_is_approved, error=error, handled=handled):
+                keys.append(current_call().once_key)
+                if isinstance(error, TimeoutError):
+                    raise error
+                handled.extend(filter(None, [error]))
+
+            with suppress(TaskFailed):
+                await steps.use(PAY, {}, key=str(place)).run(body, handled_errors=handled)
+
+    await result_of(loop)
+    rejected, handled, raised, repeat, other = keys
+    assert handled == raised == repeat
+    assert len({rejected, handled, other}) == 3
+
+
+async def test_a_block_keeps_its_key_after_an_error_and_when_its_agent_is_asked_again():
+    keys = []
+
+    async def loop(steps):
+        run = len(keys)
+        with suppress(ConnectionError), steps.use(PAY, {"euros": 40}, key=f"{run}a"):
+            keys.append(current_call().once_key)
+            raise ConnectionError
+        for key in "bc":
+            async with steps.use(PAY, {"euros": 40}, key=f"{run}{key}"):
+                keys.append(current_call().once_key)
+
+    app, clerk = adapter_for(loop)
+
+    @app.task(retries=1, backoff=0)
+    async def caller() -> None:
+        await clerk.ask("Go.")
+        assert len(keys) == 6
+
+    async with app:
+        await caller.submit()
+    failed, repeat, other = keys[:3]
+    assert failed == repeat != other
+    assert keys[3:] == keys[:3]

@@ -104,3 +104,30 @@ async def test_the_next_try_within_a_hook_does_not_find_the_subtask_that_has_fai
     async with app.workers():
         await hook.submit()
     assert keys[0] == keys[1]
+
+
+async def test_in_a_retried_task_the_next_try_gets_no_stale_result():
+    app = App("memory")
+    lookups = []
+
+    @app.task
+    async def look() -> int:
+        lookups.append(current_call().once_key)
+        return len(lookups)
+
+    @app.step(retries=1, backoff=0)
+    async def wait_for_news() -> int:
+        seen = await look.submit()
+        assert seen > 1
+        return seen
+
+    @app.task
+    async def parent() -> int:
+        assert "~" in current_call().task_id  # only its retry gets further
+        return await wait_for_news()
+
+    async with app:
+        handle = parent.submit()
+        await asyncio.gather(handle, return_exceptions=True)
+        assert await parent.handle(app.tasks.requeue(handle.id)) == 2
+    assert lookups[0] == lookups[1]

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from converge._features.durable.body_run import BodyRun
 from converge._features.durable.client_calls import ClientCalls
 from converge._features.durable.compensations import owed
+from converge._features.durable.ended_tasks import lease_end, read_with_cleanup
 from converge._features.durable.facts import Facts
-from converge._features.durable.step_leases import lease_end
 from converge._features.durable.unbegun import has_never_begun
 from converge.app._endings import Parked, reason_of
 from converge.app._handle import StepFailed
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from converge._features.durable.compensations import Compensation
     from converge._features.durable.journal_writer import JournalWriter
     from converge.coordination._journal import Entry
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.runtime._work.job import Attempt
@@ -107,16 +105,3 @@ class CompensationRun(BodyRun):
             if lease_left > 0:
                 raise Parked(lease_left, f"the lease of task {subtask.id}, which was stopped while it ran")
         return subtask.to_task()._stored_result()
-
-
-def read_with_cleanup(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
-    """Return the last retry of a subtask, and its cleanup, if any.
-
-    A retry has an id of its own. Without a retry, this returns the subtask itself; None if it is gone. If that task has
-    failed or was cancelled, this first submits the cleanup that it still needs.
-    """
-    subtask = tasks._tasks.latest_retry_or_self(task_id)
-    if subtask is None or not subtask.has_failed:
-        return subtask, None
-    tasks._dependents.settle([subtask.id])  # applies what has to follow its end
-    return subtask, tasks._tasks.latest_cleanup(subtask.id)

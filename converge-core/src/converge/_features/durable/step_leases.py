@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define
 
+from converge._features.durable.ended_tasks import was_taken
 from converge._features.durable.facts import SEEN
 from converge.app._current_replay import outside_replay
 from converge.app._endings import Parked
@@ -153,18 +154,6 @@ async def open_for_cleanup(writer: JournalWriter, ended: TaskRecord | None) -> N
         raise Parked(left_sec, f"the end of {names}, which may still run")
 
 
-def lease_end(ended: TaskRecord) -> float:
-    """Return the Unix time until which a worker may hold a task that has ended without it."""
-    return ended.ended_at + ended.lease_sec if _was_taken(ended) else 0.0
-
-
-def _was_taken(ended: TaskRecord) -> bool:
-    """Return whether a task has ended while a worker held it."""
-    history = ended.events()
-    last_event = history[-1].event if history else None
-    return ended.claimed_at is not None and last_event in ("cancelled", "overdue", "timed out")
-
-
 def _busy_until(ended: TaskRecord | None, log: JournalLog) -> float:
     """Return the Unix time until which a step of the task that has `ended` may still run; 0 if none does."""
     mark = log.marks.get(_RUNNING, {})
@@ -175,7 +164,7 @@ def _busy_until(ended: TaskRecord | None, log: JournalLog) -> float:
     has_reported = mark.get("by") == [ended.id, ended.attempt]
     if has_reported or not has_written_last:
         return reported_until
-    if _was_taken(ended) and _open_steps(log):  # its worker has not noticed yet, or has died
+    if was_taken(ended) and _open_steps(log):  # its worker has not noticed yet, or has died
         return ended.ended_at + _step_lease_sec(ended.rules)
     return 0.0
 

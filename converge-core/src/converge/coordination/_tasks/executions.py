@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 _LISTED_SINGLY = 8  # for more calls, all subtasks of the parent are listed at once
 _MAX_RETRIES = 1_000
+RECENT = 8
+"""How many executions of a call a parent's next attempt looks at, so that many attempts cost no more than a few."""
 _MAX_DEPTH = 50  # of the ancestors that are followed; parents may form a cycle
 
 
@@ -34,10 +36,13 @@ class Executions:
 
     A parent that is not durable submits its subtasks again in each attempt and each retry, under new ids and the same
     `once_key`s. Those subtasks are executions of one piece of work, and so are their retries.
+
+    With `only_recent`, it reads the latest `RECENT` subtasks for each call, their retries, and those they stand for.
     """
 
-    def __init__(self, tasks: TaskStore) -> None:
+    def __init__(self, tasks: TaskStore, *, only_recent: bool = False) -> None:
         self._tasks = tasks
+        self._only_recent = only_recent
 
     def of(self, record: TaskRecord, depth: int = 0) -> list[TaskRecord]:
         """Return the stored executions of a task, and the task itself.
@@ -76,6 +81,9 @@ class Executions:
                 link, _version = links[key]
                 found[index_of[call_of(key)]].append(link["task"])
 
+        if self._only_recent:
+            found = [ids[-RECENT:] for ids in found]
+
         records: dict[str, TaskRecord] = {}
         unread = {task_id for ids in found for task_id in ids}
         while unread:  # a fresh retry is not listed under its call
@@ -87,7 +95,16 @@ class Executions:
             records |= {execution.id: execution for execution in read}
             retries = self._tasks.next_retries(execution.id for execution in read if execution.has_failed)
             unread = set(retries.values()) - records.keys()
+        if self._only_recent:
+            found = [self._with_older_originals(ids, records) for ids in found]
         return [_with_retries(ids, records) for ids in found]
+
+    def _with_older_originals(self, ids: list[str], records: dict[str, TaskRecord]) -> list[str]:
+        """Return `ids` behind those of the older executions that they stand for, and add those to `records`."""
+        stood_for = {records[task_id].stands_for for task_id in ids if task_id in records}
+        older = [task_id for task_id in stood_for if task_id is not None and task_id not in records]
+        records |= {record.id: record for record, _ in self._tasks.read_each(older)}
+        return [*older, *ids]
 
     def _all_execution_ids(self, task_id: str, depth: int) -> list[str]:
         """Return the ids of a task's executions, also of the deleted ones, whose subtasks may still exist."""

@@ -7,12 +7,12 @@ subtasks, and finds them in its journal. A retry or a cleanup may resume that jo
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._journal import last_restart
-from converge.coordination._tasks.executions import call_of
+from converge.coordination._tasks.executions import RECENT, call_of
 from converge.coordination._tasks.joiners import joiners_of
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import Parent, cleanup_id, first_id, journal_id, parent_of
@@ -70,10 +70,15 @@ class TaskTree:
         return [task_id for key, task_id in replaced.items() if key in tied]
 
     def _subtasks_of_calls(self, parent_id: str, prefixes: set[str]) -> list[str]:
-        """Return the ids of a parent's subtasks for the calls with these prefixes, oldest first."""
+        """Return the ids of a parent's latest subtasks for the calls with these prefixes, which replaced the rest."""
         listed = sorted(prefixes) if len(prefixes) <= _LISTED_SINGLY else [owned(CHILDREN, parent_id)]
-        keys = [key for prefix in listed for key in self._tasks.store.list(prefix)]
-        return self._linked_subtask_ids([key for key in keys if call_of(key) in prefixes])
+        keys = [key for prefix in listed for key in self._tasks.store.list(prefix) if call_of(key) in prefixes]
+        links: dict[str, Any] = self._tasks.store.get_many(keys) if keys else {}
+        latest: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=RECENT))
+        for key in sorted(links, key=lambda key: links[key][1]):
+            link, _version = links[key]
+            latest[call_of(key)].append(link["task"])
+        return [task_id for task_ids in latest.values() for task_id in task_ids]
 
     def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
         """Return the ids of the tasks whose parent, or a workflow that has joined them, can still run or be retried."""

@@ -1,7 +1,7 @@
 """The `once_key`s of a workflow or agent that runs anew, because the code that has submitted it runs again.
 
 Such a workflow or agent is a *callee*. Each *run* of a callee has a journal of its own, and all its runs have the same
-`once_key`. A *rerun* is any run but the first. It makes every call again; this package only chooses the keys:
+`once_key`. A rerun is any run but the first. It makes every call again; this package only chooses the keys:
 
 1. A key whose effect was undone, or is about to be, is never used again.
 2. A call that equals an earlier one gets the key of that call, and the n-th gets the n-th.

@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge._features.durable.reruns.run import KeyedCall
 from converge.coordination._attachments import attach, attachment_key
-from converge.core._lineage import digest
+from converge.core._lineage import digest, journal_id
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
-    from converge._features.durable.journal_writer import JournalWriter
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.store import VersionedStore
     from converge.core.task import Task
@@ -51,54 +50,65 @@ def read_outside_calls(store: VersionedStore, task: Task | TaskRecord, journal: 
 
 
 class OutsideSteps:
-    """The calls of one attempt. Thread-safe. Its methods block, and are safe to repeat after an error of the store."""
+    """The calls of one attempt at `task`. Thread-safe. Its methods block, and are safe to repeat after an error.
 
-    def __init__(self) -> None:
+    If the task `is_callee`, each call is stored. `choose_key` is that of a rerun, and else None.
+    """
+
+    def __init__(
+        self, store: VersionedStore, task: Task, choose_key: Callable[[KeyedCall], str] | None, *, is_callee: bool
+    ) -> None:
+        self._store = store
+        self._task = task
+        self._journal = journal_id(task.id, task.constraints)
+        self._choose_key = choose_key
+        self._is_callee = is_callee
         self._lock = threading.Lock()
         self._calls: dict[str, OutsideCall] = {}  # by usual key
         self._stored: dict[str, OutsideCall] = {}  # likewise
         self._failed: dict[str, OutsideCall] = {}  # likewise, those that `has_failed`
-        self._is_loaded = False
+        self._is_loaded = task.attempt <= 1 and self._journal == task.id  # a first attempt has nothing to load
 
-    def key_for(self, writer: JournalWriter, name: str, arguments: Mapping[str, object], usual_key: str) -> str:
-        """Return the `once_key` of a call of the tool `name` that begins, or begins again."""
+    def key_for(self, name: str, arguments: Mapping[str, object], usual_key: str, close: Callable[[], None]) -> str:
+        """Return the `once_key` of a call of the tool `name` that begins, or begins again.
+
+        `close` is called before another key than the usual one is stored. It closes the task to release 0.7.
+        """
         with self._lock:
-            self._load(writer)
-            call = self._calls.get(usual_key) or self._new_call(writer, name, arguments, usual_key)
+            self._load()
+            call = self._calls.get(usual_key) or self._new_call(name, arguments, usual_key)
             call = self._note(call._replace(has_failed=False))
             if call.key != usual_key and usual_key not in self._stored:
-                writer.close_to_older_release_blocking("0.7")
-            is_needed = writer.is_callee or call.is_repeat or usual_key in self._stored
+                close()
+            is_needed = self._is_callee or call.is_repeat or usual_key in self._stored
         # Only this thread has the call, so the tools beside it need not wait for the write.
         if is_needed:
-            self._store(writer, call)
+            self._write(call)
         if call.is_repeat:
-            self._store_changes(writer)  # the failed call has given its key away
+            self._write_changes()  # the failed call has given its key away
         return call.key
 
-    def note_failure(self, writer: JournalWriter, usual_key: str) -> None:
+    def note_failure(self, usual_key: str) -> None:
         """Have the next equal call get the key of this one, which may have acted before it failed."""
         with self._lock:
             call = self._note(self._calls[usual_key]._replace(has_failed=True))
-        self._store(writer, call)
+        self._write(call)
 
-    def _load(self, writer: JournalWriter) -> None:
-        task = writer.attempt.task
-        is_resumed = task.attempt > 1 or writer.id != task.id
-        if is_resumed and not self._is_loaded:
-            for call in read_outside_calls(writer.tasks._tasks.store, task, writer.id):
+    def _load(self) -> None:
+        if not self._is_loaded:
+            for call in read_outside_calls(self._store, self._task, self._journal):
                 self._stored[call.usual_key] = self._note(call)
-        self._is_loaded = True
+            self._is_loaded = True
 
-    def _new_call(self, writer: JournalWriter, name: str, arguments: Mapping[str, object], usual: str) -> OutsideCall:
+    def _new_call(self, name: str, arguments: Mapping[str, object], usual_key: str) -> OutsideCall:
         identity = digest(name, json.dumps(arguments, sort_keys=True, default=repr))
-        call = OutsideCall(len(self._calls), name, identity, usual, key=usual)
+        call = OutsideCall(len(self._calls), name, identity, usual_key, key=usual_key)
         for failed in self._failed.values():
             if failed.identity == identity:
                 self._note(failed._replace(has_failed=False))
                 return call._replace(key=failed.key, is_repeat=True)
-        if writer.rerun is not None:
-            return call._replace(key=writer.rerun.choose(call.as_keyed()))
+        if self._choose_key is not None:
+            return call._replace(key=self._choose_key(call.as_keyed()))
         return call
 
     def _note(self, call: OutsideCall) -> OutsideCall:
@@ -109,14 +119,14 @@ class OutsideSteps:
             self._failed.pop(call.usual_key, None)
         return call
 
-    def _store_changes(self, writer: JournalWriter) -> None:
+    def _write_changes(self) -> None:
         with self._lock:
             for usual_key in [*self._stored]:
-                self._store(writer, self._calls[usual_key])
+                self._write(self._calls[usual_key])
 
-    def _store(self, writer: JournalWriter, call: OutsideCall) -> None:
+    def _write(self, call: OutsideCall) -> None:
         if self._stored.get(call.usual_key) != call:
-            attach(writer.tasks.store, writer.attempt.task, _name_of(writer.id, call.usual_key), [*call])
+            attach(self._store, self._task, _name_of(self._journal, call.usual_key), [*call])
             self._stored[call.usual_key] = call
 
 

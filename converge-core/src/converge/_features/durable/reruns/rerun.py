@@ -12,12 +12,11 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final, cast
 
-from converge._features.durable.compensation_run import read_with_cleanup
+from converge._features.durable.ended_tasks import lease_end, read_with_cleanup
 from converge._features.durable.reruns.history import History, KeyChooser, differing_calls
 from converge._features.durable.reruns.outside_steps import read_outside_calls
 from converge._features.durable.reruns.run import KeyedCall, Run, names_of_wrapping_steps, read_run, round_of
 from converge._features.durable.reruns.search import RunSearch
-from converge._features.durable.step_leases import lease_end
 from converge.app._endings import Parked
 from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._journal import JournalLog
@@ -231,9 +230,8 @@ class Rerun:
         run = read_run(log, journal, once_key_of(task.id, task.constraints), has_failed=has_failed)
         ignored = names_of_wrapping_steps(log) if self._has_checkpoints else ()
         run.calls = [call for call in run.calls if call.name not in ignored and not self._is_lookup(call.name)]
-        if log.pages:  # or it has never begun
-            outside_calls = read_outside_calls(self._tasks._tasks.store, task, journal)
-            run.calls += [call.as_keyed() for call in outside_calls if not call.is_repeat]
+        outside_calls = read_outside_calls(self._tasks._tasks.store, task, journal)
+        run.calls += [call.as_keyed() for call in outside_calls if not call.is_repeat]
         return run
 
     def _is_lookup(self, name: str) -> bool:
@@ -259,6 +257,10 @@ class Rerun:
         undone_keys = self._history.undone_keys | self._unsafe_keys
         if is_complete and (unsafe := [call for call in own.calls if call.key in undone_keys]):
             self._warn(f"an earlier run, which has overlapped it, may take back its calls of {_names_of(unsafe)}")
+        if not is_complete:
+            taken_back = self._read_run(self._log, self._journal, self._task, has_failed=True).undone_keys
+            if shared := [call for call in self._history.calls if call.key in taken_back]:
+                self._warn(f"its failure takes back the calls of {_names_of(shared)} that an earlier run has made")
         if self._history.lacks_tools and (unmatched := [call for call in own.calls if not call.is_step]):
             self._warn(f"release 0.7 has kept no record of the earlier calls of {_names_of(unmatched)}")
 
@@ -279,7 +281,8 @@ class Rerun:
         this_try: Plain = [parent.id, times]
         if this_try in compared_tries:
             return
-        runs = search.runs_with_other_arguments(*cast("list[float]", times))
+        first_try_at, this_try_at, *_ = cast("list[float]", times)
+        runs = search.runs_with_other_arguments(first_try_at, this_try_at)
         for record in runs[:_MAX_COMPARED_RUNS]:
             other = _EarlierRun(self._attempt, record.id)
             other.read()

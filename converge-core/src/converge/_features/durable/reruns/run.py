@@ -105,11 +105,10 @@ def names_of_wrapping_steps(log: JournalLog) -> set[str]:
 def _effects_in(log: JournalLog) -> Iterator[tuple[str, Entry]]:
     """Yield the entries of the steps and subtasks that act under a key of their own."""
     # The key of a compensation follows from the key of the call that it takes back, so it needs no choice.
+    planned = [entry["compensation"] for entry in log.calls.values() if "compensation" in entry]
     compensations = set()
-    for entry in log.calls.values():
-        if "compensation" in entry:
-            name, _arguments, key = entry["compensation"]
-            compensations.add(entry_key_digest(Request("step", name, None, key)))
+    for name, _arguments, key, *_ in (*log.restarted.get("compensations", ()), *planned):
+        compensations.add(entry_key_digest(Request("step", name, None, key)))
     for entry_key, entry in log.calls.items():
         is_effect = entry["kind"] in ("step", "task") and entry.get("purpose", "permit") == "permit"
         is_exempt = entry.get("read_only") or "repeats" in entry  # a repeat has the key of another entry

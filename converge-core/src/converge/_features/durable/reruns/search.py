@@ -37,7 +37,7 @@ class RunSearch:
         line = [self._first]
         while is_called(line[-1]) and len(line) <= _MAX_DEPTH:
             parent = line[-1].rules.parent
-            found = None if parent is None else self._tasks.read(parent.id)
+            found = None if parent is None else self._tasks.read_again(parent.id)
             if found is None:
                 break
             caller, _version = found

@@ -1,0 +1,34 @@
+"""What may still happen after a task has ended: its cleanup runs, and its last worker may not have noticed yet."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.task_manager import TaskManager
+
+
+def read_with_cleanup(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
+    """Return the last retry of a subtask, and its cleanup, if any.
+
+    A retry has an id of its own. Without a retry, this returns the subtask itself; None if it is gone. If that task has
+    failed or was cancelled, this first submits the cleanup that it still needs.
+    """
+    subtask = tasks._tasks.latest_retry_or_self(task_id)
+    if subtask is None or not subtask.has_failed:
+        return subtask, None
+    tasks._dependents.settle([subtask.id])  # applies what has to follow its end
+    return subtask, tasks._tasks.latest_cleanup(subtask.id)
+
+
+def lease_end(ended: TaskRecord) -> float:
+    """Return the Unix time until which a worker may hold a task that has ended without it."""
+    return ended.ended_at + ended.lease_sec if was_taken(ended) else 0.0
+
+
+def was_taken(ended: TaskRecord) -> bool:
+    """Return whether a task has ended while a worker held it."""
+    history = ended.events()
+    last_event = history[-1].event if history else None
+    return ended.claimed_at is not None and last_event in ("cancelled", "overdue", "timed out")
