@@ -94,7 +94,7 @@ def round_of(log: JournalLog) -> int:
 
 def names_of_wrapping_steps(log: JournalLog) -> set[str]:
     """For a framework with checkpoints: return the names of the steps that only enclose model calls or tool calls."""
-    names = {"model"}  # the copy of a reply that views look for
+    names = {"model", "grant"}  # the copy of a reply that views look for, and the check before an approval
     for entry in log.calls.values():
         match entry.get("result"):
             case {"calls": [_, *_]} | {"timed_tools": [_, *_]}:
