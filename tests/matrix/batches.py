@@ -53,10 +53,10 @@ def all_batches():
     return batches
 
 
-def sample(interruption, seed):
-    """Return a batch in which each caller and each callee comes at least once, if `interruption` applies to it."""
+def sample(interruption, seed, callers=CALLERS):
+    """Return a batch with each of `callers` and each callee at least once, if `interruption` applies to it."""
     chance = random.Random(f"{seed} {interruption}")
-    candidates = [cell for cell in cells_of() if INTERRUPTIONS[interruption].applies_to(cell)]
+    candidates = [cell for cell in cells_of(callers) if INTERRUPTIONS[interruption].applies_to(cell)]
     chance.shuffle(candidates)
     cells = []
     for wanted_news in (2, 1):  # first the cells that bring both a new caller and a new callee

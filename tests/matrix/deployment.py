@@ -26,6 +26,7 @@ from tests.matrix.vendor import DEFAULT_MODEL, MODELS, Vendor
 POLL_SEC = 0.2
 OFFLINE = {
     "DO_NOT_TRACK": "1",
+    "LANGCHAIN_OPENAI_TCP_KEEPALIVE": "0",  # or it warns of NO_PROXY
     "LANGSMITH_TRACING": "false",
     "NO_PROXY": "127.0.0.1",
     "OPENAI_AGENTS_DISABLE_TRACING": "1",
@@ -33,6 +34,10 @@ OFFLINE = {
     "PYDANTIC_AI_NO_BANNER": "1",
     "PYDANTIC_AI_NO_VERSION_CHECK": "1",
 }
+
+
+def mentions(text, task_ids):
+    return any(task_id in text for task_id in task_ids)
 
 
 class Deployment:
@@ -122,7 +127,7 @@ class Deployment:
             own_tasks = tasks[str(cell)]
             task_ids = {task.id for task in own_tasks}
             approvals = [request for request in waiting if request.task_id in task_ids]
-            own_lines = [line for line in lines if any(task_id in line for task_id in task_ids)]
+            own_lines = [line for line in lines if mentions(line, task_ids)]
             return Facts(cell, self.world.notes(cell), own_tasks, approvals, own_lines)
 
         return [facts_of(cell) for cell in self.cells]

@@ -72,7 +72,8 @@ deploy = partial(end_a_worker, how=signal.SIGTERM)
 def retry(deployment):
     all_facts = deployment.wait_until("the failures", lambda facts: facts.is_over)
     failed = [task for facts in all_facts for task in facts.tasks if task.state is TaskState.FAILED]
-    deployment.machines[0].converge("retry", *(task.id for task in failed if "parent" not in task.constraints))
+    without_parent = [task.id for task in failed if "parent" not in task.constraints]
+    deployment.machines[0].converge("retry", *without_parent, check=True)
 
 
 def has_noticed(facts):
@@ -84,7 +85,7 @@ def has_noticed(facts):
 
 def cancel(deployment):
     all_facts = deployment.wait_until("the traps", is_waiting)
-    deployment.machines[0].converge("cancel", *(facts.caller_task.id for facts in all_facts))
+    deployment.machines[0].converge("cancel", *(facts.caller_task.id for facts in all_facts), check=True)
     deployment.wait_until("the worker to notice the cancels", has_noticed)
 
 

@@ -50,17 +50,18 @@ class Machine:
         self._processes.append(process)
         return process
 
-    def run(self, *arguments):
-        """Run Python, which must succeed, and return the `CompletedProcess`."""
+    def run(self, *arguments, check=True):
+        """Run Python, and return the `CompletedProcess`. With `check`, it must succeed."""
         command = [self._python, *arguments]
         done = subprocess.run(
             command, cwd=self._folder, env=self._environment, capture_output=True, text=True, timeout=PATIENCE_SEC
         )
-        assert done.returncode == 0, f"{arguments} has failed on {self.name}:\n{done.stdout}{done.stderr}"
+        if check:
+            assert done.returncode == 0, f"{arguments} has failed on {self.name}:\n{done.stdout}{done.stderr}"
         return done
 
-    def converge(self, *arguments):
-        return self.run("-m", "converge.cli", *arguments)
+    def converge(self, *arguments, check=False):
+        return self.run("-m", "converge.cli", *arguments, check=check)
 
     def start_worker(self, *options):
         self.worker = self.start("-m", "converge.cli", "run", "shop.program", *options)

@@ -20,15 +20,21 @@ ALL_BATCHES = all_batches()
 on_sqlite = pytest.mark.parametrize("kind", ["sqlite"])
 
 
+def small_sample(interruption):
+    """A task's process imports all frameworks once more, which takes seconds. So only one batch has that caller."""
+    callers = [name for name in CALLERS if name != "process_task" or interruption == "error_in"]
+    return sample(interruption, SEED, callers)
+
+
 @on_sqlite
 @pytest.mark.parametrize("interruption", SAMPLED)
 def test_a_sample_pays_each_order_once_or_warns(interruption, address, tmp_path):
-    batch = sample(interruption, SEED)
+    batch = small_sample(interruption)
     assert_as_expected(batch, batch.run(tmp_path, address))
 
 
 def test_the_sample_has_each_caller_and_each_callee():
-    cells = [cell for interruption in SAMPLED for cell in sample(interruption, SEED).cells]
+    cells = [cell for interruption in SAMPLED for cell in small_sample(interruption).cells]
     assert {cell.caller_name for cell in cells} == CALLERS.keys()
     assert {cell.callee_name for cell in cells} == CALLEES.keys()
 

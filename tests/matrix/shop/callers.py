@@ -60,16 +60,9 @@ def add_thread_task(app, name, settings, work):
     return caller.options(**settings.grant).submit
 
 
-def work_in_process(cell: str) -> str:
-    from .program import work  # a function that runs in a process must be a global, so it cannot enclose `work`
-
-    return work.do_blocking(cell)
-
-
 def add_process_task(app, name, settings, work):
-    global work_in_process  # as a decorator would replace it
-    work_in_process = app.task(name=name, isolation="process", **function_options(settings))(work_in_process)
-    return work_in_process.options(**settings.grant).submit
+    caller = app.task(name=name, isolation="process", **function_options(settings))(work.importable)
+    return caller.options(**settings.grant).submit
 
 
 def add_workflow(app, name, settings, work):

@@ -25,10 +25,15 @@ def add_callers(work):
     return {name: CALLERS[name].add(app, f"by_{name}", settings, work) for name in names}
 
 
-if __name__ == "__main__":
-    starters = add_callers(work=None)  # only a worker needs the callees
+def work_in_process(cell: str) -> str:
+    """A task's process finds its function by importing this module."""
+    return work.do_blocking(cell)
+
+
+is_customer = __name__ == "__main__"
+work = Work({} if is_customer else add_callees(), work_in_process)  # only a worker needs the callees
+starters = add_callers(work)
+
+if is_customer:
     for cell, (caller, _) in cells.items():
         starters[caller](cell)
-else:
-    work = Work(add_callees())
-    add_callers(work)

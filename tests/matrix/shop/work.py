@@ -4,8 +4,11 @@ from .world import Place, the_world
 
 
 class Work:
-    def __init__(self, calls):
-        self._calls = calls  # by the name of the callee
+    """`calls` has the `Call` of each callee, by name. `importable` is `do_blocking` as a global of the program."""
+
+    def __init__(self, calls, importable):
+        self.importable = importable
+        self._calls = calls
 
     async def call_callee(self, cell):
         the_world().note(cell, "start")
