@@ -152,6 +152,7 @@ def test_a_rerun_that_omits_a_call_or_gives_its_key_away_warns(app, bank, warnin
     assert "cashier runs anew" in warning
     assert "its calls of pay differ" in warning
     assert "call it from a workflow" in warning
+    assert ("has the once_key of another" in warning) == (scripts == ["A", "B"])
 
 
 def test_lookups_may_differ(app, bank, warnings):
@@ -329,7 +330,48 @@ def test_a_rerun_that_fails_takes_back_the_payment_of_the_run_before_it_and_warn
     assert bank.keys[0] == bank.keys[1]
     assert bank.balances == {"A": 10}  # the third run has paid anew
     (warning,) = warnings()
-    assert "its failure takes back the calls of deposit that an earlier run has made" in warning
+    assert "its failure or cancel takes back the calls of deposit in an earlier run" in warning
+
+
+@pytest.mark.parametrize("kind", ["compensation", "undo"])
+@pytest.mark.parametrize("ending", ["failure", "cancel"])
+def test_a_retry_does_not_take_the_result_of_a_run_whose_payment_was_taken_back(app, bank, warnings, kind, ending):
+    shop = Shop(app, bank)
+    runs = count(1)
+
+    @app.step
+    async def check() -> None:
+        if next(runs) == 2:
+            await asyncio.sleep(60 if ending == "cancel" else 0)
+            raise ConnectionError
+
+    @app.workflow
+    async def order() -> None:
+        await (shop.deposit if kind == "compensation" else shop.charge)("A")
+        try:
+            await check()
+        except BaseException:
+            if kind == "undo":
+                await shop.uncharge("A")
+            raise
+
+    @app.task(retries=1, backoff=0)
+    async def caller() -> None:
+        await order.submit()
+        assert len(bank.keys) > 1
+
+    async def main():
+        handle = caller.submit()
+        await asyncio.sleep(20)
+        handle.cancel()
+        await asyncio.sleep(100)
+        assert bank.balances == {"A": 0}
+        await caller.handle(app.tasks.requeue(handle.id))
+
+    app.run(main())
+    assert bank.balances == {"A": 10}
+    (warning,) = warnings()
+    assert "takes back the calls of" in warning
 
 
 def test_an_undo_in_a_body_that_returns_spends_only_the_key_that_it_takes_back(app, bank, warnings):

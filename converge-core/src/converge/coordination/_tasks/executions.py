@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.coordination._journal import subtasks_with_undo
+from converge.coordination._journal import has_taken_back, subtasks_with_undo
 from converge.coordination._tasks.record import retry_id
-from converge.core._lineage import first_id, journal_id
+from converge.core._lineage import WORKFLOW_KIND, first_id, journal_id
 from converge.core._store.task_layout import CHILDREN, JOURNAL, call_prefix, owned, retry_key
 
 if TYPE_CHECKING:
@@ -96,8 +96,25 @@ class Executions:
             retries = self._tasks.next_retries(execution.id for execution in read if execution.has_failed)
             unread = set(retries.values()) - records.keys()
         if self._only_recent:
-            found = [self._with_older_originals(ids, records) for ids in found]
-        return [_with_retries(ids, records) for ids in found]
+            return [_with_retries(self._with_older_originals(ids, records), records) for ids in found]
+        return [self._without_taken_back(_with_retries(ids, records)) for ids in found]
+
+    def _without_taken_back(self, executions: list[TaskRecord]) -> list[TaskRecord]:
+        """Leave out the completed runs of a workflow if a later run has taken back a payment of the last one.
+
+        Their results no longer hold, so a retry has to resume that later run.
+        """
+        completed = [execution for execution in executions if not (execution.is_open or execution.has_failed)]
+        if not completed:
+            return executions
+        last = completed[-1]
+        position = next(index for index, execution in enumerate(executions) if execution.id == last.id)
+        for later in executions[position + 1 :][:RECENT]:
+            if later.has_failed and WORKFLOW_KIND in (later.journal_kind or ""):
+                journals = [journal_id(run.id, run.constraints) for run in (later, last)]
+                if has_taken_back(self._tasks.store, *journals):
+                    return [execution for execution in executions if execution.is_open or execution.has_failed]
+        return executions
 
     def _with_older_originals(self, ids: list[str], records: dict[str, TaskRecord]) -> list[str]:
         """Return `ids` behind those of the older executions that they stand for, and add those to `records`."""

@@ -131,8 +131,15 @@ class KeyChooser:
         return key in self._history.undone_keys or key in self._own_spent_keys
 
 
-def differing_calls(earlier: Iterable[KeyedCall], own: Run, *, is_complete: bool) -> list[KeyedCall]:
-    """Return the `earlier` calls that the run `own` has left out, or whose keys it has given to other calls.
+class Differences(NamedTuple):
+    """The earlier calls that a run has `left_out`, and those whose keys it has `given_away` to other calls."""
+
+    left_out: list[KeyedCall]
+    given_away: list[KeyedCall]
+
+
+def differences(earlier: Iterable[KeyedCall], own: Run, *, is_complete: bool) -> Differences:
+    """Compare the run `own` with the `earlier` calls.
 
     A run that is not complete has only left out a call if it has made another one of the same name.
     """
@@ -141,6 +148,6 @@ def differing_calls(earlier: Iterable[KeyedCall], own: Run, *, is_complete: bool
     made = {*own.calls}
     new_calls = made.difference(earlier)
     new_names = {call.name for call in new_calls}
-    given_away = {call.key for call in new_calls}
+    new_keys = {call.key for call in new_calls}
     left_out = [call for call in earlier if call not in made and (is_complete or call.name in new_names)]
-    return left_out + [call for call in earlier if call.key in given_away]
+    return Differences(left_out, given_away=[call for call in earlier if call.key in new_keys])

@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING, Final, cast
 
 from converge._features.durable.ended_tasks import lease_end, read_with_cleanup
-from converge._features.durable.reruns.history import History, KeyChooser, differing_calls
+from converge._features.durable.reruns.history import History, KeyChooser, differences
 from converge._features.durable.reruns.outside_steps import read_outside_calls
 from converge._features.durable.reruns.run import KeyedCall, Run, names_of_wrapping_steps, read_run, round_of
 from converge._features.durable.reruns.search import RunSearch
@@ -35,7 +35,8 @@ _HISTORY: Final = "earlier-runs"
 _WAIT_FOR_CANCEL_SEC: Final = 5.0  # the end of a caller reaches its subtasks in a moment; a detached one runs on
 _WAIT_FOR_CLEANUP_SEC: Final = 90.0  # a cleanup may first have to wait for the lease of a worker that has died
 _MAX_COMPARED_RUNS: Final = 3  # of those with other arguments
-_CURE: Final = "To run it only once, call it from a workflow, or with options(key=current_call().once_key)"
+_CURE: Final = "To run it only once, call it from a workflow"
+_CURE_FOR_LOOKUPS: Final = ". Mark a tool that changes nothing with @tool(read_only=True)"
 
 
 class _EarlierRun:
@@ -248,21 +249,28 @@ class Rerun:
         first_round = round_of(self._log)  # those before it were compared when they ended
         last_round = first_round if has_more_rounds else math.inf
         earlier = [call for call in self._history.calls if first_round <= call.round <= last_round]
-        differing = differing_calls(earlier, own, is_complete=is_complete)
+        left_out, given_away = differences(earlier, own, is_complete=is_complete)
         if self._has_checkpoints:
-            differing = self._without_loops(differing, earlier, own)
-        if differing:
-            self._warn(f"its calls of {_names_of(differing)} differ from those of an earlier run")
+            left_out = self._without_loops(left_out, earlier, own)
+        if left_out or given_away:
+            problem = f"its calls of {_names_of(left_out + given_away)} differ from those of an earlier run"
+            if given_away:
+                problem += f" (a call of {_names_of(given_away)} has the once_key of another, and may be ignored)"
+            self._warn(problem, _CURE + _CURE_FOR_LOOKUPS)
 
         undone_keys = self._history.undone_keys | self._unsafe_keys
         if is_complete and (unsafe := [call for call in own.calls if call.key in undone_keys]):
             self._warn(f"an earlier run, which has overlapped it, may take back its calls of {_names_of(unsafe)}")
         if not is_complete:
-            taken_back = self._read_run(self._log, self._journal, self._task, has_failed=True).undone_keys
-            if shared := [call for call in self._history.calls if call.key in taken_back]:
-                self._warn(f"its failure takes back the calls of {_names_of(shared)} that an earlier run has made")
+            self.warn_of_taking_back()
         if self._history.lacks_tools and (unmatched := [call for call in own.calls if not call.is_step]):
             self._warn(f"release 0.7 has kept no record of the earlier calls of {_names_of(unmatched)}")
+
+    def warn_of_taking_back(self) -> None:
+        """Warn if this run, which has failed or was cancelled, undoes a call that an earlier run has made too."""
+        taken_back = self._read_run(self._log, self._journal, self._task, has_failed=True).undone_keys
+        if shared := [call for call in self._history.calls if call.key in taken_back]:
+            self._warn(f"its failure or cancel takes back the calls of {_names_of(shared)} in an earlier run")
 
     def _without_loops(self, differing: list[KeyedCall], earlier: list[KeyedCall], own: Run) -> list[KeyedCall]:
         """For a graph: leave out the steps of nodes that have only run less often, or only call models and tools."""
@@ -289,14 +297,15 @@ class Rerun:
             calls = self._read_run(other.log, record.id, record, has_failed=other.has_failed).calls
             tools = [call for call in calls if not call.is_step] if self._has_checkpoints else calls
             if acting := tools or calls:
-                self._warn(f"its arguments differ from those of an earlier run, which has called {_names_of(acting)}")
+                problem = f"its arguments differ from those of an earlier run, which has called {_names_of(acting)}"
+                self._warn(problem, "Give it the same arguments in each run, or call it from a workflow")
                 break
         compared_tries.append(this_try)
 
-    def _warn(self, problem: str) -> None:
+    def _warn(self, problem: str, cure: str = _CURE) -> None:
         function = self._task.required_capabilities[0] if self._task.required_capabilities else self._attempt.agent.name
         text = f"{function} runs anew because its caller runs again, and {problem}, so an effect may be doubled or lost"
-        self._attempt.warn_of_effects(function, f"{text}. {_CURE}")
+        self._attempt.warn_of_effects(function, f"{text}. {cure}")
 
 
 def _names_of(calls: Iterable[KeyedCall]) -> str:
