@@ -10,6 +10,7 @@ from converge.app import App, TaskFailed
 
 WAYS = ("awaited", "in a loop", "shielded", "keyed", "detached", "joined", "given up", "polled")
 OPTIONS = {"keyed": {"key": "k"}, "detached": {"detached": True}, "joined": {"session": "s", "if_busy": "join"}}
+THREAD = "impatient"
 
 
 async def refund(way: str) -> None:
@@ -35,7 +36,7 @@ def wait_in_all_ways(function):
             else:
                 handle.result(timeout=0.1 if way == "given up" else 60)
 
-    threads = [threading.Thread(target=copy_context().run, args=(wait, way), daemon=True) for way in WAYS]
+    threads = [threading.Thread(target=copy_context().run, args=(wait, way), name=THREAD, daemon=True) for way in WAYS]
     for thread in threads:
         thread.start()
     for thread in threads:

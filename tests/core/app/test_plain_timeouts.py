@@ -11,7 +11,7 @@ from converge.core.agent import Agent
 from converge.core.decisions import InvokeTool
 from converge.core.task import TaskState
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
-from tests.core.app.impatient import WAYS, Refunds, refund, wait_in_all_ways
+from tests.core.app.impatient import THREAD, WAYS, Refunds, refund, wait_in_all_ways
 
 GOING_ON = sorted({*WAYS} - {"awaited", "in a loop"})
 
@@ -31,6 +31,8 @@ async def check_and_end_subtasks(app):
     assert all("nobody waits for it" in task.error for task in app.tasks.list_tasks(TaskState.CANCELLED))
     for task in app.tasks.list_tasks(TaskState.PENDING):  # which ends the threads
         app.tasks.cancel_task(task.id)
+    # The threads read the store through their agent, so the workers must outlast them.
+    await until(lambda: all(thread.name != THREAD for thread in threading.enumerate()))
 
 
 class Decider(Agent):
