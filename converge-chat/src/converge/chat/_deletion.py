@@ -32,6 +32,7 @@ _MAX_MESSAGES: Final = 1_000
 _NOTICE_SEC: Final = 0.5  # for a worker to notice a stop
 _CLEANUP_SEC: Final = 5.0  # for which a request waits until a stopped answer has undone its work
 _PAUSE_SEC: Final = 0.1
+_LEFT_TO_STAFF: Final = "our staff still have to undo something that this chat had begun; delete it again later"
 
 
 class Tombstone(BaseModel):
@@ -90,7 +91,9 @@ class Deletion:
             time.sleep(_NOTICE_SEC)  # until then only its sealed journal keeps the worker from beginning another call
 
         give_up_at = time.monotonic() + _CLEANUP_SEC
-        while forgetting.has_open_cleanup([turn.id for turn in turns]):
+        while cleanups := forgetting.unfinished_cleanups(self._session, [self._agent]):
+            if not any(cleanup.is_open for cleanup in cleanups):
+                raise Refusal(_LEFT_TO_STAFF, HTTPStatus.CONFLICT)
             if time.monotonic() >= give_up_at:
                 problem = "we are still undoing what this chat had begun; delete it again in a few minutes"
                 raise Refusal(problem, HTTPStatus.CONFLICT)

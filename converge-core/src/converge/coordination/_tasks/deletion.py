@@ -20,6 +20,7 @@ from converge.coordination._note_layout import history_of
 from converge.coordination._replacements import note_if_replacing
 from converge.coordination._tasks.chat_turns import is_in_thread, is_unread, note_unread
 from converge.coordination._tasks.executions import ids_with_retries, is_keyed, is_repeated, is_retry
+from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination._unfinished_turns import calls_of_task, note_if_unfinished
 from converge.coordination._user_sessions import USER_SESSION, user_session_key, users_lane
@@ -238,10 +239,29 @@ class Forgetting:
             if deleted >= len(going):  # else one has changed meanwhile
                 return count, left
 
-    def has_open_cleanup(self, task_ids: Sequence[str]) -> bool:
-        """Return whether a cleanup in these pieces of work has not ended, so that `forget_work` would leave it."""
-        staying = self.read([*self._plan_deletion(task_ids).left])
-        return any(record.is_open and "cleans_up" in record.constraints for record, _ in staying)
+    def unfinished_cleanups(self, session: str, agents: Iterable[str]) -> list[TaskRecord]:
+        """Return the cleanups of a session's work that are open, and the failed ones that `forget_session` would erase.
+
+        A cleanup that has failed or was cancelled counts until it has a retry, or somebody has forgotten its retry.
+        """
+        turn_ids = {turn.id for turn in self.turns(session)}
+        plan = self._plan_deletion([*turn_ids])
+        histories = self._find_histories(session, agents, [record for record, _ in plan.going])
+        # Retention may have deleted a turn that has completed, and left the failed cleanup of its subtask.
+        expired = {task_id for ids in histories.values() for task_id in ids} - turn_ids
+        expired -= self._tasks.versions(expired).keys()
+        if expired:
+            plan = self._plan_deletion([*turn_ids, *expired])
+
+        still_open = [record for record, _ in self.read([*plan.left]) if record.is_open]
+        going = [record for record, _ in plan.going]
+        cleanups = {record.id: record for record in (*still_open, *going) if "cleans_up" in record.constraints}
+        failed = {task_id: record for task_id, record in cleanups.items() if record.has_failed}
+        # A retry counts only if it was read above: one that was submitted since then may yet fail.
+        retried = {task_id for task_id in failed if retry_id(task_id) in cleanups}
+        retried.update(self._executions.deleted_retries(failed.values()))
+        owed = [record for task_id, record in failed.items() if task_id not in retried]
+        return [*owed, *(record for record in cleanups.values() if record.is_open)]
 
     def _plan_deletion(self, named: Sequence[str]) -> _Plan:
         """Decide what goes with the `named` tasks, by walking down their trees one level at a time.
