@@ -12,6 +12,8 @@
 | `held/<agent>`   | claimed tasks                                  | the length of the lease, ms  |
 | `ended/<state>`  | the rest; `retried` is failed and requeued     | the end, Unix ms             |
 
+A task that a crash or a stop has interrupted ranks before the others of its priority; see `ends_in_interruption`.
+
 Side records are written before their task and never change. Their keys hold the task's `token`, so a task that is
 submitted again under the same id shares none with the earlier one.
 
@@ -117,7 +119,22 @@ def label(task: dict[str, Any]) -> list[Any]:
         return [task["queue"], _place_in_queue(task)]
     topic = json.dumps(task["topic"], sort_keys=True) if task.get("topic") else "null"
     lane = _ready_lane(task.get("pool_id"), topic, task.get("journal_kind"), *task.get("required_capabilities", ()))
-    return [lane, ~task.get("priority", 0)]
+    rank = ~task.get("priority", 0)
+    if "attempt" in task and ends_in_interruption(task["history"]):
+        # No rank lies between those of two priorities, so it takes that of the next higher one, if there is one.
+        rank = max(rank - 1, ~MAX_INT)
+    return [lane, rank]
+
+
+def ends_in_interruption(history: list[Any]) -> bool:
+    """Return whether the last event of a pending task is a crash, a lost lease, a stop, or an operator's release.
+
+    Such a task goes before the others of its priority. One that has failed, or has put itself back, does not.
+    """
+    match history[-1:]:
+        case [[_at, "expired", *_]] | [[_at, "released", _, _, str()]]:  # only an operator's release has a reason
+            return True
+    return False
 
 
 def held_lane(agent_id: str) -> str:
@@ -323,12 +340,16 @@ def _ready_lane(pool_id: str | None, topic: str, journal_kind: str | None, *requ
 def _place_in_queue(task: dict[str, Any]) -> int:
     """Return a rank that a task keeps across attempts. Within a millisecond, one that has already run comes first.
 
+    A task that was interrupted comes before all others of its priority, also before older ones that were delayed.
     A very high or low priority leaves no bits for the time, so its tasks are in the order of their last write.
     """
     priority: int = task.get("priority", 0)
     is_new = not task.get("attempt")
     if (excess := abs(priority) - _MAX_TIMED_PRIORITY) <= 0:
-        return 2 * milliseconds(task["submitted_at"]) + is_new - priority * 2**44
+        rank: int = 2 * milliseconds(task["submitted_at"]) + is_new - priority * 2**44
+        if not is_new and ends_in_interruption(task["history"]):
+            rank -= 2**43  # half the way to the next priority, which is more than any time takes
+        return rank
     distance = min((_MAX_TIMED_PRIORITY + 1) * 2**44 + 2 * excess, MAX_INT - 1)
     return is_new + (-distance if priority > 0 else distance)
 
