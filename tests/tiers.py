@@ -15,6 +15,7 @@ SLOW = (
     "*_races.py",
     # Folders whose tests start servers, programs or a framework. `MAIN_PATHS` keeps a part of most.
     "acp/*",
+    "ageing/*",
     "agent_contract/*",
     "chat/*",
     "core/features/backtest/*",
