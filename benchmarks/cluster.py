@@ -12,24 +12,23 @@ from __future__ import annotations
 
 import argparse
 import os
-import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from _figures import Figure, Measurement, header, report, summary
+from _link import Link
 from _rig import postgres
 
 from converge.extensions.storage.postgres import PostgresStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from local_postgres import LocalPostgres
 
@@ -48,41 +47,6 @@ class Clerk(Worker):
 for number in range(int(os.environ["AGENTS"])):
     app.add(f"{os.environ['PREFIX']}_{number}", Clerk)
 """
-
-
-class Link:
-    """A way to `server`, at `url`, that counts the bytes from it. It lasts as long as `stack`."""
-
-    def __init__(self, server: LocalPostgres, stack: ExitStack) -> None:
-        self._port = server.port
-        self._listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        self._sizes: list[int] = []
-        self.url = server.url.replace(f":{server.port}/", f":{self._listener.getsockname()[1]}/")
-        threading.Thread(target=self._accept, daemon=True).start()
-
-    def during(self, action: Callable[[], object]) -> tuple[float, float]:
-        """Return the kB that arrive during `action`, and its seconds."""
-        self._sizes.clear()
-        began = time.monotonic()
-        action()
-        return sum(self._sizes) / 1000, time.monotonic() - began
-
-    def _accept(self) -> None:
-        with suppress(OSError):
-            while True:
-                near, far = self._listener.accept()[0], socket.create_connection(("127.0.0.1", self._port))
-                threading.Thread(target=self._pump, args=(near, far, False), daemon=True).start()
-                threading.Thread(target=self._pump, args=(far, near, True), daemon=True).start()
-
-    def _pump(self, source: socket.socket, sink: socket.socket, is_counted: bool) -> None:
-        sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        with suppress(OSError):
-            while data := source.recv(65536):
-                if is_counted:
-                    self._sizes.append(len(data))
-                sink.sendall(data)
-        with source, suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
 
 
 class Fleet:
@@ -136,7 +100,7 @@ def idle_rate(link: Link) -> float:
 def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure | Measurement]:
     """Yield the figures, in kB or kB a second."""
     with postgres(max_connections=str(5 * processes + 50)) as server, ExitStack() as stack:
-        link, fleet = Link(server, stack), Fleet(server, stack, agents, replicas=replicas)
+        link, fleet = Link(server.url, stack), Fleet(server, stack, agents, replicas=replicas)
         fleet.start("m1", server.url)
         bystander = fleet.start("early", link.url)
         few = idle_rate(link)
@@ -158,7 +122,7 @@ def figures(processes: int, agents: int, *, replicas: bool) -> Iterator[Figure |
         size, seconds = link.during(deploy)
         yield Figure(f"{kind}: another process's deploy / that time idle", size, many * seconds, size / many / seconds)
 
-        link = Link(server, stack)
+        link = Link(server.url, stack)
         discovery = DiscoveryService(stack.enter_context(PostgresStore(link.url)))
         query = DiscoveryQuery(capabilities=[f"{fleet.prefix('m1')}_0"])
 

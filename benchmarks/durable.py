@@ -7,6 +7,7 @@ step_cpu   processor time of such steps, in turn with DBOS: that of the process 
 workflow   processor time of 300 workflows at once, of three such steps each, in turn with DBOS. One process submits
            them, runs them and reads their results; its time and the database's are added
 resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
+replay     the rise of a new worker's peak memory when it resumes 10,000 steps, with results of 200 bytes or 10 kB
 restarted  from the claim of a parked task to its next step, after 1,000 restarts or none; 25 times in each round
 sleeping   memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
 check      `converge check` on 10,000 open workflows of ten steps, as a whole command; its peak memory beside 1,000
@@ -105,6 +106,29 @@ def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     yield compare(title, rounds, lambda: cost(size), lambda: cost(size // 10))
 
 
+def replay(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
+    for label, result_bytes in ("200 bytes", 200), ("10 kB", 10_000):
+        start(ours)
+        task_id = ours.call("park_fetcher", size, result_bytes)
+        ours.stop()
+
+        (worker,) = start(ours)
+        calls = ours.calls
+        before = peak_kb(worker)
+        ours.call("finish_fetcher", task_id)
+        if ours.calls != calls:
+            raise RuntimeError(f"{ours.calls - calls} steps ran again")
+        yield Figure(f"kB to resume a step with a result of {label}", 0, 0, (peak_kb(worker) - before) / size)
+        ours.stop()
+
+
+def peak_kb(pid: int) -> float:
+    """Return the most memory (RSS) that a process has had."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    kib = status.partition("VmHWM:")[2].split()[0]
+    return int(kib) * 1.024
+
+
 def restarted(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     def cost(restarts: int) -> float:
         before = ours.calls
@@ -175,6 +199,7 @@ def main() -> int:
         "step_cpu": (step_cpu, 1000, 500, 200),
         "workflow": (workflow, 300, 300, 50),
         "resume": (resume, 10_000, 2000, 1000),
+        "replay": (replay, 10_000, 2000, 1000),
         "restarted": (restarted, 1000, 300, 100),
         "sleeping": (sleeping, 100_000, 10_000, 2000),
         "check": (check, 10_000, 2000, 500),

@@ -1,6 +1,7 @@
 """Workflows with all defaults, for durable.py."""
 
 import asyncio
+import random
 import statistics
 import time
 from datetime import timedelta
@@ -8,7 +9,7 @@ from typing import cast
 
 from _common import PAYLOAD, STEP_WAIT_SEC, Timed, mark, metered
 
-from converge.app import App, emit, receive, restart, sleep
+from converge.app import App, Handle, emit, receive, restart, sleep
 from converge.core.task import TaskState
 
 app = App()
@@ -29,6 +30,19 @@ async def chain(n: int, waits: bool) -> dict[str, float]:
     if waits:
         await receive("go", bool)
     return timed | {"ended_at": time.time()}
+
+
+@app.step
+async def fetch(number: int, result_bytes: int) -> str:
+    mark("")
+    return random.Random(number).randbytes(result_bytes // 2).hex()
+
+
+@app.workflow
+async def fetcher(n: int, result_bytes: int) -> None:
+    for number in range(n):
+        await fetch(number, result_bytes)
+    await receive("go", bool)
 
 
 @app.step
@@ -83,11 +97,28 @@ async def workflows(n: int) -> None:
         await metered(n, run)
 
 
+def wait_until_parked(handle: Handle[object]) -> None:
+    while app.tasks.history(handle.id)[-1].event != "waiting" and not handle.status().is_final:
+        time.sleep(0.2)
+
+
+def park_fetcher(n: int, result_bytes: int) -> str:
+    """Return the id of a task that waits after n steps with results of that size."""
+    handle = fetcher.submit(n, result_bytes)
+    wait_until_parked(handle)
+    return handle.id
+
+
+def finish_fetcher(task_id: str) -> None:
+    handle = fetcher.handle(task_id)
+    handle.send("go", True)
+    handle.result()
+
+
 def resume(n: int) -> float:
     """Seconds from the claim of a task with n recorded steps to its last line."""
     handle = chain.submit(n, waits=True)
-    while app.tasks.history(handle.id)[-1].event != "waiting" and not handle.status().is_final:
-        time.sleep(0.2)
+    wait_until_parked(handle)
     handle.send("go", True)
     ended_at = handle.result()["ended_at"]
     _first, *_, last = (event.at for event in app.tasks.history(handle.id) if event.event == "claimed")
