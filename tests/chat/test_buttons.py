@@ -1,7 +1,6 @@
 """Stop, edit, regenerate, the list of threads, and the staff's retry."""
 
 import asyncio
-import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +10,7 @@ from converge._features.durable.journal_writer import JournalWriter
 from converge.app import GiveUp, Worker
 from converge.chat import _thread_list, chat_api
 from converge.coordination._tasks.journal_seals import JournalSeals
+from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_io import SessionNotes
 from converge.core.errors import StoreUnavailable
 from converge.extensions.llm._agent.memory import Talk
@@ -476,8 +476,9 @@ def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(pa
             task_id = next(events_in(response))["messageId"]
     approve_as_staff(shop.app, "refund")
     shop.app.tasks.wait(task_id, 30)
-    kept_sec = dict.fromkeys(("completed", "cancelled", "failed"), 0)
-    shop.app.tasks._forgetting.forget_ended(0, None, None, -math.inf, kept_sec)  # as retention does
+    sweeper = Sweeper(shop.app.tasks.store, Retention(completed_tasks_sec=0, cancelled_tasks_sec=0))
+    while sweeper.step():
+        pass
     assert shop.app.tasks.get_task(task_id) is None
     assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]
 

@@ -23,6 +23,11 @@ def note_key(history: str, user: str | None, name: str) -> str:
     return f"{history}{_INFIX}{digest(user, name)}"
 
 
+def notes_prefix(history: str) -> str:
+    """Return the start of the keys of all notes beside a history."""
+    return history + _INFIX
+
+
 def group_prefix(history: str, user: str | None, group: str) -> str:
     """Return the start of the keys of a group of notes. Each of those keys ends with the plain name of its note."""
     return f"{note_key(history, user, group)}:"

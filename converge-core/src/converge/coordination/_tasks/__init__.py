@@ -29,12 +29,13 @@ When a task may start:
 
 After a task has ended:
 
-- `dependents`: releases, fails or cancels the tasks that are tied to it. `task_tree` finds subtasks and parents.
+- `dependents`: releases, fails or cancels the tasks that are tied to it. `task_tree` finds its subtasks.
+- `repairs`: does so for a process that has crashed.
 - `journal_seals`: keeps its worker from beginning further calls.
 - `failures`: reports a final failure once.
 - `retries`: submits it again. `executions` finds its executions.
 - `chat_turns`: keeps a retry or a deletion from hiding a call from the thread of a chat.
-- `deletion`: deletes it. `user_erasure` deletes all that belongs to one user.
+- `deletion`: deletes it, unless it is `needed` by its parent. `user_erasure` deletes all that belongs to one user.
 - `progress`, `metric_labels`, `function_stats`: count tasks, for `TaskManager.progress`, a process's metrics, and the
   whole store.
 

@@ -1,8 +1,8 @@
 """Deleting tasks that have ended: single ones, old ones, and whole pieces of work.
 
 A task, its retries and its cleanups are the *members* of their first id. A *piece of work* is those members, with all
-subtasks below them. Retention deletes by age, and spares the subtasks that a parent may still need. A task is settled
-before it is deleted (`dependents`).
+subtasks below them. Deleting by age spares the subtasks that a parent may still need; `coordination/_retention` does so
+in small steps. A task is settled before it is deleted (`dependents`).
 
 Each agent stores its history of a session as a state. An agent may hand off to another agent, which then has a session
 of its own.
@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import logging
 import math
-from bisect import bisect_left
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.coordination._note_layout import history_of
 from converge.coordination._replacements import note_if_replacing
 from converge.coordination._tasks.chat_turns import is_in_thread, is_unread, note_unread
-from converge.coordination._tasks.executions import ids_with_retries, is_keyed, is_repeated, is_retry
+from converge.coordination._tasks.executions import ids_with_retries, is_keyed, is_repeated
+from converge.coordination._tasks.needed import still_needed
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination._unfinished_turns import calls_of_task, note_if_unfinished
@@ -28,26 +28,25 @@ from converge.coordination.errors import InvalidTransition
 from converge.core._budgets import budgets_of
 from converge.core._lineage import digest, first_id, journal_id
 from converge.core._store import task_layout as layout
+from converge.core._store.listing import keys_under
 from converge.core._store.updates import UNREADABLE, batches_by_size, read_some
 from converge.core.task import TaskState
 from converge.plugins import default_manager
 from converge.plugins._features import record_kinds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from converge.coordination._tasks.dependents import Dependents
     from converge.coordination._tasks.executions import Executions
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.task_tree import TaskTree
     from converge.core.clock import AwakeClock
     from converge.plugins import PluginManager, RecordKind
 
 _AT_ONCE = 100
 _MAX_LISTED = 2**31 - 1
-_SPARED_SEC = 3_600.0  # how long retention skips the tasks that it had to spare
-_LATE_SEC = 3_600.0  # how long the worker of a cancelled task may go on writing for it
+_SPARED_SEC = 3_600.0  # how long `forget_ended` with a limit skips the tasks that it had to spare
 _SESSION_STAYS = (
     "this key has the history of the session {!r}, which other tasks may share; it expires by [retention] "
     "sessions_sec, and `converge forget --session NAME` erases a whole conversation with its handoffs"
@@ -55,7 +54,10 @@ _SESSION_STAYS = (
 _TURN_IS_OPEN = "this turn is open, so nothing was erased; wait for its end or cancel it, and repeat"
 _TURN_IS_NEW = "this turn began meanwhile, and may keep the conversation; repeat this when it has ended"
 _BUDGET = "budget:"
-_LATE = "forgotten:"  # lists the ids for `delete_late_writes`
+LATE = "forgotten:"
+"""Begins the records that list the ids for `_retention.late_writes`."""
+LATE_SEC = 3_600.0
+"""How long the worker of a cancelled task may go on writing for it."""
 _log = logging.getLogger("converge.coordination._tasks.forgetting")
 
 
@@ -70,17 +72,14 @@ class _Plan(NamedTuple):
 class Forgetting:
     """Decides which tasks are deleted together; `TaskStore.forget` deletes each with its records. Thread-safe."""
 
-    def __init__(
-        self, tasks: TaskStore, task_tree: TaskTree, executions: Executions, dependents: Dependents, clock: AwakeClock
-    ) -> None:
+    def __init__(self, tasks: TaskStore, executions: Executions, dependents: Dependents, clock: AwakeClock) -> None:
         self._tasks = tasks
-        self._task_tree = task_tree
         self._executions = executions
         self._dependents = dependents
         self._clock = clock
         self.plugins: PluginManager | None = None
         """Finds the features in place of the manager of the process, since a configuration may disable some."""
-        self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where retention goes on, and until when
+        self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where to go on, and until when
 
     def record_kinds(self) -> list[RecordKind]:
         """Return the kinds of records that features store. Raises a `PluginError` if one of them is broken."""
@@ -96,37 +95,22 @@ class Forgetting:
                 raise InvalidTransition(text, task_id)
             self._dependents.settle([task_id])
             self._note_turns_of_threads([record])
-            if self._delete([found]):  # else it has changed meanwhile
+            if self.delete([found]):  # else it has changed meanwhile
                 return True
         return False
 
     # -- by age
 
-    def forget_ended(
-        self,
-        older_than_sec: float,
-        state: TaskState | None,
-        limit: int | None,
-        after: float = -math.inf,
-        kept_sec: Mapping[str, float] | None = None,
-    ) -> int:
-        """Like `TaskManager.forget_ended`, for the tasks that ended after the Unix time `after`.
-
-        With `kept_sec`, the retention times by state, a task and its retries go together, when the last has expired.
-        """
+    def forget_ended(self, older_than_sec: float, state: TaskState | None, limit: int | None) -> int:
+        """See `TaskManager.forget_ended`."""
         self._tasks.format.migrate()
         now = self._clock.time()
         forgotten = 0
         has_spared = False
         before = layout.milliseconds(now - older_than_sec)
 
-        # The records of plugins go with their task, unless retention asks: they have their own times. Approvals stay.
-        by_hand = [] if kept_sec is not None else [kind for kind in self.record_kinds() if not kind._is_built_in]
-        records_of = self._keys_by_task(by_hand)
-
-        def has_expired(record: TaskRecord) -> bool:
-            retention_sec = (kept_sec or {}).get(record.state, math.inf)
-            return after < record.ended_at <= now - retention_sec
+        # The records of plugins go with their task. Approvals stay.
+        records_of = self._keys_by_task(kind for kind in self.record_kinds() if not kind._is_built_in)
 
         states = [ending.value for ending in TaskState if ending.is_final and state in (None, ending)]
         lanes = [lane for name in states for lane in self._tasks.lanes_of(name)]
@@ -134,7 +118,7 @@ class Forgetting:
             # A call with a limit is one step of many, and goes on behind the tasks that earlier steps have spared.
             start, until = self._spared.get(lane, ((0, 0), -math.inf))
             if limit is None or self._clock.monotonic() >= until:
-                start = (layout.milliseconds(after) + 1, 0)
+                start = (layout.milliseconds(-math.inf), 0)
                 until = self._clock.monotonic() + _SPARED_SEC
             old = takewhile(lambda entry: entry.rank <= before, self._tasks.entries(lane, start, _AT_ONCE))
 
@@ -145,26 +129,22 @@ class Forgetting:
                 versions = {id_of(entry): entry.version for entry in page}
                 self._dependents.settle(versions)
                 found = [record for record, _ in self.read([*versions])]
-                needed = self._task_tree.still_needed(found)
+                needed = still_needed(self._tasks, found)
                 going = {record.id: (record, versions[record.id]) for record in found if record.id not in needed}
-                if kept_sec is not None:
-                    self._group_executions(going, has_expired)
-                    self._note_unfinished_turns(record for record, _ in going.values())
-                else:
-                    self._note_turns_of_threads(record for record, _ in going.values())
+                self._note_turns_of_threads(record for record, _ in going.values())
 
                 if keys := [key for task_id in going for key in records_of.get(task_id, ())]:
                     self._tasks.store.delete_many(keys)  # first, so that a repeat after a crash finds their tasks
-                forgotten += self._delete([*going.values()])
+                forgotten += self.delete([*going.values()])
                 has_spared |= bool(needed)
                 if len(found) == _AT_ONCE and not going:  # a large tree is not read again at each step
                     self._spared[lane] = (page[-1].rank, page[-1].version), until
 
         if limit is None and forgotten and has_spared:  # their parents may be gone by now
-            forgotten += self.forget_ended(older_than_sec, state, limit, after, kept_sec)
+            forgotten += self.forget_ended(older_than_sec, state, limit)
         return forgotten
 
-    def _note_unfinished_turns(self, expired: Iterable[TaskRecord]) -> None:
+    def note_unfinished_turns(self, expired: Iterable[TaskRecord]) -> None:
         """Store with each session what its unfinished turns have done, since the session outlives those tasks."""
         for record in expired:
             note_if_unfinished(self._tasks.store, record)
@@ -181,41 +161,9 @@ class Forgetting:
     def _note_turns_of_threads(self, going: Iterable[TaskRecord]) -> None:
         """Note the unfinished turns of a chat that stays, or its model would forget a refund and pay it again."""
         turns = [record for record in going if is_in_thread(self._tasks, record)]
-        self._note_unfinished_turns(sorted(turns, key=lambda turn: turn.submitted_at))
+        self.note_unfinished_turns(sorted(turns, key=lambda turn: turn.submitted_at))
 
-    def _group_executions(
-        self, going: dict[str, tuple[TaskRecord, int]], has_expired: Callable[[TaskRecord], bool]
-    ) -> None:
-        """Make the executions of a task go together: add them all to `going`, or take them all out if one must stay."""
-        records = [record for record, _ in going.values()]
-        with_retry = self._tasks.next_retries(execution.id for execution in records if execution.has_failed)
-        seen: set[str] = set()
-        for record in records:
-            may_have_later_execution = (
-                record.id in with_retry or record.retried or (record.has_failed and is_repeated(record))
-            )
-            may_have_executions = may_have_later_execution or record.rerun or is_retry(record.id)
-            if record.id in seen or not may_have_executions:
-                continue
-            executions = self._executions.of(record)
-            # Without a failed execution there is nothing to retry, so each can go by itself.
-            if not any(execution.has_failed for execution in executions):
-                continue
-
-            ids = [execution.id for execution in executions]
-            seen.update(ids)
-            self._dependents.settle(ids)
-            if all(map(has_expired, executions)) and not self._task_tree.still_needed(executions):
-                going |= {
-                    execution.id: (execution, version)
-                    for execution, version in self.read(ids)
-                    if has_expired(execution)
-                }
-            else:
-                for task_id in ids:
-                    going.pop(task_id, None)
-
-    def _delete(self, ended: Sequence[tuple[TaskRecord, int]]) -> int:
+    def delete(self, ended: Sequence[tuple[TaskRecord, int]]) -> int:
         """Delete these tasks and return how many. An original that stays gets a note of what its retry has done."""
         self._executions.note_deletion([record for record, _ in ended])
         return self._tasks.forget(ended)
@@ -332,9 +280,7 @@ class Forgetting:
             if all(record.has_failed for record, _ in own):
                 prefixes.append(f"{layout.TASK}{first}~")
         related: set[str] = set()
-        while (
-            new := {key.removeprefix(layout.TASK) for key in self._keys_with_prefixes(layout.TASK, prefixes)} - related
-        ):
+        while new := {key.removeprefix(layout.TASK) for key in keys_under(self._tasks.store, prefixes)} - related:
             self._dependents.settle(new)  # it may submit a cleanup
             related |= new
             prefixes = [f"{layout.TASK}{task_id}~" for task_id in new]
@@ -347,7 +293,7 @@ class Forgetting:
     def _subtask_links(self, parent_ids: Collection[str]) -> Iterator[tuple[str, str]]:
         """Yield the id of the parent and the first id of each subtask."""
         parents = {layout.owned(layout.CHILDREN, parent_id): parent_id for parent_id in parent_ids}
-        for key, link in self.values(self._keys_with_prefixes(layout.CHILDREN, [*parents])):
+        for key, link in self.values(keys_under(self._tasks.store, parents)):
             # The key of a link begins with `child:<digest of the parent>:`.
             prefix_length = key.index(":", len(layout.CHILDREN)) + 1
             yield parents[key[:prefix_length]], first_id(link["task"])
@@ -355,7 +301,7 @@ class Forgetting:
     def _delete_traces(self, going: Sequence[TaskRecord], kept_budgets: Collection[str]) -> None:
         """Delete what `TaskStore.forget` leaves of these tasks: records of features, wake-ups, budgets and edges.
 
-        The budgets of the ids in `kept_budgets` stay. It also stores a record for `delete_late_writes`.
+        The budgets of the ids in `kept_budgets` stay. It also stores a record under `LATE`.
         """
         if not going:
             return
@@ -372,8 +318,6 @@ class Forgetting:
         for record in going:
             if record.token:
                 possible += layout.edge_keys(record.token, record.depends_on).values()
-                if record.rules.parent:
-                    possible.append(layout.parent_edge_key(record.token))
 
         lanes = [layout.NEEDS + task_id for task_id in ids]
         for start in range(0, len(lanes), PAGE):
@@ -384,35 +328,31 @@ class Forgetting:
             store.delete_many(keys[start : start + PAGE])
 
     def _expect_late_writes(self, going: Sequence[TaskRecord], now: float) -> None:
-        """Store for `delete_late_writes` the ids of the tasks whose workers may not have noticed their end yet."""
+        """Store under `LATE` the ids of the tasks whose workers may not have noticed their end yet."""
         ids: set[str] = set()
         for record in going:
-            may_still_run = record.was_interrupted and record.assigned_to and record.ended_at > now - _LATE_SEC
+            may_still_run = record.was_interrupted and record.assigned_to and record.ended_at > now - LATE_SEC
             if may_still_run:
                 ids |= {record.id, journal_id(record.id, record.constraints)}
         if late := sorted(ids):
-            self._tasks.store.put(_LATE + digest([*late]), {"at": now, "tasks": [*late]})
-
-    def delete_late_writes(self) -> None:
-        """Delete what workers stored for tasks that were cancelled and forgotten before they had noticed."""
-        store = self._tasks.store
-        for key, late in self.values(store.list(_LATE)):
-            if late["at"] > self._clock.time() - _LATE_SEC:
-                continue
-            store.delete_many([*self._late_writes_of(late["tasks"]), key])
+            self._tasks.store.put(LATE + digest([*late]), {"at": now, "tasks": [*late]})
 
     def delete_own_late_writes(self, task_id: str, journal: str) -> None:
-        """Like `delete_late_writes`, without its delay, for a worker that has stopped writing for this task."""
+        """Delete what a worker has stored for a task that was forgotten, once that worker has stopped writing."""
         if not self._tasks.versions([task_id]):
-            self._tasks.store.delete_many(self._late_writes_of([task_id, journal]))
+            gone = self.ids_not_in_use([task_id, journal])
+            self._tasks.store.delete_many([*self._feature_records_of(gone), *self.owned_keys(gone)])
 
-    def _late_writes_of(self, task_ids: Collection[str]) -> list[str]:
-        """Return the keys of what is stored for those of these tasks that are deleted."""
+    def ids_not_in_use(self, task_ids: Collection[str]) -> set[str]:
+        """Return those of these ids of deleted tasks that no stored task has, nor a retry or a cleanup."""
         members = self.members({*map(first_id, task_ids)})
-        gone = {task_id for task_id in task_ids if not members[first_id(task_id)]}  # an id can be used again
-        keys = self._feature_records_of(gone)
+        return {task_id for task_id in task_ids if not members[first_id(task_id)]}
+
+    def owned_keys(self, task_ids: Collection[str]) -> list[str]:
+        """Return the keys of the journals, events, streams and memos under these ids."""
+        keys = []
         for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM, layout.MEMO):
-            keys += self._keys_with_prefixes(family, [layout.owned(family, task_id) for task_id in gone])
+            keys += keys_under(self._tasks.store, [layout.owned(family, task_id) for task_id in task_ids])
         return keys
 
     # -- sessions
@@ -516,20 +456,6 @@ class Forgetting:
     def read(self, task_ids: Sequence[str]) -> list[tuple[TaskRecord, int]]:
         """Return the tasks that exist, without their results and errors, and their versions."""
         return self._tasks.read_without_outcomes(task_ids)
-
-    def _keys_with_prefixes(self, family: str, prefixes: Sequence[str]) -> list[str]:
-        """Return the keys that begin with one of `prefixes`, all of which begin with `family`."""
-        store = self._tasks.store
-        if store.blocking or len(prefixes) <= 1:
-            return [key for prefix in prefixes for key in store.list(prefix)]
-        keys = store.list(family)  # a store in memory goes through all its keys for each listing
-        found = []
-        for prefix in prefixes:
-            next_character = chr(ord(prefix[-1]) + 1)
-            start = bisect_left(keys, prefix)
-            end = bisect_left(keys, prefix[:-1] + next_character)
-            found += keys[start:end]
-        return found
 
     def values(self, keys: Sequence[str]) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield each of these records that exists and is a dict, with its key."""

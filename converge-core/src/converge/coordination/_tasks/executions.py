@@ -178,8 +178,14 @@ class Executions:
         ]
         gone = {execution.id for execution in going}
         durable = self.have_journal(retries)
+        without_notes: set[str] = set()  # the executions of work that goes as a whole
         for retry in retries:
+            if retry.id in without_notes:
+                continue
             executions = self.of(retry)
+            if all(execution.id in gone for execution in executions):
+                without_notes.update(execution.id for execution in executions)
+                continue
             if retry.has_failed:  # then only the executions before it get a note
                 position = next((index for index, execution in enumerate(executions) if execution.id == retry.id), 0)
                 executions = executions[:position]

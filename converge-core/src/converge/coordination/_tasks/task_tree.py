@@ -1,4 +1,4 @@
-"""Reading the tree of tasks: the subtasks of a parent, and whether a parent still needs them.
+"""Reading the tree of tasks: the subtasks of a parent.
 
 An ordinary parent submits its subtasks again in each attempt. A durable parent (its `Parent.attempt` is None) keeps its
 subtasks, and finds them in its journal. A retry or a cleanup may resume that journal.
@@ -6,21 +6,17 @@ subtasks, and finds them in its journal. A retry or a cleanup may resume that jo
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._journal import last_restart
 from converge.coordination._tasks.executions import RECENT, call_of
-from converge.coordination._tasks.joiners import joiners_of
 from converge.coordination._tasks.record import retry_id
-from converge.core._lineage import Parent, cleanup_id, first_id, journal_id, parent_of
+from converge.core._lineage import cleanup_id, journal_id, parent_of
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
-from converge.core.errors import ForeignRecord, StoreCorruption
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
@@ -79,61 +75,6 @@ class TaskTree:
             link, _version = links[key]
             latest[call_of(key)].append(link["task"])
         return [task_id for task_ids in latest.values() for task_id in task_ids]
-
-    def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
-        """Return the ids of the tasks whose parent, or a workflow that has joined them, can still run or be retried."""
-        needed: set[str] = set()
-        since: dict[tuple[Parent, bool], float] = {}  # siblings share one look at their parent
-        for record in ended:
-            if (parent := parent_of(record.constraints)) is None:
-                continue
-            has_once_key = "once_key" in record.constraints
-            if (parent, has_once_key) not in since:
-                since[parent, has_once_key] = self._needs_since(parent, has_once_key=has_once_key)
-            if record.ended_at >= since[parent, has_once_key]:
-                needed.add(record.id)
-
-        joiners = joiners_of(self._tasks.store, ended)
-        for record in ended:
-            for workflow_id in joiners.get(record.id, ()):
-                if record.ended_at >= self._needs_since(Parent(workflow_id, None), has_once_key=True):
-                    needed.add(record.id)
-                    break
-        return needed
-
-    def _needs_since(self, parent: Parent, *, has_once_key: bool) -> float:
-        """Return the Unix time from which a parent needs the subtasks that have ended; infinite if it needs none.
-
-        Minus infinity means all of them. `has_once_key` says whether the subtasks in question have a `once_key`.
-        """
-        latest = self._tasks.latest_retry_or_self(parent.id)
-        if parent.attempt is not None:  # an ordinary parent needs all of them, or none
-            # If the parent was a retry and has been deleted, its original can still be retried.
-            if latest is None and (first := first_id(parent.id)) != parent.id:
-                latest = self._tasks.latest_retry_or_self(first)
-            # The retry of a failed parent reuses the results of its subtasks, but finds them only by their `once_key`.
-            is_needed = latest is not None and (latest.is_open or (latest.has_failed and has_once_key))
-            return -math.inf if is_needed else math.inf
-
-        # A durable parent needs those that have ended since its journal last restarted.
-        found = [latest]
-        if latest is None or "cleans_up" in latest.constraints:  # others may go on with its journal
-            first = first_id(parent.id)
-            relatives = [task_id for task_id in self._tasks.ids(first + "~") if first_id(task_id) == first]
-            found = [self._tasks.latest_retry_or_self(task_id) for task_id in (first, *relatives)]
-        resumable = [
-            execution for execution in found if execution is not None and (execution.is_open or execution.has_failed)
-        ]
-        journals = {journal_id(execution.id, execution.constraints) for execution in resumable}
-        return min(map(self._restarted_at, journals), default=math.inf)
-
-    def _restarted_at(self, journal: str) -> float:
-        """Return the Unix time at which a journal last began afresh; minus infinity if never, or if it is damaged."""
-        try:
-            restart = last_restart(self._tasks.store, journal)
-        except (ForeignRecord, StoreCorruption):  # it must not stop retention
-            return -math.inf
-        return -math.inf if restart is None else restart["at"]
 
     def _linked_subtask_ids(self, keys: list[str]) -> list[str]:
         """Return the ids of the subtasks that these links name, each once, oldest first."""

@@ -1,0 +1,53 @@
+"""What one step of a sweep may read."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from converge.core._batcher import commit_ranges
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from converge.core._store.listing import KeyPages
+
+STEP_UNITS: Final = 100
+"""The allowance of a step. A unit pays for one record with what is read beside it, or for about two statements."""
+
+Job: TypeAlias = "Iterator[int]"
+"""Reads a page each time it is advanced. It yields the units that its next page needs at least, up to `STEP_UNITS`."""
+
+_KEYS_PER_UNIT: Final = 5
+_STEP_BYTES: Final = 4 * 2**20
+
+
+class Allowance:
+    """The units that the running step has left. The jobs of a sweep share it, and the last page may overdraw it."""
+
+    def __init__(self) -> None:
+        self.left = STEP_UNITS
+
+    def renew(self) -> None:
+        """Begin the next step."""
+        self.left = STEP_UNITS
+
+    def spend(self, units: int) -> None:
+        """Note that a job has used these units."""
+        self.left -= units
+
+    def list_keys(self, pages: KeyPages) -> list[str]:
+        """Return as many of the next keys as the rest of the step pays for."""
+        keys = pages.read(self.left * _KEYS_PER_UNIT)
+        self.spend(math.ceil(len(keys) / _KEYS_PER_UNIT))
+        return keys
+
+    def count_readable(self, keys: Sequence[str], sizes: Mapping[str, int]) -> int:
+        """Return how many of the first `keys` one step may download: at least one. `sizes` has the known bytes.
+
+        Large records use up the allowance, so that no other job adds its own to this step.
+        """
+        byte_counts = [sizes.get(key, 0) for key in keys]
+        count = len(keys[next(iter(commit_ranges(byte_counts, _STEP_BYTES)))])
+        self.spend(sum(byte_counts[:count]) * STEP_UNITS // _STEP_BYTES)
+        return count

@@ -1,0 +1,64 @@
+"""Judging the notes of a session, such as the files of a chat, without downloading them.
+
+A note stays for as long as the history of its session, and for `sessions_sec` after its last change. The time of that
+change is in the note's value, but the keys, versions and sizes of the session's records mostly give the answer too.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from converge.coordination._note_layout import history_of, notes_prefix
+from converge.core._store.listing import keys_under
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from converge.core.store import VersionedStore
+
+_LARGE_BYTES: Final = 16_384
+
+
+class NoteFilter:
+    """Leaves out of a sorted listing the notes whose history exists. The key of a history comes before its notes."""
+
+    def __init__(self) -> None:
+        self._last_history = ""
+
+    def without_kept_notes(self, keys: Iterable[str]) -> list[str]:
+        """Return the histories, and the notes without one, among the next keys of the listing."""
+        others = []
+        for key in keys:
+            history = history_of(key)
+            if key == history:
+                self._last_history = key
+                others.append(key)
+            elif history != self._last_history:
+                others.append(key)
+        return others
+
+
+def delete_older_notes(store: VersionedStore, histories: Mapping[str, int]) -> tuple[int, list[str]]:
+    """Delete the notes that were written before these histories, which have expired at these versions.
+
+    Return their number, and the keys of the later notes. Versions grow with time, so an older note has expired too.
+    """
+    keys = keys_under(store, [*map(notes_prefix, histories)])
+    versions = store.versions_of(keys) if keys else {}
+    older = {key: version for key, version in versions.items() if version < histories[history_of(key)]}
+    deleted = store.delete_unchanged(older) if older else []
+    return len(deleted), sorted(versions.keys() - older.keys())
+
+
+def large_notes_to_skip(store: VersionedStore, sizes: Mapping[str, int]) -> set[str]:
+    """Return the large notes among these records whose session still has a small note.
+
+    A chat whose first answer has failed has no history. Its files stay until its transcript has expired.
+    """
+    large = {key for key, size in sizes.items() if size > _LARGE_BYTES and history_of(key) != key}
+    if not large:
+        return set()
+    siblings = keys_under(store, sorted({notes_prefix(history_of(key)) for key in large}))
+    sibling_sizes = store._sizes_of(siblings) or {}
+    with_small_note = {history_of(key) for key, size in sibling_sizes.items() if size <= _LARGE_BYTES}
+    return {key for key in large if history_of(key) in with_small_note}
