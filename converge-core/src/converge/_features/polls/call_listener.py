@@ -15,6 +15,7 @@ from converge._features.polls.calls import FAILED
 from converge._features.polls.feed import CallFeed
 from converge._features.polls.responder import start_answer
 from converge.coordination._membership.names import BY_MESSAGE, OWN, SILENT_SEC
+from converge.core._store.records import PAGE_RECORDS
 from converge.core._user_code import FailureStreak
 
 if TYPE_CHECKING:
@@ -96,9 +97,19 @@ class Answering:
                 worker = cast("Worker", named.runtime.agent)  # no other agent has its own way to answer
                 self._jobs[call.id] = call, start_answer(worker, call, named.capability)
         if untaken := [call for call in ready if not self._is_taken(call)]:
-            await self._feed.on_store(self._take_requests, untaken, {call.who: here[call.who] for call in untaken})
+            await self._take_requests(untaken, {call.who: here[call.who] for call in untaken})
             await self._feed.catch_up()
         return bool(calls)
+
+    async def _take_requests(self, calls: Sequence[Call], here: dict[str, Named]) -> None:
+        """Take those of `calls` whose seat is held here, a page in each call: after downtime, thousands may wait."""
+
+        def assign(call: Call) -> Call:
+            return self._assign_to_replica(call, here[call.who])
+
+        held = await self._feed.on_store(self._hold_seats, calls, here)
+        for start in range(0, len(held), PAGE_RECORDS):
+            await self._feed.on_store(self._feed.calls.change, held[start : start + PAGE_RECORDS], assign)
 
     def _is_taken(self, call: Call) -> bool:
         named = self._naming.here.get(call.who)
@@ -106,7 +117,8 @@ class Answering:
 
     # -- in the store thread
 
-    def _take_requests(self, calls: Sequence[Call], here: dict[str, Named]) -> None:
+    def _hold_seats(self, calls: Sequence[Call], here: dict[str, Named]) -> list[Call]:
+        """Take the seats that `calls` ask, unless another replica can answer. Return the calls to those held here."""
         members = {pool: {*self._pools._records.get(pool).members} for pool in {call.pool for call in calls}}
         wanted: defaultdict[str, set[str]] = defaultdict(set)
         for call in calls:
@@ -121,14 +133,13 @@ class Answering:
             return key in members[pool] and replica.runs_on(alive)
 
         records = self._naming.names.hold({who: (here[who].key, pools) for who, pools in wanted.items()}, can_answer)
-        held = [
+        return [
             call
             for call in calls
             if call.pool in wanted[call.who] and call.who in records
             if records[call.who].holders[call.pool] == here[call.who].key
             if not _is_due(records[call.who], here[call.who].key)  # its rotation would cut the answer short
         ]
-        self._feed.calls.change(held, lambda call: self._assign_to_replica(call, here[call.who]))
 
     def _assign_to_replica(self, call: Call, named: Named) -> Call:
         if not call.is_open or (call.node, call.by) == (self._node_id, named.key):

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from converge.core._store.format import FormatGate
+from converge.core._store.listing import KeyPages
 from converge.core._store.memory import MemoryStore
 from converge.core._store.updates import resolve, with_unknown_fields
 from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown
 from converge.core.plain import check_text
-from converge.core.store import Store, Write, update, versioned
+from converge.core.store import Change, Store, Write, update, versioned
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
     from converge.core.plain import Plain
-    from converge.core.store import Change, VersionedStore
+    from converge.core.store import VersionedStore
 
-__all__ = ["Follower", "Record", "Records", "decoded", "resolve", "update"]
+__all__ = ["Follower", "PagedFollower", "Record", "Records", "decoded", "resolve", "update"]
+
+PAGE_RECORDS = 200
+"""How many records one step of a background job reads."""
 
 
 class Record(Protocol):
@@ -217,3 +222,56 @@ class Follower:
 
     def _read(self, cursor: int, only: Collection[str] | None) -> tuple[int, list[Change]]:
         return self._store.changes(cursor, self._prefix) if only is None else self._store.changes_under(cursor, only)
+
+
+class PagedFollower:
+    """Like `Follower`, for a prefix with very many records, which it reads a page at a time. For one thread at a time.
+
+    Make each `poll` a call of its own in the store thread, so that renewals and commits pass between two pages.
+    """
+
+    def __init__(self, store: VersionedStore, prefix: str) -> None:
+        self._store = store
+        self._prefix = prefix
+        self._feed = Follower(store, prefix)
+        self._keys = KeyPages(store, prefix)
+        self._unread: list[str] = []  # a page of keys whose values could not be read yet
+        self.has_more = False
+        """Whether the last `poll` has left something to the next. Until then, the caller's cache lacks records."""
+
+    def poll(self) -> tuple[bool, list[Change]]:
+        """Return whether the cache must be emptied first, and the next changes to apply.
+
+        Where `Follower.poll` returns everything there is, this returns the first page of it. A record that is written
+        between two pages may come twice. When this raises, the next call returns the same changes again.
+        """
+        if self.has_more and (self._unread or not self._keys.is_at_end):
+            return False, self._read_page()
+        if self.has_more:
+            # What was written between the pages. If the cursor has expired meanwhile, this reads all at once:
+            # on so busy a store, new pages would never reach the end.
+            emptied, changes = self._feed.poll()
+            self.has_more = False
+            return emptied, changes
+        if not self._feed.may_have_changed():
+            return False, []
+        if self._feed.cursor:
+            with suppress(CursorExpired):
+                self._feed.cursor, changes = self._store.changes(self._feed.cursor, self._prefix)
+                return False, changes
+
+        cursor, _ = self._store.changes()  # first, so that the feed has every write that the listing misses
+        self._keys = KeyPages(self._store, self._prefix)
+        self._unread = []
+        page = self._read_page()
+        self._feed.cursor = cursor
+        self.has_more = not self._keys.is_at_end
+        return True, page
+
+    def _read_page(self) -> list[Change]:
+        """Return the records of the next page of keys, as changes, oldest first."""
+        self._unread = self._unread or self._keys.read(PAGE_RECORDS)
+        found = self._store.get_many(self._unread)
+        self._unread = []
+        page = [Change(key, value, version) for key, (value, version) in found.items()]
+        return sorted(page, key=attrgetter("version"))
