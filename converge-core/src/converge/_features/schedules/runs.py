@@ -18,6 +18,7 @@ from attrs import evolve
 from converge._features.schedules.overlap import SkipLog, holds_up
 from converge._features.schedules.record import Found
 from converge.coordination._grants import endings_of
+from converge.coordination._tasks.rules import IF_BUSY
 from converge.coordination.errors import TaskConflict
 from converge.coordination.task_manager import SubmitMove
 from converge.core._batcher import commit_ranges
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 BATCH_SIZE = 200
 _WINDOW = 10 * BATCH_SIZE  # the due schedules from which a process picks its batch
+_IF_BUSY_AT_ONCE = 10  # tasks with `if_busy` in one step: each needs a dozen statements of its own
 _RETRY_SEC = 600.0  # of a schedule that this process could not run
 _log = logging.getLogger("converge.app._schedule")
 
@@ -78,7 +80,7 @@ def as_pause_reason(ending: str) -> str:
 
 
 class DueSchedules:
-    """Runs the schedules of a store, and remembers only those that it could not run. Not thread-safe."""
+    """Runs the schedules of a store, and remembers only one batch and those that it could not run. Not thread-safe."""
 
     def __init__(self, tasks: TaskManager) -> None:
         self._tasks = tasks
@@ -86,6 +88,7 @@ class DueSchedules:
         self._failed: set[int] = set()  # their versions, so that one which is set again is tried at once
         self._retry_at = math.inf
         self._skips = SkipLog()
+        self._batch: list[Found] = []  # due schedules that were read, and that no step has had yet
 
     def submit_batch(self) -> float:
         """Submit some of the tasks that are due, and return the seconds until more are. Store errors propagate."""
@@ -94,6 +97,10 @@ class DueSchedules:
         if time.monotonic() >= self._retry_at:
             self._failed.clear()
             self._retry_at = math.inf
+        if self._batch:
+            self._advance(self._take_step(), now)
+            return 0.0
+
         first = self._first_entries(1)
         if not first or first[0].rank >= milliseconds(now):
             next_at = (first[0].rank + 2) / 1000 if first else math.inf  # both ranks are rounded down
@@ -101,8 +108,17 @@ class DueSchedules:
         due = [entry for entry in self._first_entries(_WINDOW) if entry.rank < milliseconds(now)]
         # All workers wake at the same moment. If each began with the first, they would all do the same work.
         start = random.randrange(0, len(due), BATCH_SIZE) if len(due) > BATCH_SIZE else 0  # noqa: S311  # no secret
-        self._advance(self._read(due[start : start + BATCH_SIZE]), now)
+        self._batch = self._read(due[start : start + BATCH_SIZE])
+        self._advance(self._take_step(), now)
         return 0.0
+
+    def _take_step(self) -> list[Found]:
+        """Remove and return the next schedules of the batch: all of them, unless many have `if_busy`."""
+        places = [place for place, found in enumerate(self._batch) if IF_BUSY in found.record.template.constraints]
+        end = places[_IF_BUSY_AT_ONCE] if len(places) > _IF_BUSY_AT_ONCE else len(self._batch)
+        step = self._batch[:end]
+        del self._batch[:end]
+        return step
 
     def _first_entries(self, count: int) -> list[LaneEntry]:
         entries = self._tasks._tasks.lanes.read([NEXT_RUNS], count + len(self._failed))
