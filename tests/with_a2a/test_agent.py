@@ -17,6 +17,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
+from tests.store_steps import SteppedStore
 from tests.with_a2a.remote_agent import bound_socket, serving, url_of
 
 CARD = "/.well-known/agent-card.json"
@@ -141,6 +142,22 @@ async def test_a_long_task_frees_its_worker_survives_a_deploy_and_streams_once(r
         assert await far.handle(handle.id) == "slow"
     assert items == [1, "reading", 2, "writing", 3, "slow"]
     assert (len(remote.started), remote.cancelled) == (2, [])
+
+
+async def test_the_sweep_reads_waiting_tasks_once_and_in_pages(remote, tmp_path, monkeypatch):
+    with SteppedStore(tmp_path / "s.db", monkeypatch) as store:
+        tasks = TaskManager(store)
+        waiting = tasks.submit_many(Task(required_capabilities=["other"]) for _ in range(120))
+        store.put_many({f"a2a-sent:{task}": {"turn": 0, "agent": "far", "stage": "over"} for task in waiting})
+        store.put("a2a-sent:forgotten", {"turn": 0, "agent": "removed"})
+        async with app_for(remote.url, store)[0].workers():
+            for task in waiting[:3]:  # each takes a sweep of its own
+                tasks.cancel_task(task)
+                await until(lambda task=task: store.get(f"a2a-sent:{task}") is None)
+        assert store.total("listed", "a2a-sent:") == 121
+        assert store.total("read", "a2a-sent:") <= 1 + 2 * 3  # the feed tells each deletion
+        assert store.most("read", "task:") <= 50
+        assert len(store.list("a2a-sent:")) == 118
 
 
 class Other(Worker):
