@@ -83,6 +83,37 @@ async def test_a_need_is_told_once_and_resolved_without_a_customers_data():
     assert shop.store.list("alert:") == []
 
 
+class CountingStore(MemoryStore):
+    """Counts the records of alerts that are read."""
+
+    reads = 0
+
+    def get_versioned(self, key):
+        self.reads += key.startswith("alert:")
+        return super().get_versioned(key)
+
+    def changes(self, cursor=None, prefix=""):
+        cursor, changes = super().changes(cursor, prefix)
+        self.reads += len(changes) if prefix.startswith("alert:") else 0
+        return cursor, changes
+
+
+@virtual
+async def test_the_record_of_a_need_that_stays_is_not_read_again_and_a_damaged_one_is_replaced(caplog):
+    shop = Shop(CountingStore())
+    async with shop.app.workers():
+        shop.order.submit("a")
+        assert await shop.told_within(60) == ["refund needs approval for pay."]
+        reads = shop.store.reads
+        assert await shop.told_within(60) == []
+        assert shop.store.reads == reads > 0
+
+        (key,) = shop.store.list("alert:")
+        shop.store.put(key, "damaged")
+        assert await shop.told_within(60) == ["refund needs approval for pay."]
+    assert f"deleting the damaged record {key}" in caplog.text
+
+
 @virtual
 async def test_new_failures_of_a_known_cause_are_told_at_most_once_an_hour():
     shop = Shop(interval_sec=300)

@@ -13,15 +13,16 @@ from converge._features.alerts.leader_lease import LeaderLease
 from converge._features.alerts.needs import UNSENT
 from converge._features.alerts.receivers import Refused
 from converge.core._lineage import digest
-from converge.core._store.updates import read_some
+from converge.core._store.records import Follower
 from converge.core._user_code import call_in_thread, describe, is_worth_logging
-from converge.core.errors import VersionConflict
+from converge.core.errors import StoreCorruption, VersionConflict
+from converge.core.store import DELETED
 from converge.inspection import StoreView
 
 if TYPE_CHECKING:
     from converge._features.alerts import Options
     from converge._features.alerts.receivers import Receiver
-    from converge.core.store import VersionedStore
+    from converge.core.store import Change, VersionedStore
     from converge.inspection import Need
 
 _OPEN_LIMIT: Final = 1_000  # as for the dashboard's first page
@@ -47,6 +48,8 @@ class Sender:
         self._receiver = receiver
         self._options = options
         self._prefix = f"alert:{receiver.id}:"
+        self._follower = Follower(store, self._prefix)
+        self._records: dict[str, _StoredState] = {}  # by key, as of the last `_read_records`
         self._lease = LeaderLease(store, receiver.id, options.interval_sec)
         self._view = StoreView(store, history=1, open_limit=_OPEN_LIMIT, snapshot=True)
         self._failures = 0  # in a row
@@ -96,14 +99,33 @@ class Sender:
         return replace(need, link=self._options.url_of(need.link), task_ids=need.task_ids[:_MAX_TASK_IDS])
 
     def _read_records(self) -> dict[str, _StoredState]:
-        records = {}
-        for key, value, version in read_some(self._store, self._store.list(self._prefix)):
+        """Return the records by key. Only changed ones are read, since each waiting approval has one."""
+        while True:
             try:
-                records[key] = _StoredState(key, DeliveryState.of(value), version)
-            except ValueError as error:
-                _log.warning("deleting the damaged record %s, so its notice may repeat: %s", key, error)
-                self._store.delete(key)
-        return records
+                with self._follower.applying() as (emptied, changes):
+                    if emptied:
+                        self._records = {}
+                    for change in changes:
+                        self._apply(change)
+            except StoreCorruption as error:
+                if not error.key.startswith(self._prefix):
+                    raise
+                self._delete_damaged(error.key, error)
+            else:
+                return self._records
+
+    def _apply(self, change: Change) -> None:
+        self._records.pop(change.key, None)
+        if change.value is DELETED:
+            return
+        try:
+            self._records[change.key] = _StoredState(change.key, DeliveryState.of(change.value), change.version)
+        except ValueError as error:
+            self._delete_damaged(change.key, error)
+
+    def _delete_damaged(self, key: str, error: ValueError) -> None:
+        _log.warning("deleting the damaged record %s, so its notice may repeat: %s", key, error)
+        self._store.delete(key)
 
     def _save(self, stored: _StoredState, state: DeliveryState) -> _StoredState:
         version = stored.version
