@@ -105,6 +105,75 @@ def test_all_that_works_for_the_user_is_declined_and_nobody_is_alerted(way, capl
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.parametrize("way", ["alone", "handoff", "agent as tool"])
+def test_a_retry_spends_from_the_present_period_and_repeats_no_effect(way):
+    app = App()
+    paid = []
+
+    @tool
+    async def pay(invoice: int) -> str:
+        """Pay."""
+        paid.append(invoice)
+        return "paid"
+
+    def pay_three(messages):
+        done = sum(message.role == "tool" for message in messages)
+        return calls("pay", invoice=done) if done < 3 else "All paid."
+
+    def after(call, **options):
+        model = ScriptedProvider(lambda messages: messages[-1].content if messages[-1].role == "tool" else call)
+        return app.add("desk", LLMAgent, model, **options)
+
+    billing = app.add("billing", LLMAgent, ScriptedProvider(pay_three), tools=[pay])
+    desk = {
+        "alone": lambda: billing,
+        "handoff": lambda: after(calls("transfer_to_billing"), handoffs=[billing]),
+        "agent as tool": lambda: after(calls("billing", request="Pay."), tools=[billing]),
+    }[way]()
+
+    async def main():
+        await next_period()
+        handle = for_user(desk, requests=3).submit("Pay.")
+        await assert_declined(app, handle)
+        assert paid
+        view = StoreView(app.tasks.store)
+        assert view.retry_warning(view.task(handle.id)) is None, "it must not advise to start over"
+
+        too_early = desk.handle(app.tasks.requeue(handle.id))
+        await assert_declined(app, too_early)
+        await next_period()
+        assert "All paid." in await desk.handle(app.tasks.requeue(too_early.id))
+
+    run(app, main)
+    assert paid == [0, 1, 2]
+
+
+def test_a_retry_counts_with_the_users_other_tasks_and_refills_no_budget_of_an_ancestor():
+    app, desk, model = shop()
+    ann = for_user(desk, requests=1)
+
+    @app.task(budget={"requests": 1})
+    async def ask_twice() -> None:
+        bob = for_user(desk, "bob")
+        await bob.ask("Hi.")
+        await bob.ask("Hi.")
+
+    async def main():
+        await next_period()
+        await ann.ask("Hi.")
+        declined = await outcome(ann.ask("Hi."))
+        await outcome(ask_twice.submit())
+        (subtask,) = StoreView(app.tasks.store).select(Selector(user="bob", statuses=["failed"]))
+
+        await next_period()
+        assert await desk.handle(app.tasks.requeue(declined.task_id)) == "Hello."
+        assert (await outcome(ann.ask("Hi."))).reason == LIMIT_REACHED
+        assert "is used up (requests = 1)" in (await outcome(desk.handle(app.tasks.requeue(subtask.id)))).reason
+
+    run(app, main)
+    assert len(model.asked) == 3
+
+
 def test_a_subclass_that_decides_itself_is_declined_too():
     class Own(LLMAgent):
         async def decide(self, messages, tasks):
