@@ -18,12 +18,11 @@ def waits_for_budget(store: Store, task_id: str) -> bool:
     reasons = (agent.last_error or "" for node in view.nodes() for agent in node.agents if agent.blocked)
     if not any(map(_names_budget, reasons)):  # the usual answer, at the cost of the heartbeats alone
         return False
-    task = view.task(task_id)
-    if task is None:
+    cause = view._root_cause(task_id)
+    if cause is None:
         return False
-    reason = view.why(task)
-    waiting = task if reason.blocker is None else view.task(reason.blocker)
-    is_unclaimed = waiting is not None and waiting.state == "pending"  # a call that has begun is still answered
+    waiting, reason = cause
+    is_unclaimed = waiting.state == "pending"  # a call that has begun is still answered
     return is_unclaimed and _names_budget(reason.text(view.now))
 
 
