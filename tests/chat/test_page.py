@@ -11,7 +11,8 @@ from converge.app import tool
 from converge.chat import ChatUser
 from converge.coordination.approvals import Approvals
 from converge.extensions.llm import LLMAgent, ScriptedProvider, page_tool
-from tests.chat.pages import PDF, approve_as_staff, assemble, events_in, file_part, question, waiting_request
+from tests.chat import test_owed_cleanups
+from tests.chat.pages import PDF, approve_as_staff, assemble, events_in, file_part, question, serving, waiting_request
 from tests.chat.shop import PausingModel, Shop, obey
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.examples.test_support_page import LAST, reload, say, visit
@@ -695,6 +696,20 @@ def test_on_a_phone_a_refused_deletion_says_why_in_the_list(browser, open_page):
     browser.see("staff", "nav:popover-open [role=alert]")
     assert of_all(browser, "nav", "scrollWidth") == of_all(browser, "nav", "clientWidth")
     assert len(client.history()) == 1
+
+
+def test_a_deletion_that_is_refused_for_a_failed_cleanup_is_explained(browser, tmp_path):
+    shop = test_owed_cleanups.Shop(tmp_path)
+    browser.emulate(1100, 700, "light")
+    with serving(shop) as mount:
+        client = mount(page=True, may_delete=True, may_approve=[], user=lambda request: "ann")
+        client.say("BOOK")
+        shop.wait_for_cleanup()
+        visit(browser, f"{client.url}/#{client.thread}")
+        browser.see("BOOK", "nav")
+        for button in ("nav .delete", ".confirm"):
+            browser.click(button)
+        browser.see("Not deleted: our staff still have to undo something", "nav [role=alert]")
 
 
 def test_a_custom_page_of_release_0_5_still_works(browser, open_page, shop, tmp_path):

@@ -7,6 +7,7 @@ late copy of a deleted message is recognised. Retention deletes it after `sessio
 
 from __future__ import annotations
 
+import logging
 import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -33,6 +34,7 @@ _NOTICE_SEC: Final = 0.5  # for a worker to notice a stop
 _CLEANUP_SEC: Final = 5.0  # for which a request waits until a stopped answer has undone its work
 _PAUSE_SEC: Final = 0.1
 _LEFT_TO_STAFF: Final = "our staff still have to undo something that this chat had begun; delete it again later"
+_log = logging.getLogger("converge.chat")
 
 
 class Tombstone(BaseModel):
@@ -67,7 +69,7 @@ class Deletion:
         return _decode(self._list.notes.get(self._note))
 
     def run(self, transcript: Transcript) -> None:
-        """Erase the thread. Raises `Refusal` if a cleanup of its work goes on for longer than a request can wait."""
+        """Erase the thread. Raises `Refusal` if a cleanup of its work has failed, or outlasts the request."""
         while True:
             self._end_work()
             sent: list[TranscriptEntry | Dropped] = [*transcript.read()]
@@ -82,22 +84,32 @@ class Deletion:
 
     def _end_work(self) -> None:
         """Stop the open answers, and wait for their cleanups, which need the journals to undo what was done."""
-        forgetting = self._tasks._forgetting
-        turns = forgetting.turns(self._session)
-        for turn in turns:
-            if turn.is_open and "cleans_up" not in turn.constraints:
-                stop_task(self._tasks, turn.id, "the user has deleted the chat")
+        turns = self._tasks._forgetting.turns(self._session)
+        answers = [turn for turn in turns if turn.is_open and "cleans_up" not in turn.constraints]
+        if answers:  # a deletion that is sure to be refused must not cost the user an answer
+            self._check_cleanups()
+        for answer in answers:
+            stop_task(self._tasks, answer.id, "the user has deleted the chat")
         if any(turn.is_assigned for turn in turns):
             time.sleep(_NOTICE_SEC)  # until then only its sealed journal keeps the worker from beginning another call
 
         give_up_at = time.monotonic() + _CLEANUP_SEC
-        while cleanups := forgetting.unfinished_cleanups(self._session, [self._agent]):
-            if not any(cleanup.is_open for cleanup in cleanups):
-                raise Refusal(_LEFT_TO_STAFF, HTTPStatus.CONFLICT)
+        while self._check_cleanups():
             if time.monotonic() >= give_up_at:
                 problem = "we are still undoing what this chat had begun; delete it again in a few minutes"
                 raise Refusal(problem, HTTPStatus.CONFLICT)
             time.sleep(_PAUSE_SEC)
+
+    def _check_cleanups(self) -> bool:
+        """Return whether a cleanup is still open. Raises `Refusal` if one has failed: its retry needs the journal."""
+        cleanups = self._tasks._forgetting.unfinished_cleanups(self._session, [self._agent])
+        failed = [cleanup for cleanup in cleanups if cleanup.has_failed]
+        for cleanup in failed:
+            text = "a user cannot delete a chat, as its cleanup %s is %s; run `converge retry` or `forget` on that task"
+            _log.warning(text, cleanup.id, cleanup.state)
+        if failed:
+            raise Refusal(_LEFT_TO_STAFF, HTTPStatus.CONFLICT)
+        return bool(cleanups)
 
     def _begin(self, sent: Sequence[TranscriptEntry | Dropped]) -> None:
         """Write the tombstone for these messages."""
