@@ -1,0 +1,140 @@
+"""0.7 obeys the rank of an interrupted task and the period of a retry, which the present release has stored."""
+
+import json
+import time
+
+import pytest
+
+from tests.releases import test_side_by_side
+from tests.releases.deployment import PATIENCE_SEC
+from tests.releases.test_side_by_side import beside_the_previous_release, stored
+
+pytestmark = [
+    *test_side_by_side.pytestmark,
+    beside_the_previous_release,
+    pytest.mark.parametrize("kind", ["sqlite", "postgres"]),
+]
+address = test_side_by_side.address
+old = test_side_by_side.old
+new = test_side_by_side.new
+
+SHIPPING = """
+import asyncio
+from converge.app import Limit
+
+async def dispatch(order: str, tenant: str = "acme") -> None:
+    with (SHARED / "dispatched").open("a") as file:
+        print(order, file=file)
+    while not (SHARED / "may-go-on").exists():
+        await asyncio.sleep(0.05)
+
+plain = app.task(name="plain", concurrency=1)(dispatch)
+limited = app.task(name="limited", limits=[Limit(running=1), Limit(running=1, per="tenant")])(dispatch)
+"""
+PAYING = """
+from converge.app import tool
+from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+
+@tool
+async def settle(invoice: int) -> str:
+    \"""Pay an invoice.\"""
+    with (SHARED / "settled").open("a") as file:
+        print(invoice, file=file)
+    return "paid"
+
+def settle_three(messages):
+    done = sum(message.role == "tool" for message in messages)
+    return Reply("", (ToolCall("1", "settle", {"invoice": done}),)) if done < 3 else "All paid."
+
+def pass_on(messages):
+    if messages[-1].role == "tool":
+        return messages[-1].content
+    return Reply("", (ToolCall("1", "cashier", {"request": "Pay."}),))
+
+cashier = app.add("cashier", LLMAgent, ScriptedProvider(settle_three), tools=[settle])
+front = app.add("front", LLMAgent, ScriptedProvider(pass_on), tools=[cashier])
+"""
+DECLINE_YESTERDAY = """
+import time
+from jobs import *
+from converge.app import TaskFailed
+from converge.app import _options
+
+today = _options.user_budget_id
+_options.user_budget_id = lambda user, period_sec, now: today(user, period_sec, now - period_sec)
+handle = {agent}.options(user="ann", budget={{"requests": 3, "per": 86_400}}).submit("Pay.")
+try:
+    handle.result(60)
+except TaskFailed as failed:
+    assert "limit" in failed.reason, failed
+    print(handle.id)
+"""
+
+
+def lines_of(file):
+    return file.read_text("utf-8").split() if file.exists() else []
+
+
+def wait_for_lines(file, count):
+    deadline = time.monotonic() + PATIENCE_SEC
+    while len(lines_of(file)) < count:
+        assert time.monotonic() < deadline, lines_of(file)
+        time.sleep(0.1)
+
+
+def succeed(done):
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+@pytest.mark.parametrize("function", ["plain", "limited"])
+def test_0_7_goes_on_with_the_interrupted_task_first(old, new, address, tmp_path, function):
+    for side in (old, new):
+        side.add_to_program(SHIPPING)
+    new.start_worker()
+    succeed(new.run("-c", f"from jobs import *\n{function}.submit('first')"))
+    wait_for_lines(tmp_path / "dispatched", 1)
+    succeed(old.run("-c", f"from jobs import *\nfor order in 'abc': {function}.submit(order)"))
+    new.end_worker()
+    orders = [task for task in stored(address, "task:").values() if "order" in task.get("inputs", ())]
+    ranks = {task["inputs"]["order"]: task["_lane"][1] for task in orders}
+    assert all(ranks["first"] < ranks[order] for order in "abc")
+
+    succeed(old.converge("store", "check"))
+    findings = [finding for finding in json.loads(old.converge("doctor", "--json").stdout) if finding["status"] != "ok"]
+    assert all("is running" in finding["text"] for finding in findings), "only the lack of a worker is amiss"
+    assert "first" in succeed(old.converge("tasks", "--waiting"))
+    (tmp_path / "may-go-on").touch()
+    old.start_worker()
+    wait_for_lines(tmp_path / "dispatched", 5)
+    assert lines_of(tmp_path / "dispatched") == ["first", "first", "a", "b", "c"]
+    old.end_worker()
+    succeed(new.converge("store", "check"))
+
+
+def retry_what_was_declined_yesterday(agent, first, second, new):
+    """Have a task declined under the worker of `first`, retry it with `new`, and return its answer under `second`."""
+    first.start_worker()
+    task_id = succeed(first.run("-c", DECLINE_YESTERDAY.format(agent=agent))).split()[-1]
+    first.end_worker()
+    assert "warning" not in succeed(new.converge("retry", task_id))
+    second.start_worker()
+    return succeed(second.run("-c", f"from jobs import *\nprint({agent}.handle('{task_id}~2').result(60))"))
+
+
+@pytest.mark.parametrize("second", ["old", "new"])
+def test_a_task_that_0_7_has_declined_goes_on_under_either_release(old, new, tmp_path, second):
+    for side in (old, new):
+        side.add_to_program(PAYING)
+    answer = retry_what_was_declined_yesterday("cashier", old, {"old": old, "new": new}[second], new)
+    assert ("All paid." in answer, lines_of(tmp_path / "settled")) == (True, ["0", "1", "2"])
+    succeed(old.converge("store", "check"))
+
+
+@pytest.mark.parametrize("is_upgrade", [True, False])
+def test_a_specialist_that_0_7_leaves_in_the_old_period_repeats_no_effect(old, new, tmp_path, is_upgrade):
+    for side in (old, new):
+        side.add_to_program(PAYING)
+    first, second = (old, new) if is_upgrade else (new, old)
+    answer = retry_what_was_declined_yesterday("front", first, second, new)
+    assert ("cashier has failed" in answer, lines_of(tmp_path / "settled")) == (True, ["0", "1"])
