@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,9 +10,10 @@ import pytest
 from converge._features.durable.journal_writer import JournalWriter
 from converge.app import GiveUp, Worker
 from converge.chat import _thread_list, chat_api
+from converge.coordination._retention.sweep import Sweep
 from converge.coordination._tasks.journal_seals import JournalSeals
-from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_io import SessionNotes
+from converge.core.clock import SystemClock
 from converge.core.errors import StoreUnavailable
 from converge.extensions.llm._agent.memory import Talk
 from converge.extensions.llm._agent.model import ModelCaller
@@ -476,8 +478,10 @@ def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(pa
             task_id = next(events_in(response))["messageId"]
     approve_as_staff(shop.app, "refund")
     shop.app.tasks.wait(task_id, 30)
-    sweeper = Sweeper(shop.app.tasks.store, Retention(completed_tasks_sec=0, cancelled_tasks_sec=0))
-    while sweeper.step():
+    # A `Sweeper` would store these times, and the tests of this file share their store.
+    kept_sec = dict.fromkeys(("completed_tasks_sec", "cancelled_tasks_sec", "failed_tasks_sec"), 0)
+    sweep = Sweep(shop.app.tasks, SystemClock(), (), kept_sec, 0, Counter())
+    while sweep.step():
         pass
     assert shop.app.tasks.get_task(task_id) is None
     assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]

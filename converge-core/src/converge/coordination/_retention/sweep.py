@@ -54,7 +54,7 @@ class Sweep:
     ) -> None:
         self._manager = manager
         self._clock = clock
-        self._kinds = kinds
+        self._kinds = sorted(kinds, key=lambda kind: kind.prefix)
         self._deleted = deleted
         self._allowance = Allowance()
         self.tasks = ExpiredTasks(manager, self._allowance, kept_sec, kept_until, deleted)

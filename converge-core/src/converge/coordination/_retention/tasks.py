@@ -140,8 +140,10 @@ class ExpiredTasks:
         """Delete what may go of the next old tasks in a lane: those behind `after`, and up to `last` if given."""
         state = self.lanes[name].state
         limit = min(self._page_size, self._allowance.left)
-        newest_rank = layout.milliseconds(self._manager._clock.time() - self._kept_sec[state])
-        old = [entry for entry in self._tasks.lanes.read([name], limit, after=after) if entry.rank <= newest_rank]
+        now = self._manager._clock.time()
+        newest_rank = layout.milliseconds(now - self._kept_sec[state])
+        entries = self._tasks.lanes.read([name], limit, after=after)
+        old = [entry for entry in entries if entry.rank <= newest_rank]
         if last is not None:
             old = [entry for entry in old if _position_of(entry) <= last]
         if not old:
@@ -150,7 +152,8 @@ class ExpiredTasks:
         keys = [entry.key for entry in old]
         readable = self._allowance.count_readable(keys, self._tasks.store._sizes_of(keys) or {})
         handled, going = self._choose(old[:readable])
-        self._page_size = min(2 * len(handled), STEP_UNITS) if len(handled) < len(old) else STEP_UNITS
+        is_cut_short = len(handled) < len(old)
+        self._page_size = min(2 * len(handled), STEP_UNITS) if is_cut_short else STEP_UNITS
 
         forgetting = self._manager._forgetting
         forgetting.note_unfinished_turns(record for record, _ in going.values())
@@ -158,7 +161,8 @@ class ExpiredTasks:
             self._deleted[_option_of(state)] += count
             self._has_deleted_failure |= any(record.has_failed for record, _ in going.values())
         kept = sum(id_of(entry) not in going for entry in handled)
-        return _Page(_position_of(handled[-1]), kept, is_last=len(handled) == len(old) < limit)
+        is_last = len(old) < limit and not is_cut_short
+        return _Page(_position_of(handled[-1]), kept, is_last)
 
     def _choose(self, entries: list[LaneEntry]) -> tuple[list[LaneEntry], dict[str, tuple[TaskRecord, int]]]:
         """Return the first entries that the allowance pays for, and by id the tasks to delete, with their versions."""
