@@ -146,6 +146,13 @@ def test_a_call_that_waits_for_the_only_connection_gets_it_next(url, role):
         write.result()
 
 
+def test_the_store_tells_the_ranks_of_records_in_a_lane(url):
+    with PostgresStore(url) as store:
+        store.put_many({"ranked": {"_lane": ["a", 7]}, "plain": {}, "deleted": {"_lane": ["a", 8]}})
+        store.delete("deleted")
+        assert store._ranks_of(["ranked", "plain", "deleted", "missing"]) == {"ranked": 7}
+
+
 @pytest.mark.parametrize("prefix", ["budget:", "none:"])
 def test_pages_of_keys_add_up_to_the_listing(url, prefix):
     with PostgresStore(url) as store:

@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from converge.app import App, current_journal
 from converge.coordination.approvals import Approvals
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_io import SessionNotes
@@ -215,7 +216,7 @@ def test_the_files_of_a_chat_expire_with_its_history_unread(store, clock):
     assert most(young + old, "files") == 0
 
 
-def test_the_files_of_a_chat_without_a_history_are_not_read_while_its_transcript_stays(store, clock):
+def test_the_files_of_a_chat_without_a_history_are_not_read_while_they_are_young(store, clock):
     notes = SessionNotes(TaskManager(store), "desk", "ann")
     notes.update("file", lambda _: FILE)
     notes.update("transcript", lambda _: "The answer has failed.")
@@ -224,7 +225,23 @@ def test_the_files_of_a_chat_without_a_history_are_not_read_while_its_transcript
     assert most(steps_after(29 * DAY, sweeper, store, clock), "files") == 0
     assert len(store.list("agent-session:")) == 2
     steps_after(2 * DAY, sweeper, store, clock)
-    steps_after(HOUR, sweeper, store, clock)
+    assert store.list("agent-session:") == []
+
+
+async def test_a_history_that_holds_a_file_is_not_read_while_it_is_young(store, clock):
+    app = App(store)
+
+    @app.workflow
+    async def turn() -> None:
+        await current_journal().save_session(FILE)
+
+    async with app.workers():
+        await turn.options(session="ann").submit()
+    sweeper = Sweeper(store, clock=clock)
+
+    assert most(steps_after(29 * DAY, sweeper, store, clock), "files") == 0
+    assert len(store.list("agent-session:")) == 1
+    steps_after(2 * DAY, sweeper, store, clock)
     assert store.list("agent-session:") == []
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
-from converge.core._store.task_layout import history_lane, session_name
+from converge.core._store.task_layout import history_lane, milliseconds, session_name
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain
@@ -50,7 +50,7 @@ def note_record(value: Plain, history: str, session: str, user: str | None, used
         "user": None if user is None else digest(user),
         "used_at": used_at,
         BESIDE: history,
-        LANE: [history_lane(session), 0],
+        LANE: [history_lane(session), milliseconds(used_at)],
     }
 
 

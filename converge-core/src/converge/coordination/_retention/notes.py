@@ -1,12 +1,12 @@
 """Judging the notes of a session, such as the files of a chat, without downloading them.
 
 A note stays for as long as the history of its session, and for `sessions_sec` after its last change. The time of that
-change is in the note's value, but the keys, versions and sizes of the session's records mostly give the answer too.
+change is in the note's value, but the keys and versions of the session's records mostly give the answer too.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from converge.coordination._note_layout import history_of, notes_prefix
 from converge.core._store.listing import keys_under
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from converge.core.store import VersionedStore
-
-_LARGE_BYTES: Final = 16_384
 
 
 class NoteFilter:
@@ -48,17 +46,3 @@ def delete_older_notes(store: VersionedStore, histories: Mapping[str, int]) -> t
     older = {key: version for key, version in versions.items() if version < histories[history_of(key)]}
     deleted = store.delete_unchanged(older) if older else []
     return len(deleted), sorted(versions.keys() - older.keys())
-
-
-def large_notes_to_skip(store: VersionedStore, sizes: Mapping[str, int]) -> set[str]:
-    """Return the large notes among these records whose session still has a small note.
-
-    A chat whose first answer has failed has no history. Its files stay until its transcript has expired.
-    """
-    large = {key for key, size in sizes.items() if size > _LARGE_BYTES and history_of(key) != key}
-    if not large:
-        return set()
-    siblings = keys_under(store, sorted({notes_prefix(history_of(key)) for key in large}))
-    sibling_sizes = store._sizes_of(siblings) or {}
-    with_small_note = {history_of(key) for key, size in sibling_sizes.items() if size <= _LARGE_BYTES}
-    return {key for key in large if history_of(key) in with_small_note}

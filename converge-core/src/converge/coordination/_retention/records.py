@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._retention.allowance import STEP_UNITS
-from converge.coordination._retention.notes import NoteFilter, delete_older_notes, large_notes_to_skip
+from converge.coordination._retention.notes import NoteFilter, delete_older_notes
 from converge.core._store.listing import KeyPages
 from converge.core._store.task_layout import SESSION
 from converge.core._store.updates import batches_by_size, read_some
@@ -95,14 +95,22 @@ class ExpiredRecords:
         """Read the first of these records, and delete those that have expired. Return the keys still to be read."""
         page = unread[:STEP_UNITS]
         self._allowance.spend(len(page) + _UNITS_OF_PAGE)
-        sizes = self._store._sizes_of(page) or {}
-        skipped = large_notes_to_skip(self._store, sizes) if kind.prefix == SESSION else set()
-        page = [key for key in page if key not in skipped]
+        if kind.prefix == SESSION:
+            page = self._without_young_ranks(kind, page)
         if not page:
             return unread[STEP_UNITS:]
-        readable = self._allowance.count_readable(page, sizes)
+        readable = self._allowance.count_readable(page, self._store._sizes_of(page) or {})
         later_notes = self._delete_if_expired(kind, page[:readable])
         return [*page[readable:], *later_notes, *unread[STEP_UNITS:]]
+
+    def _without_young_ranks(self, kind: RecordKind, keys: list[str]) -> list[str]:
+        """Leave out the histories and notes whose rank shows that they are not due. They may hold files."""
+        now = self._clock.time()
+        due_at = self._due_at[kind.prefix]
+        for key, used_at_ms in self._store._ranks_of(keys).items():
+            if used_at_ms:  # facts have their own time, and 0.7 stores no rank
+                due_at[key] = used_at_ms / 1000 + self._kept_sec[kind.retention]
+        return [key for key in keys if due_at.get(key, now) <= now]
 
     def _delete_if_expired(self, kind: RecordKind, keys: list[str]) -> list[str]:
         """Read and judge these records. Return the keys of the notes that have outlived a history among them."""

@@ -255,7 +255,10 @@ def session_lane(session: str) -> str:
 
 
 def history_lane(session: str) -> str:
-    """Return the lane that lists the states of a session: that of each agent, also behind handoffs."""
+    """Return the lane that lists the states of a session: that of each agent, also behind handoffs.
+
+    The rank of a state or a note is its `used_at` in Unix ms, or 0. Retention need not read a young one.
+    """
     return find_lane("$history", session)
 
 
