@@ -1,6 +1,6 @@
 """The work behind `Sweeper.step`, which deletes what has expired in steps whose cost does not grow with the store.
 
-- `sweep`: gives each job its turn. A *job* is a generator that goes through one lane of tasks or one kind of records.
+- `sweep`: gives each job its turn. A `Job` is a generator that goes through one lane of tasks or one kind of records.
 - `allowance`: what one step may read.
 - `tasks`: the jobs for ended tasks.
 - `records`: the jobs for all other kinds of records. `notes` spares them the download of a chat's files.

@@ -10,7 +10,7 @@ from converge.core._batcher import commit_ranges
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from converge.core._store.listing import KeyPages
+    from converge.core._store.key_search import KeyPages
 
 STEP_UNITS: Final = 100
 """The allowance of a step. A unit pays for one record with what is read beside it, or for about two statements."""

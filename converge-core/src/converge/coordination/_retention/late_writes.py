@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._tasks.deletion import LATE, LATE_SEC
-from converge.core._store.listing import KeyPages
+from converge.core._store.key_search import KeyPages
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -59,7 +59,7 @@ def _find(
     """Read all records under `prefix`, as a part of a job, and return the wanted ones by key."""
     store = manager._tasks.store
     pages = KeyPages(store, prefix)
-    found = {}
+    found: dict[str, dict[str, Any]] = {}
     while not pages.is_at_end:
         if allowance.left <= 0:
             yield 1

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from converge.coordination._note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
-from converge.core._store.listing import KeyPages
+from converge.core._store.key_search import KeyPages
 from converge.core._store.task_layout import SESSION
 from converge.core._store.updates import batches_by_size, read_some
 from converge.plugins import RecordKind

@@ -28,7 +28,7 @@ from converge.coordination.errors import InvalidTransition
 from converge.core._budgets import budgets_of
 from converge.core._lineage import digest, first_id, journal_id
 from converge.core._store import task_layout as layout
-from converge.core._store.listing import keys_under
+from converge.core._store.key_search import keys_under
 from converge.core._store.updates import UNREADABLE, batches_by_size, read_some
 from converge.core.task import TaskState
 from converge.plugins import default_manager

@@ -13,7 +13,7 @@ from converge.coordination._journal import restart_in
 from converge.coordination._tasks.joiners import joiners_of
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import Parent, first_id, journal_id, parent_of
-from converge.core._store.listing import keys_under
+from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import JOURNAL, TASK, owned
 from converge.core._store.updates import batches_by_size, read_some
 

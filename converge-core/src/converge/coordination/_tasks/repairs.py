@@ -1,7 +1,7 @@
 """Finishing what other processes have left undone.
 
 A process that crashes just after ending a task has not settled it, so its parent sleeps on. An older release stores
-tasks without a lane. A *round* of repairs goes once through all tasks that others are tied to, 200 in each step.
+tasks without a lane. A round of repairs goes once through all tasks that others are tied to, 200 in each step.
 
 Each sleeping workflow with a subtask is one of those. So a round runs at full speed only when a crash is likely: after
 the start of this process, which may replace a dead one, and after a lease has run out. Other rounds pause after each
@@ -13,17 +13,16 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from converge.coordination._tasks.store import id_of
 from converge.core._store.migrations import label_hinted_tasks
 from converge.core._store.task_layout import ENDED
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from converge.coordination._tasks.cache import TaskCache
-    from converge.coordination._tasks.dependents import Dependents
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
     from converge.core.clock import AwakeClock
@@ -32,6 +31,15 @@ if TYPE_CHECKING:
 _SLOW_STEP_SEC: Final = 20.0  # benchmarks/aged.py has the traffic of an idle worker
 _MAX_ENDED: Final = 200  # the round finds the others
 _log = logging.getLogger("converge.coordination._tasks.maintenance")
+
+
+class _Dependents(Protocol):
+    """The part of `Dependents` that repairs use."""
+
+    swept_to: str
+
+    def settle(self, task_ids: Collection[str]) -> list[TaskRecord]: ...
+    def sweep(self) -> list[TaskRecord]: ...
 
 
 class Repaired(NamedTuple):
@@ -47,7 +55,7 @@ _NOTHING: Final = Repaired(has_written=False, moved=())
 class Repairs:
     """Takes the steps of the rounds. Any number of processes and threads may do so, since each write is conditional."""
 
-    def __init__(self, tasks: TaskStore, cache: TaskCache, dependents: Dependents, clock: AwakeClock) -> None:
+    def __init__(self, tasks: TaskStore, cache: TaskCache, dependents: _Dependents, clock: AwakeClock) -> None:
         self._tasks = tasks
         self._cache = cache
         self._dependents = dependents

@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from converge.core._store.format import FormatGate
-from converge.core._store.listing import KeyPages
+from converge.core._store.key_search import KeyPages
 from converge.core._store.memory import MemoryStore
 from converge.core._store.updates import resolve, with_unknown_fields
 from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown
