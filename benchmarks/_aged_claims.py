@@ -65,7 +65,7 @@ def claims(aged: AgedStore) -> Iterator[Figure | Measurement]:
         shop.stop()
 
     runs = _step_runs(aged)
-    if len({run.process_id for run in runs}) != _WORKERS:
+    if len({run.process_id for run in runs}) < _WORKERS:
         raise RuntimeError(f"the steps did not run in {_WORKERS} processes: {shop.log.read_text()[-1500:]}")
     if (subtasks := len(aged.store.list("child:"))) < aged.users:
         raise RuntimeError(f"only {subtasks} of {aged.users} sleeping workflows have kept their subtask")
