@@ -17,6 +17,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.test_retention import DAY, finish, stored_tasks, sweep
+from tests.core.coordination.test_task_cleanups import begin
+from tests.core.coordination.test_task_cleanups import finish as finish_durable
 
 HOUR = 3_600.0
 FILE = "x" * 100_000
@@ -300,3 +302,21 @@ def test_a_budget_stays_for_as_long_as_its_task_is_stored(store, clock, has_fail
     steps_after(20 * DAY, sweeper, store, clock)
     steps_after(HOUR, sweeper, store, clock)
     assert store.list("budget:") == []
+
+
+def test_the_log_names_a_cleanup_that_expires_without_having_completed(store, clock, caplog):
+    tasks = TaskManager(store, clock=clock)
+    for task_id in ("owed", "retried", "failed twice"):
+        begin(tasks, task_id)
+        tasks.cancel_task(task_id)
+        tasks.fail_task(f"{task_id}~cleanup", "the bank is down")
+    finish_durable(tasks, tasks.requeue("retried~cleanup"))
+    second_try = tasks.requeue("failed twice~cleanup")
+    tasks.fail_task(second_try, "the bank is still down")
+
+    sweeper = Sweeper(store, clock=clock)
+    for days in (8, 23):
+        steps_after(days * DAY, sweeper, store, clock)
+    assert tasks.find_ids("") == []
+    named = [record.args[0] for record in caplog.records if "never completed" in record.message]
+    assert sorted(named) == [second_try, "owed~cleanup"]

@@ -7,6 +7,7 @@ job moves the front on as further tasks expire. Another *reviews* the tasks that
 
 from __future__ import annotations
 
+import logging
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import LaneEntry
 
+_log = logging.getLogger("converge.coordination.retention")  # the public name that users configure
 _Position: TypeAlias = tuple[int, int]  # the rank and the version of an entry
 
 _STATES: Final = (TaskState.COMPLETED.value, TaskState.CANCELLED.value, TaskState.FAILED.value)
@@ -157,12 +159,23 @@ class ExpiredTasks:
 
         forgetting = self._manager._forgetting
         forgetting.note_unfinished_turns(record for record, _ in going.values())
+        owed = forgetting.owed_cleanups(record for record, _ in going.values())
         if count := forgetting.delete([*going.values()]):
+            self._warn_of_deleted(owed)
             self._deleted[_option_of(state)] += count
             self._has_deleted_failure |= any(record.has_failed for record, _ in going.values())
         kept = sum(id_of(entry) not in going for entry in handled)
         is_last = len(old) < limit and not is_cut_short
         return _Page(_position_of(handled[-1]), kept, is_last)
+
+    def _warn_of_deleted(self, owed: Iterable[TaskRecord]) -> None:
+        """Log the cleanups that nobody can retry any more. Each may stand for a refund that was never paid."""
+        for cleanup in owed:
+            _log.warning(
+                "retention has deleted the cleanup %s of %s, which never completed; undo that task's steps by hand",
+                cleanup.id,
+                ", ".join(cleanup.required_capabilities),
+            )
 
     def _choose(self, entries: list[LaneEntry]) -> tuple[list[LaneEntry], dict[str, tuple[TaskRecord, int]]]:
         """Return the first entries that the allowance pays for, and by id the tasks to delete, with their versions."""

@@ -188,10 +188,7 @@ class Forgetting:
                 return count, left
 
     def unfinished_cleanups(self, session: str, agents: Iterable[str]) -> list[TaskRecord]:
-        """Return the cleanups of a session's work that are open, and the failed ones that `forget_session` would erase.
-
-        A cleanup that has failed or was cancelled counts until it has a retry, or somebody has forgotten its retry.
-        """
+        """Return the open cleanups of a session's work, and the owed ones that `forget_session` would erase."""
         turn_ids = {turn.id for turn in self.turns(session)}
         plan = self._plan_deletion([*turn_ids])
         histories = self._find_histories(session, agents, [record for record, _ in plan.going])
@@ -203,13 +200,20 @@ class Forgetting:
 
         still_open = [record for record, _ in self.read([*plan.left]) if record.is_open]
         going = [record for record, _ in plan.going]
-        cleanups = {record.id: record for record in (*still_open, *going) if "cleans_up" in record.constraints}
+        open_cleanups = [record for record in still_open if "cleans_up" in record.constraints]
+        return [*self.owed_cleanups([*still_open, *going]), *open_cleanups]
+
+    def owed_cleanups(self, records: Iterable[TaskRecord]) -> list[TaskRecord]:
+        """Return the cleanups among `records` that have failed or were cancelled, and were not retried.
+
+        A retry counts if it is among `records`, or if somebody has forgotten it. One that was submitted since those
+        were read may yet fail.
+        """
+        cleanups = {record.id: record for record in records if "cleans_up" in record.constraints}
         failed = {task_id: record for task_id, record in cleanups.items() if record.has_failed}
-        # A retry counts only if it was read above: one that was submitted since then may yet fail.
         retried = {task_id for task_id in failed if retry_id(task_id) in cleanups}
         retried.update(self._executions.deleted_retries(failed.values()))
-        owed = [record for task_id, record in failed.items() if task_id not in retried]
-        return [*owed, *(record for record in cleanups.values() if record.is_open)]
+        return [record for task_id, record in failed.items() if task_id not in retried]
 
     def _plan_deletion(self, named: Sequence[str]) -> _Plan:
         """Decide what goes with the `named` tasks, by walking down their trees one level at a time.
