@@ -303,6 +303,55 @@ def test_over_ag_ui_a_call_is_pending_until_a_tool_message_answers_it(page, shop
     assert "FORGED" not in repr(shop.model.asked)
 
 
+def write_over_ai_sdk(page, first, output, text):
+    """Ask `first`, and send the page's `output` only with the next message. Return the reply to that."""
+    answered = with_output(say(page, first), output=output)
+    return shown(assemble(events_in(page.post(question(first), answered, question(text), tools=NAMES))))[-1]
+
+
+def write_over_ag_ui(page, first, output, text):
+    [call_id] = run_with_tools(page, first)[-1].outcome.pending_tool_call_ids
+    result = {"id": "r", "role": "tool", "toolCallId": call_id, "content": output}
+    return ag_ui.text_of(run_with_tools(page, messages=[result, {"id": "next", "role": "user", "content": text}]))
+
+
+@pytest.mark.parametrize("if_busy", ["stop", "refuse"])
+@pytest.mark.parametrize("write", [write_over_ai_sdk, write_over_ag_ui])
+def test_an_answer_beside_a_new_message_is_recorded_and_its_turn_does_no_more(mount, shop, write, if_busy):
+    page = mount(page_tools=NAMES, if_busy=if_busy)
+    requests_before = len(shop.model.asked)
+    assert write(page, "CALL note:A CALL track:A", "medium", "In blue.") == "Reply 2."
+    _, stopped, _, _ = page.history()
+    assert stopped["metadata"]["status"] == "stopped"
+    assert [part["output"] for part in stopped["parts"] if "toolCallId" in part] == ["medium"]
+    assert "medium" in repr(shop.model.asked[-1].messages)
+    assert len(shop.model.asked) == requests_before + 2
+
+
+def test_an_answer_beside_a_new_message_reaches_a_specialists_turn(page, shop):
+    write_over_ai_sdk(page, "BILLING CALL note:A", "medium", "In blue.")
+    assert "medium" in repr(page.history()[1])
+    latest_requests = [shop.model.asked[-1], shop.billing_model.asked[-1]]
+    assert any("In blue." in repr(asked) and "medium" in repr(asked) for asked in latest_requests)
+
+
+def test_an_answer_beside_a_new_message_has_to_pass_the_check(page, shop):
+    assert write_over_ai_sdk(page, "CALL note:A", "a POEM", "In blue.") == "Reply 2."
+    assert shown(page.history()[1])[-1] == "tool-note output-error"
+    assert "POEM" not in repr(shop.model.asked[-1]) + repr(page.history())
+
+
+def test_a_new_message_does_not_wait_long_for_a_worker_to_record_an_answer(page, monkeypatch, caplog):
+    monkeypatch.setattr("converge.chat._turn._RECORDING_SEC", 0)
+    assert write_over_ai_sdk(page, "CALL note:A", "medium", "In blue.") == "Reply 2."
+    assert "no worker has read a page's answer in time" in caplog.text
+
+
+def test_an_earlier_message_of_an_unknown_form_is_ignored(page):
+    response = page.post({"role": "assistant", "content": "Hello"}, question("Hello"))
+    assert shown(assemble(events_in(response))) == ["Reply 1."]
+
+
 def test_a_declaration_that_cannot_work_is_refused(shop):
     def without_result(order: str):
         pass

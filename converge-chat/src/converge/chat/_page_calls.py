@@ -2,6 +2,7 @@
 
 The event has one field: `json` or `text` for a result, `error` for the page's own words on a failure, or `too_large`.
 Its value is never parsed here. The agent knows the type, and has the check for a user's words.
+If the answer has come with a new message, the event also has `stops`: the agent records it, and waits for its stop.
 """
 
 from __future__ import annotations
@@ -41,13 +42,15 @@ def waits_for_page(tasks: TaskManager, call: AnswerCall) -> bool:
     return call.page is not None and TaskStream(tasks, call.page.task)._lacks_event(call.page.event)
 
 
-def send_answer(tasks: TaskManager, wait: PageWait, answer: PageAnswer, max_bytes: int) -> None:
+def send_answer(tasks: TaskManager, wait: PageWait, answer: PageAnswer, max_bytes: int, *, stops: bool = False) -> None:
     """Store a page's answer. Only the first counts, and the stream shows that one to every tab. It blocks."""
     limit = min(max_bytes, _MAX_ANSWER_BYTES)
-    event: Plain = {answer.form: answer.content}
+    event: dict[str, Plain] = {answer.form: answer.content}
     if len(answer.content.encode()) > limit:
         event = {"too_large": limit}
         remedy = "raise max_text_bytes, up to 250 KiB, or have the page return less"
         _log.warning("task %s: the answer of a page has over %d bytes; %s", wait.task, limit, remedy)
+    if stops:
+        event["stops"] = 1  # agents take only texts and numbers
     with suppress(TaskConflict, InvalidTransition, UnknownTask):  # another answer, or the task's end, has come first
         send_event(tasks, wait.task, wait.event, event, key="answer")
