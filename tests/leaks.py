@@ -1,14 +1,25 @@
-"""A pytest plugin that names leaked objects in the summary of a run, since a log may keep only its last lines.
+"""A pytest plugin that makes a leak, such as an unclosed socket or an unawaited coroutine, fail its own test file.
 
-The collector finds an unclosed socket or an unawaited coroutine during some later test, and that test fails. If there
-are several, pytest's own summary gives only their number.
+Otherwise the collector would find it during some later test. The summary of a run names each leaked object, since a log
+may keep only its last lines.
 """
 
-from collections import deque
+import gc
 
 import pytest
 
-latest_files = deque(maxlen=6)  # of this process; which worker gets which file differs from run to run
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_garbage_after_the_file():
+    """As the first fixture of a file, it ends last. pytest then reports what the collector has found."""
+    yield
+    gc.collect()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item):
+    """Drop the values of the test's fixtures. pytest does that after the teardown, too late for the last test."""
+    getattr(item, "funcargs", {}).clear()
 
 
 def describe_leaks(error):
@@ -18,13 +29,9 @@ def describe_leaks(error):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item, call):
+def pytest_runtest_makereport(call):
     report = yield
-    file = item.nodeid.partition("::")[0]
-    if file not in latest_files:
-        latest_files.append(file)
-
     summary = getattr(report.longrepr, "reprcrash", None)
     if summary is not None and (leaks := describe_leaks(call.excinfo.value)):
-        summary.message = "\n".join([*leaks, f"The latest files of this process: {', '.join(latest_files)}"])
+        summary.message = "\n".join(leaks)
     return report

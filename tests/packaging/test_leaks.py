@@ -1,4 +1,4 @@
-"""A leak fails the run, and the summary says where to look."""
+"""A leak fails the file that has caused it, and the summary names it."""
 
 import os
 import subprocess
@@ -7,13 +7,17 @@ import sys
 from tests.packaging.conftest import ROOT
 
 LEAKING = """
-import gc, socket
+import gc, socket, pytest
 
 async def forgotten(): ...
 
-def test_leak():
+@pytest.fixture
+def connection():
+    return socket.socket()
+
+def test_leak(connection):
     gc.disable()
-    cycle = [socket.socket(), forgotten()]
+    cycle = [connection, forgotten()]
     cycle.append(cycle)
 """
 COLLECTING = """
@@ -24,7 +28,7 @@ def test_collect():
 """
 
 
-def test_the_summary_names_each_leaked_object_and_the_files_that_ran_before(tmp_path):
+def test_a_leak_fails_its_own_file_and_the_summary_names_each_leaked_object(tmp_path):
     (tmp_path / "test_a.py").write_text(LEAKING)
     (tmp_path / "test_b.py").write_text(COLLECTING)
     command = [sys.executable, "-m", "pytest", "-vv", "-Werror", "-ptests.leaks", "--disable-plugin-autoload"]
@@ -35,4 +39,5 @@ def test_the_summary_names_each_leaked_object_and_the_files_that_ran_before(tmp_
     assert ended.returncode == 1
     assert "unclosed <socket.socket" in summary
     assert "coroutine 'forgotten' was never awaited" in summary
-    assert "test_a.py, test_b.py" in summary
+    assert "ERROR test_a.py::test_leak" in summary
+    assert "test_b.py" not in summary
