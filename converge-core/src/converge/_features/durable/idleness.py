@@ -12,6 +12,7 @@ import gc
 import inspect
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from converge._features.durable.tracers import is_tracer_frame, is_tracer_module, without_tracers
 from converge.app._current_replay import current_replay
 
 if TYPE_CHECKING:
@@ -45,8 +46,9 @@ class Gather(NamedTuple):
 
 def gather_of(task: asyncio.Task[Any]) -> Gather | None:
     """Return the `gather` that alone waits for a branch, if that branch does nothing but await a subtask."""
-    awaits_subtask = _name_of(task.get_coro()).endswith(("Subtask._wait", "_wrap_awaitable"))
-    callbacks = [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
+    coro: Any = task.get_coro()
+    awaits_subtask = _name_of(without_tracers(coro)).endswith(("Subtask._wait", "_wrap_awaitable"))
+    callbacks = [callback for callback, _ in getattr(task, "_callbacks", None) or () if not _is_of_tracer(callback)]
     gathers = [callback for callback in callbacks if _name_of(callback) == "gather.<locals>._done_callback"]
     has_other_waiter = len(callbacks) > 2  # one callback is that of the replay
     if not awaits_subtask or has_other_waiter or not gathers:
@@ -117,6 +119,7 @@ def _belongs_to_body(primitive: object, frames: list[FrameType], is_own_file: Ca
     A library may wait like this for a socket, and a global may be shared with other tasks.
     """
     callers = [frame for frame in frames if not _module_of(frame).startswith("asyncio.")]
+    callers = [frame for frame in callers if not is_tracer_frame(frame)]
     if not callers:
         return True
     caller = callers[-1]
@@ -124,6 +127,10 @@ def _belongs_to_body(primitive: object, frames: list[FrameType], is_own_file: Ca
         return caller.f_code.co_qualname.startswith(_ANYIO_PRIMITIVES)
     is_known = is_own_file(caller.f_code.co_filename) or _module_of(caller).startswith("converge.")
     return is_known and not any(value is primitive for value in caller.f_globals.values())
+
+
+def _is_of_tracer(callback: object) -> bool:
+    return is_tracer_module(getattr(callback, "__module__", None))
 
 
 def _name_of(function: object) -> str:
