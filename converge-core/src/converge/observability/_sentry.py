@@ -10,6 +10,10 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
+from converge.core._hidden import HiddenValues
+from converge.core._hidden_now import hidden_now
+from converge.core.text import mask_url_secrets
+from converge.observability._error_copy import ErrorCopy, rebuild_error
 from converge.observability.logging import _jsonable
 
 if TYPE_CHECKING:
@@ -42,19 +46,33 @@ def scope_of(error: BaseException) -> object:
 
 
 @contextmanager
-def own_scope(earlier: object = None) -> Iterator[None]:
-    """Run the block in the `earlier` scope of a task, or in a new one with the program's tags and no user."""
+def own_scope(earlier: object = None, *, user: str | None = None) -> Iterator[object]:
+    """Run the block in the `earlier` scope of a task, or in a new one with the program's tags and the task's `user`.
+
+    Yields that scope, or None without Sentry.
+    """
     sdk = _sdk()
     if sdk is None:
-        yield
+        yield None
     elif earlier is not None:
         with sdk.scope.use_isolation_scope(earlier):
-            yield
+            yield earlier
     else:
         with sdk.isolation_scope() as scope:
-            scope.set_user(None)
+            scope.set_user(None if user is None else {"id": user})
             scope.clear_breadcrumbs()  # they are log lines about other tasks
-            yield
+            yield scope
+
+
+def capture_tool_bug(bug: ErrorCopy) -> None:
+    """Send Sentry an exception that a tool has raised, without hidden inputs and the secrets in URLs.
+
+    The model is told of it and goes on, so no task fails, and the log has only a warning.
+    """
+    if not is_sentry_active():
+        return
+    hidden = hidden_now.get() or HiddenValues()
+    _sdk().capture_exception(rebuild_error(bug, lambda text: mask_url_secrets(hidden.redact(text))))
 
 
 def copy_scope() -> ScopeCopy | None:

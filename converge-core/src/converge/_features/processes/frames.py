@@ -7,6 +7,7 @@ runtime → worker   [tool, fields of the call, params, maximum size of the resu
 worker → runtime   ["loaded"] when the tool is imported and `run` begins (at its first call in this process only),
                    then for each call ["done", packed value, reusable, goes on] or ["failed", why, reusable, goes on];
                    `why` is [text, traceback], with an empty traceback unless the tool has a bug;
+                   a third item may be the `ErrorCopy` of that bug, as JSON;
                    "rejected" replaces "failed" if the tool itself has raised `ToolParameterError`;
                    before those, any number of `REQUESTS`, each answered by ["ok", …] or [error, text]
 

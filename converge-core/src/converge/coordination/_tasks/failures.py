@@ -83,7 +83,19 @@ class FailureReporter:
         self._hidden = hidden
         self.listeners: list[FailureListener] = []
         self._explanations: dict[str, _Explanation] = {}
+        self._scopes: dict[str, object] = {}  # Sentry's, of the attempts that run here, by task id
         self._seen = 0  # the cache's `failures_seen` when the lane was last emptied
+
+    @contextmanager
+    def tracking(self, task_id: str, user: str | None) -> Iterator[None]:
+        """Run an attempt in a scope of its own, in which a timeout or a missed deadline is reported too."""
+        with own_scope(user=user) as scope:
+            self._scopes[task_id] = scope
+            try:
+                yield
+            finally:
+                if self._scopes.get(task_id) is scope:  # the next attempt may have begun while this one was cancelled
+                    del self._scopes[task_id]
 
     @contextmanager
     def explaining(self, agent_name: str, decisions: Sequence[FailTask]) -> Iterator[None]:
@@ -177,7 +189,7 @@ class FailureReporter:
         raised = explanation.raised
         error = None if raised is None else rebuild_error(raised.error, redact)
         args = (explanation.agent_name, *failed.parts())
-        with own_scope(None if raised is None else raised.scope):
+        with own_scope(None if raised is None else raised.scope, user=record.user):
             log_with_details(
                 _agent_log, logging.ERROR, "%s: %s failed: %s", traceback, _task_id=record.id, _args=args, _error=error
             )
@@ -185,7 +197,8 @@ class FailureReporter:
     def _log_plain(self, record: TaskRecord) -> None:
         """Log a failure that no agent here has explained, such as an expired lease."""
         args = self._plain_parts(record)
-        log_with_details(_log, logging.ERROR, "%s failed: %s", None, _task_id=record.id, _args=args)
+        with own_scope(self._scopes.get(record.id), user=record.user):
+            log_with_details(_log, logging.ERROR, "%s failed: %s", None, _task_id=record.id, _args=args)
 
     def _plain_parts(self, record: TaskRecord) -> tuple[str, str]:
         """Return the task and the reason for `_log_plain`, without hidden values."""

@@ -17,6 +17,7 @@ from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed
 from converge.core.plain import pack, unpack_own
 from converge.core.tools import ToolCall, calling
+from converge.observability._error_copy import copy_error, stand_for
 from converge.runtime._main_guard import in_remote_tool
 from converge.runtime._tools.answers import UnfitResult, as_coroutine, failure_texts, pack_result, span_of
 from converge.runtime._tools.reference import ToolReference, prepare_tool
@@ -143,4 +144,6 @@ class DetachedCall:
         raised = as_exception(error)
         text, traceback = failure_texts(describe(raised), traceback_of_bug(raised))
         failure = with_origin(ToolFailed(text), Origin(type(raised).__name__, traceback))
+        if traceback:
+            stand_for(failure, copy_error(raised))
         return as_rejection(failure, self.call.tool) if is_rejection(error, self.call.tool) else failure
