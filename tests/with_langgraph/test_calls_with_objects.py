@@ -11,6 +11,7 @@ from functools import partial
 from itertools import count
 
 import attrs
+import numpy as np
 import pytest
 from langgraph.func import entrypoint, task
 from langgraph.types import interrupt
@@ -81,6 +82,8 @@ ARGUMENTS = {
     "only the order": lambda name: [Plain(is_chosen=other == name) for other in NAMES],
     "cycle": with_a_cycle,
     "timedelta": lambda name: timedelta(days=ord(name)),
+    "array": lambda name: np.array([ord(name)]),
+    "array of objects": lambda name: np.array([Plain(name=name)]),
     "deque": deque,
     "partial": lambda name: partial(print, name),
 }
@@ -156,6 +159,10 @@ async def test_a_client_may_change_in_use_and_with_a_restart(app, store, has_cus
 
     order = "cab" if has_customer else NAMES
     assert await results_after_an_approval(app, store, arguments_for, second_order=order) == [0, 1, 2]
+
+
+async def test_each_call_may_have_a_session_of_its_own(app, store):
+    assert await results_after_an_approval(app, store, lambda *_: [Session()], second_order=NAMES) == [0, 1, 2]
 
 
 async def test_equal_calls_that_were_first_made_in_different_runs_stay_equal(app):

@@ -55,8 +55,10 @@ class AlikeCalls:
 
     def as_first_recorded(self, objects: ObjectDigest) -> ObjectDigest:
         """Return the digest to store for a new call, so that a restart does not make it differ from the others."""
-        names = objects.keys() | {name for name, _ in self._renewed}
-        values = {name: self._renewed.get((name, objects.get(name)), objects.get(name)) for name in names}
+        values: dict[str, str | None] = {**objects}
+        for (name, present), recorded in self._renewed.items():
+            if objects.get(name) == present:
+                values[name] = recorded
         return {name: value for name, value in sorted(values.items()) if value is not None}
 
     def _is_same(self, objects: ObjectDigest, index: int) -> bool:

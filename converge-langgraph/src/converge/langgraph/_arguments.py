@@ -9,8 +9,10 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
@@ -31,7 +33,7 @@ ObjectDigest = dict[str, str]
 _SHOWN_AS_TEXT: Final = (bytes, date, time, Decimal, Enum, PurePath, UUID)
 _MAX_DEPTH: Final = 5  # of objects inside objects; a client leads to most of the process
 _MAX_COLUMNS: Final = 100
-_SECRET_WORDS: Final = ("password", "secret")
+_SECRET_NAME: Final = re.compile("password|secret", re.IGNORECASE)  # a short one could be guessed from its digest
 
 
 def _class_name(value: object) -> str:
@@ -126,8 +128,7 @@ class ObjectReader:
         if key not in self._read:
             try:
                 attributes = _attributes_of(value)
-                # A short password could be guessed from its digest.
-                names = [name for name in attributes if not any(word in name.lower() for word in _SECRET_WORDS)]
+                names = [name for name in attributes if not _SECRET_NAME.search(name)]
                 digests = {name: self._deep_digest(attributes[name], depth - 1) for name in names}
             except Exception:  # noqa: BLE001  # what cannot be read, such as a lock, says nothing about the call
                 digests = {}
@@ -146,11 +147,21 @@ def _attributes_of(value: object) -> dict[str, object]:
         return _sqlalchemy_columns(attributes)
     if _class_name(attributes.get("_state")) == "ModelState":
         return _django_columns(value, attributes)
+    if isinstance(value, AbstractContextManager | AbstractAsyncContextManager):
+        # A connection or a session. Its numbers and its private state differ each time that it is opened.
+        return {name: text for name, text in attributes.items() if isinstance(text, str) and not name.startswith("_")}
     if isinstance(value, Sequence) and len(value) <= _MAX_COLUMNS:  # as the rows of database drivers are
         return attributes | {str(position): item for position, item in enumerate(value)}
-    if attributes:
-        return attributes
-    return {"pickled": value.__reduce_ex__(2)[1:3]}  # a class in C, such as `timedelta` or an array
+    return attributes or {"state": _native_state(value)}
+
+
+def _native_state(value: Any) -> object:  # noqa: ANN401  # it may have a buffer
+    """Return the content of an object whose class is written in C, such as a `timedelta` or an array."""
+    with suppress(TypeError, ValueError):
+        buffer = memoryview(value)  # as text, a large array would hold up the event loop for seconds
+        if "O" not in buffer.format:  # or the buffer holds addresses
+            return [buffer.shape, hashlib.sha256(buffer.tobytes()).hexdigest()]
+    return value.__reduce_ex__(2)[1:3]
 
 
 def _sqlalchemy_columns(attributes: dict[str, Any]) -> dict[str, object]:
