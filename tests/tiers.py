@@ -142,6 +142,7 @@ SLOW = (
     "llm/long/*",
     "nats/test_connecting.py",
     "nats/test_losses.py",
+    "outbox/test_alembic.py",
     "outbox/test_connections.py",
     "packaging/test_benchmark_limits.py",
     "packaging/test_environments.py",
