@@ -10,10 +10,12 @@ from decimal import Decimal
 import pytest
 
 from converge.app import AnswerFailed, App, Member, TaskFailed, current_call, receive, sleep, tool
+from converge.coordination._grants import Asker
 from converge.coordination.approvals import Approvals
 from converge.coordination.errors import TaskConflict
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager
+from converge.core._grants.chain import Grants, Use
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, InvokeTool, ReportTask, SubmitTask
 from converge.core.errors import ForeignRecord, StoreUnavailable
@@ -274,6 +276,24 @@ class TestUsers:
             await copy(f"{first.id}~3", 900)  # not a copy of that task, whatever its id
         assert seen == [("ann", 5), ("ann", 5), (None, 900)]
 
+    def test_a_task_cannot_be_stored_for_two_users(self):
+        grants = [{"to": "work", "at": 0, "user": user} for user in ("ann", "bob")]
+        with pytest.raises(ValueError, match="more than one user"):
+            TaskManager().submit(Task(constraints={"grants": grants}))
+
+
+async def test_a_model_may_choose_only_what_each_grant_lists(app):
+    @app.task
+    async def leaf() -> list[str]:
+        return [name for name in ("look", "pay", "mail") if current_call().rights.lists(name)]
+
+    @app.task
+    async def hand_over() -> list[str]:
+        return await leaf.options(may=["look", "pay"]).submit()
+
+    async with app:
+        assert await hand_over.options(may=["look", "mail"]).submit() == ["look"]
+
 
 class TestTotals:
     @pytest.fixture
@@ -319,6 +339,45 @@ class TestTotals:
             await asyncio.sleep(DAY / 2 + 1)
             assert await pay_for("ann", 70) == 70
             assert "is left" in await pay_for("ann", 1)
+
+    @pytest.mark.parametrize(("outer", "inner"), [(10, 100), (100, 10)])
+    async def test_the_lower_of_two_totals_for_one_period_decides(self, app, pay, outer, inner):
+        def daily(total):
+            return {"pay": {"euros": {"total": total, "per": DAY}}}
+
+        @app.task
+        async def spend() -> object:
+            return await outcome(pay.options(may=daily(inner)).submit(60))
+
+        async with app:
+            refused = await spend.options(user="ann", may=daily(outer)).submit()
+        assert refused == "the grant of this task limits euros in pay to a total of 10, of which 10 is left"
+
+    async def test_each_argument_has_its_own_total(self, app):
+        @app.step
+        async def reward(euros: int, points: int) -> str:
+            return "given"
+
+        @app.workflow
+        async def spend() -> list[str]:
+            return [await outcome(reward(euros, points)) for euros, points in [(70, 60), (40, 1), (1, 50), (30, 40)]]
+
+        may = {"reward": {"euros": {"total": 100}, "points": {"total": 100}}}
+        async with app:
+            first, over_euros, over_points, rest = await spend.options(may=may).submit()
+        assert first == rest == "given"
+        assert "euros in reward to a total of 100, of which 30 is left" in over_euros
+        assert "points in reward to a total of 100, of which 40 is left" in over_points
+
+    def test_a_repeat_counts_again_only_with_another_amount(self):
+        ledger = TaskManager()._grants
+        grants = Grants.of([{"to": "spend", "at": 0, "may": {"pay": {"euros": {"total": 100}}}, "account": "a"}])
+
+        def refusal_of(euros):
+            return ledger.admit(grants, Use("pay", {"euros": euros}, is_chosen=True), Asker(None, "one key"))
+
+        assert [refusal_of(70), refusal_of(70)] == [None, None]
+        assert refusal_of(80) == "the grant of this task limits euros in pay to a total of 100, of which 30 is left"
 
     async def test_a_retry_that_starts_over_gets_no_new_total(self, app, pay):
         @app.task
@@ -389,6 +448,39 @@ class TestEndings:
             assert refusals(app, handle.id) == ["reserve"]
         assert ran[0] == ("reserved", "ann")
         assert set(ran[1:]) == {("released", "ann")}
+
+    async def test_a_grant_that_a_compensation_gives_expires(self, app):
+        results = []
+
+        @app.task
+        async def mail() -> str:
+            return "sent"
+
+        @app.step
+        async def release() -> None:
+            results.append(await outcome(mail.options(expires=10, delay=60).submit()))
+
+        @app.step(compensate=release)
+        async def reserve() -> None: ...
+
+        @app.workflow
+        async def book() -> None:
+            await reserve()
+            raise KeyError("after the reservation")
+
+        async with app:
+            await outcome(book.options(user="ann").submit())
+            await asyncio.sleep(600)
+        assert results == ["the grant of this task has expired"]
+
+    @pytest.mark.parametrize("revoked_at", [[1000.0], [1010.0, 990.0]], ids=["same instant", "then a slow clock"])
+    def test_a_revocation_ends_all_that_was_given_until_then(self, revoked_at, monkeypatch):
+        tasks = TaskManager()
+        task = Task(constraints={"grants": [{"to": "work", "at": 1000.0, "user": "ann"}]})
+        for now in revoked_at:
+            monkeypatch.setattr(time, "time", lambda now=now: now)
+            tasks.revoke_grants("ann")
+        assert tasks.why_grant_ended(task) == "the grant of this task has been revoked"
 
     async def test_a_workflow_that_has_not_begun_does_not_begin(self, app):
         @app.workflow
@@ -485,6 +577,19 @@ class TestRecords:
         await asyncio.sleep(40 * DAY)
         assert self.sweep(app) == []
         assert app.tasks.store.list("find:") == []
+
+    async def test_retention_keeps_a_total_for_its_whole_period(self, app):
+        @app.task
+        async def pay(euros: int) -> int:
+            return euros
+
+        yearly = pay.options(user="ann", may={"pay": {"euros": {"total": 100, "per": 365 * DAY}}})
+        async with app:
+            assert await yearly.submit(70) == 70
+        await asyncio.sleep(40 * DAY)
+        async with app:
+            assert self.sweep(app) == ["grant-total"]
+            assert "30 is left" in await outcome(yearly.submit(70))
 
     @pytest.mark.parametrize(
         "damage",

@@ -48,11 +48,34 @@ def test_who_does_not_hold_the_task_under_this_attempt_can_do_nothing(agent: str
         lambda: claimed.release(agent, attempt, 0.0, NOW),
         lambda: claimed.stop(agent, attempt, NOW),
         lambda: claimed.time_out(agent, attempt, NOW),
+        lambda: claimed.park(agent, attempt, 60.0, "an event", NOW),
+        lambda: claimed.put_back(agent, attempt, NOW),
+        lambda: claimed.wait_for_code(agent, attempt, "v1", "a step is gone", NOW),
+        lambda: claimed.lose_process(agent, attempt, NOW),
     ]
     for move in moves:
         with pytest.raises(ClaimLost, match="is not held by") as caught:
             move()
         assert caught.value.task_id == "t"
+
+
+def test_a_claim_that_the_store_has_lost_is_not_taken_for_the_next_under_its_number() -> None:
+    again = record().claim("a", NOW + 5)
+    with pytest.raises(ClaimLost, match="it was claimed again"):
+        again.report("a", (1, NOW), "of the lost claim", NOW + 6)
+
+
+def test_a_started_award_gets_a_whole_lease() -> None:
+    awarded = record(award_only=True, claim_ttl_sec=300).award("a", 10, None, NOW)
+    started = awarded.try_claim("a", NOW + 9, fits=True, is_expired=False)
+    assert (started.attempt, started.lease_expires_at) == (1, NOW + 309)
+
+
+def test_an_award_that_has_expired_is_not_started() -> None:
+    awarded = record(award_only=True).award("a", 10, None, NOW)
+    late = awarded.try_claim("a", NOW + 11, fits=True, is_expired=True)
+    assert [event.event for event in late.events()][1:] == ["awarded", "not started", "claimed"]
+    assert late.attempt == 2
 
 
 def test_an_expired_claim_that_nobody_took_may_still_report() -> None:

@@ -13,13 +13,14 @@ import pytest
 from converge.app import App, TaskFailed, Worker, update_budget
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
+from converge.core._budgets import inherit_budgets
 from converge.core.decisions import ClaimTask, SubmitTask
 from converge.core.identity import Identity
 from converge.core.plain import Plain
 from converge.core.task import Task
 from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent, Overloaded, ScriptedProvider, Usage
-from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share
+from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share, read_amounts_left
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.executor import StandardExecutor
@@ -194,6 +195,44 @@ async def test_a_task_waits_for_what_a_running_call_leaves(clock: FakeClock, mon
     assert model.calls == 0
     running.settle(Usage(100, 10))
     assert (await work).result == "done"
+
+
+def test_calls_run_at_once_for_as_long_as_they_all_fit(clock: FakeClock) -> None:
+    store = MemoryStore()
+    reserved(store, clock, requests=2)
+    reserved(store, clock, requests=2)
+    with pytest.raises(BudgetBusy):
+        reserved(store, clock, requests=2)
+
+
+def test_a_large_budget_does_not_lengthen_a_reply(clock: FakeClock) -> None:
+    share = Share(partial(update_budget, store=MemoryStore()), {"t": {"tokens": 50_000}}, Budget().cost, clock)
+    assert share.reserve(Usage(100, 900), 60) == 900
+
+
+@pytest.mark.parametrize("order", [("t", "other"), ("other", "t")])
+def test_what_is_left_is_the_least_of_all_budgets(order: tuple[str, str], clock: FakeClock) -> None:
+    store = MemoryStore()
+    reserved(store, clock, tokens=1_000).settle(Usage(100, 500))
+    budgets = {task_id: {"tokens": 1_000} for task_id in order}
+    assert read_amounts_left(store, budgets) == {"tokens": 400}
+
+
+def test_a_subtask_of_one_task_is_not_charged_to_another() -> None:
+    subtask = Task()
+    inherit_budgets(subtask, {"parent": {"requests": 5}})
+    inherit_budgets(subtask, {"other": {"requests": 1}})
+    assert subtask.constraints == {"inherited_budgets": {"parent": {"requests": 5}}}
+
+
+def test_a_renewed_reservation_does_not_count_as_spent(clock: FakeClock) -> None:
+    store = MemoryStore()
+    running = reserved(store, clock, tokens=1_000)
+    clock.now += 50
+    running.renew(60)
+    clock.now += 50
+    with pytest.raises(BudgetBusy):
+        reserved(store, clock, tokens=1_000)
 
 
 def test_the_reservation_of_a_killed_process_counts_as_spent(clock: FakeClock) -> None:
