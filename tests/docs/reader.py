@@ -70,6 +70,22 @@ def blocks_of(page: Path) -> list[Block]:
     return found
 
 
+def programs_in(blocks: list[Block]) -> dict[str, str]:
+    """The Python files of these blocks, by path. Blocks without a name are joined, as `Reader.follow` joins them."""
+    programs, number = {}, 1
+    for block in blocks:
+        if block.language != "python":
+            continue
+        if named := re.match(r"# ([\w/]+\.py)\n", block.text):
+            programs[named[1]] = block.text
+        elif not block.is_excused:
+            name = f"page_{number}.py"
+            programs[name] = programs.get(name, "") + block.text
+            if "__main__" in block.text:
+                number += 1
+    return programs
+
+
 def free_port() -> str:
     with socket.create_server(("127.0.0.1", 0)) as server:
         return str(server.getsockname()[1])

@@ -2,12 +2,15 @@
 
 The user program says with `assert_type` what each expression is: one that a checker sees as Any or Unknown is an error.
 So is a `type: ignore` on a line in which a checker sees no mistake.
+
+The programs of the guides and of `converge init` pass pyright as an editor runs it: in its standard mode.
 """
 
 from __future__ import annotations
 
 import functools
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -15,7 +18,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from click.testing import CliRunner
 
+from converge.cli.main import cli
+from tests.docs.reader import PAGES, ROOT, blocks_of, programs_in
 from tests.packaging.conftest import NAMES, clean_environ, copy_distributions
 
 if TYPE_CHECKING:
@@ -35,6 +41,11 @@ WAYS: dict[str, dict[str, Mode]] = {
     "only core a wheel": dict.fromkeys(NAMES, EDITABLE) | {CORE: WHEEL},
 }
 PROGRAM = Path(__file__).with_name("user_program.py")
+NO_GUIDES = ("docs/reference", "docs/design", "docs/contributing")
+NOT_INSTALLED = re.compile(
+    r'Import "(agno|crewai|deepagents|google\.adk|pydantic_ai_harness|smolagents|converge_(feature|tool)_\w+)\b'
+)
+"""Frameworks that only `make frameworks` installs, and the plugins that a guide creates."""
 
 
 def mypy(environment: Environment, folder: Path) -> list[str]:
@@ -107,6 +118,41 @@ def test_an_editable_leaf_without_its_own_marker_makes_the_checkers_complain(
     errors = checker(unmarked_editable_leaf, tmp_path)
     assert any("converge.extensions.storage.sqlite" in error for error in errors)
     assert not any("converge.core" in error for error in errors)
+
+
+@pytest.mark.slow
+def test_the_programs_of_the_guides_and_of_init_pass_pyright(tmp_path: Path) -> None:
+    if reason := _why_pyright_cannot_run():
+        pytest.skip(f"pyright cannot be run here: {reason}")
+    _save_programs_of_guides(tmp_path)
+    for arguments in (["init", str(tmp_path / "init-jobs")], ["init", "--chat", str(tmp_path / "init-chat")]):
+        assert CliRunner().invoke(cli, arguments).exit_code == 0
+    shutil.copy(PROGRAM, tmp_path)
+    (tmp_path / "pyrightconfig.json").write_text("{}")
+
+    answer = json.loads(_run_pyright("--outputjson", "--pythonpath", sys.executable, "-p", str(tmp_path)).stdout)
+    assert answer["summary"]["filesAnalyzed"] == len([*tmp_path.rglob("*.py")]) > 100
+    problems = [
+        f"{found['file']}:{found['range']['start']['line'] + 1}: {found['message']}"
+        for found in answer["generalDiagnostics"]
+        if not NOT_INSTALLED.match(found["message"])
+    ]
+    assert not problems, "\n".join(problems)
+
+
+def _save_programs_of_guides(target: Path) -> None:
+    for page in PAGES:
+        path = page.relative_to(ROOT)
+        if path.parent.as_posix() in NO_GUIDES:
+            continue
+        is_step = path.parent.name == "tutorial"  # it imports the files of the earlier steps
+        folder = target / (path.parent if is_step else path.with_suffix(""))
+        for name, program in programs_in(blocks_of(page)).items():
+            if "# Wrong: " in program:  # a warning box leaves out what its reader can imagine, such as `payments`
+                program = "# pyright: reportUndefinedVariable=false\n" + program
+            file = folder / (f"{page.stem}_{name}" if is_step and name.startswith("page_") else name)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(program)
 
 
 @pytest.fixture(scope="module")

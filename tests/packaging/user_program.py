@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
+from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, assert_type
+from typing import TYPE_CHECKING, Annotated, Any, Literal, assert_type
 
 from attrs import frozen
 
-from converge.app import App, Batch, Handle
+from converge.app import App, Batch, Handle, Table, Worker, negotiate, receive
 from converge.coordination.task_manager import Claim, TaskManager
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, ReportTask
@@ -71,6 +73,46 @@ class Shelf(MemoryStore):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
+
+
+class Packer(Worker):
+    """An agent with an argument."""
+
+    def __init__(self, identity: Identity, size: int) -> None:
+        super().__init__(identity)
+        self.size = size
+
+
+async def give_hints(handle: Handle[int], table: Table[int | None]) -> None:
+    """Only type-checked: a class gives its type to the result, and each other kind of hint is accepted."""
+    packer = app.add("packer", Packer, size=3)
+    app.add("other", Packer, size="3")  # type: ignore[call-overload]  # the mistake
+    assert_type(await packer.returning(list[int]).ask("Which?"), list[int])
+    assert_type(await packer.returning({"type": "integer"}).ask("How many?"), Any)
+    await packer.returning(Literal["spam", "ham"]).ask("Which?")
+    await packer.returning(int | None).ask("Which?")
+    await packer.returning(Annotated[int, "euros"]).ask("How much?")
+    assert_type(handle.state(int), int | None)
+    handle.state(Literal["open", "paid"])
+    assert_type(await handle.ask("price", returning=int), int)
+    await handle.ask("price", returning=int | None)
+    await receive("size", Literal["S", "M"])
+    app.topic("sizes", Literal["S", "M"])
+    assert_type(await negotiate("price", int, [packer, packer]), Table[int])
+    await negotiate("size", Literal["S", "M"], [packer, packer])
+    await table.ask(packer, int | None)
+
+
+def give_budgets(built: dict[str, float], shared: Mapping[str, float], daily: dict[str, float | timedelta]) -> None:
+    """Only type-checked: a budget may be written in place, or built elsewhere."""
+    app.task(budget={"requests": 5, "money": 0.5})
+    app.task(budget={**built, "tokens": built["tokens"] / 2})
+    app.workflow(budget=built)
+    desk = app.add("desk", "llm", budget=shared)
+    desk.options(budget={"requests": 5, "per": timedelta(days=1)})
+    for budget in (built, shared, daily, None):
+        desk.options(budget=budget)
+    desk.options(budget={"money": "5"})  # type: ignore[dict-item]  # the mistake
 
 
 def main(folder: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+import attrs
 import pytest
 
 from converge.core.agent import Outcome
@@ -12,7 +13,7 @@ from converge.core.decisions import InvokeTool, JoinPool
 from converge.core.identity import Identity
 from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent
-from converge.extensions.llm._agent.budget import Ledger, Spent
+from converge.extensions.llm._agent.budget import BudgetFields, Ledger, Spent
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
 from converge.observability.metrics import MetricsCollector
 from tests.llm.agent.conftest import FakeClock, Model, ask
@@ -133,6 +134,39 @@ def test_a_call_is_charged_with_the_most_it_may_take_until_it_has_ended(clock: F
     ledger.begin(Usage(100, 4_000))
     ledger.cancel(Usage(100, 4_000))
     assert (ledger.spent.requests, ledger.spent.input_tokens, ledger.spent.output_tokens) == (1, 90, 10)
+
+
+def test_a_call_that_outlasts_its_window_gives_nothing_back_to_the_next(clock: FakeClock) -> None:
+    ledger = Ledger(Budget(tokens=1_000, window_sec=60), clock)
+    ledger.begin(Usage(100, 400))
+    clock.now += 60
+    ledger.begin(Usage(100, 200))
+    ledger.charge(Usage(100, 400), Usage(90, 10))
+    assert ledger.tokens_left() == 1_000 - 300 - 100
+
+
+def test_what_is_not_saved_yet_counts_beside_the_record_of_the_replicas(clock: FakeClock) -> None:
+    ledger = Ledger(Budget(tokens=1_000), clock)
+    ledger.begin(Usage(100, 200))
+    ledger.restore(Spent(clock.time(), requests=1, input_tokens=500).to_plain())
+    assert ledger.tokens_left() == 200
+
+
+@pytest.mark.parametrize(("may_be_saved", "output_tokens"), [(False, -390), (True, 0)])
+def test_a_refund_that_may_be_saved_is_not_saved_again(
+    may_be_saved: bool, output_tokens: int, clock: FakeClock
+) -> None:
+    ledger = Ledger(Budget(tokens=1_000), clock)
+    ledger.begin(Usage(100, 400))
+    ledger.take_unsaved()
+    ledger.charge(Usage(100, 400), Usage(100, 10))
+    refund, _total = ledger.take_unsaved()
+    ledger.put_back(refund, may_be_saved=may_be_saved)
+    assert ledger.take_unsaved()[0].output_tokens == output_tokens
+
+
+def test_an_editor_completes_each_field_of_a_budget() -> None:
+    assert BudgetFields.__annotations__.keys() == attrs.fields_dict(Budget).keys()
 
 
 @tool

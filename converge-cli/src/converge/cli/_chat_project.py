@@ -113,7 +113,14 @@ def create_web():
     # With `if_busy`, a new message stops an open answer. With `rewind`, customers can edit a message, or ask again.
     # With `may_delete`, they can delete their chats. Leave it out if you have to keep those.
     return chat_api(
-        app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, may_delete=True, page=True
+        app,
+        desk,
+        user=login,  # type: ignore[arg-type]  # the sample login is no function; with yours, delete this comment
+        may_approve=MAY_APPROVE,
+        if_busy="stop",
+        rewind=True,
+        may_delete=True,
+        page=True,
     )
 
 

@@ -19,7 +19,7 @@ from datetime import timedelta
 from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDict, TypeVar, cast
 
 from converge.coordination._limit_options import Function, Limit, index_constraints, limit_constraints
-from converge.core._budgets import check_budget
+from converge.core._budgets import BudgetKeys, check_budget
 from converge.core.plain import MAX_INT, Plain
 
 DEFAULT_MAX_ATTEMPTS: Final = 20
@@ -101,7 +101,7 @@ class TaskOptions(TypedDict, total=False):
     backoff: Annotated[float, Default(_DEFAULT_BACKOFF_SEC), Stored(_backoff_to_constraints, ("retry_backoff_sec",))]
     timeout: Annotated[float | timedelta | None, Stored(_timeout_to_constraints, ("timeout_sec",))]
     concurrency: int | None
-    budget: Annotated[dict[str, float] | None, Stored(_budget_to_constraints, ("budget",))]
+    budget: Annotated[BudgetKeys | dict[str, float] | None, Stored(_budget_to_constraints, ("budget",))]
     durable: Annotated[bool | Literal["strict"], Default(False)]
     compensate: object
     limits: Annotated[Sequence[Limit], Default(()), Stored(limit_constraints, ("limits",))]

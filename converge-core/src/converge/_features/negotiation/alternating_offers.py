@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime, timedelta
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Generic, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, overload
 
 from converge._features.negotiation.minutes import BEGIN_STEP, END_STEP, MAX_TEXT, Minute
 from converge._features.negotiation.parties import Party, name_of, recorded
@@ -35,9 +35,29 @@ class _Bounds(TypedDict):
     rounds: int
 
 
+@overload
 async def negotiate(
     about: str,
     kind: type[T],
+    parties: Sequence[Asked],
+    *,
+    limits: Mapping[str, Limit[T]] | None = None,
+    rounds: int = 5,
+    timeout: float | timedelta = 600,
+) -> Table[T]: ...
+@overload
+async def negotiate(
+    about: str,
+    kind: object,
+    parties: Sequence[Asked],
+    *,
+    limits: Mapping[str, Limit[Any]] | None = None,
+    rounds: int = 5,
+    timeout: float | timedelta = 600,
+) -> Table[Any]: ...
+async def negotiate(
+    about: str,
+    kind: Any,
     parties: Sequence[Asked],
     *,
     limits: Mapping[str, Limit[T]] | None = None,

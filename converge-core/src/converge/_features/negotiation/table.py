@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from converge._features.negotiation.parties import Party
 from converge._features.negotiation.turn import Turn  # noqa: TC001  # msgspec reads the hints of the fields
@@ -34,11 +34,11 @@ class Table(Generic[T]):
     reason: str | None = None
     """At the end, why nothing was agreed."""
 
-    async def ask(self, agent: Asked, kind: type[T], *, limit: Limit[T] | None = None) -> Turn[T]:
+    async def ask(self, agent: Asked, kind: object, *, limit: Limit[T] | None = None) -> Turn[T]:
         """Let `agent` take this turn, for a party that keeps its model and its `limit` to itself, such as a guest.
 
         `kind` is the type of the terms. The turn is `leave` if the agent makes no valid move within its limit.
         Raises `TaskFailed` if the agent's task fails.
         """
-        answer = await Party(agent, kind, limit).ask(self)
+        answer = await Party(agent, cast("type[T]", kind), limit).ask(self)
         return answer.turn

@@ -89,6 +89,7 @@ def page_tool(
     @page_tool(timeout_sec=300)
     def pick_size(sizes: list[str]) -> str:
         '''Let the customer choose a size.'''
+        ...
     ```
     """
     if type(timeout_sec) not in (int, float) or not 0 < timeout_sec < float("inf"):
