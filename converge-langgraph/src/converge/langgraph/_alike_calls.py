@@ -65,4 +65,6 @@ class AlikeCalls:
         return all(objects.get(name) == self._recorded[index].get(name) for name in self._telling_names)
 
     def _has_same_key(self, objects: ObjectDigest, index: int) -> bool:
-        return any(name in objects and objects[name] == self._recorded[index].get(name) for name in self._key_names)
+        recorded = self._recorded[index]
+        present_keys = objects.keys() & self._key_names
+        return any(objects[name] == recorded.get(name) for name in present_keys)
