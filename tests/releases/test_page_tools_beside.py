@@ -35,24 +35,24 @@ from jobs import *
 from converge.chat import chat_api
 import httpx, json
 
-async def request(message):
+async def request(message, earlier):
     options = {"page_tools": ["pick_size"]} if page_tools else {}
     api = chat_api(app, desk, user=lambda request: "ann", **options)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://localhost") as client:
         if message is None:
             return await client.get("/chat/t1")
-        body = {"id": "t1", "message": message, "tools": ["pick_size"]}
+        body = {"id": "t1", "message": message, "messages": earlier, "tools": ["pick_size"]}
         sending = asyncio.create_task(client.post("/chat", json=body))
         await asyncio.wait([sending], timeout=None if message["role"] == "user" else 5)  # no worker may go on
         return sending.result() if sending.done() else httpx.Response(202)
 
-response = asyncio.run(request(json.loads(sys.argv[1])))
+response = asyncio.run(request(*json.loads(sys.argv[1])))
 print(json.dumps([response.status_code, response.text]))
 """
 
 
-def request(side, message=None):
-    return json.loads(output_of(side.run("-c", REQUEST, json.dumps(message))).splitlines()[-1])
+def request(side, message=None, earlier=()):
+    return json.loads(output_of(side.run("-c", REQUEST, json.dumps([message, earlier]))).splitlines()[-1])
 
 
 def wait_for(condition):
@@ -114,3 +114,18 @@ def test_each_release_takes_the_answer_to_a_call_of_the_other(old, new, address,
     assert f'{second.name} got \\"XXL\\"' in request(first)[1]
     second.end_worker()
     check_and_erase(old, address)
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_a_worker_of_the_previous_release_records_an_answer_beside_a_new_message(old, new):
+    for side in (old, new):
+        side.add_to_program(DESK)
+    _, answer = leave_a_call_waiting(new)
+
+    old.start_worker()
+    message = {"id": "m2", "role": "user", "parts": [{"type": "text", "text": "In blue."}]}
+    assert request(new, message, earlier=[answer])[0] == 200
+    assert '"output":"XXL"' in request(old)[1]
+    old.end_worker()
+    output_of(old.converge("store", "check"))
