@@ -1,5 +1,6 @@
 """From `submit_in` to a task that has run, in one process and on SQLite."""
 
+import asyncio
 import enum
 import math
 import sqlite3
@@ -8,17 +9,20 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import UUID
 
 import pydantic
 import pytest
 
 from converge.app import Limit, current_call
+from converge.coordination.errors import UnknownTask
 from converge.core.errors import StoreError, StoreUnavailable
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.outbox import TABLES, submit_in
 from converge.plugins import PluginError
+from tests.docs.reader import ROOT, blocks_of
 from tests.outbox.conftest import emptied, needs_of, new_app, rows_of, until, write_config
 
 
@@ -67,6 +71,46 @@ async def test_only_a_committed_task_runs(app, db, confirm, ran, tmp_path):
         assert len(app.tasks.list_tasks()) == 1
         assert not needs_of(app)
     assert ran == [2]
+
+
+EARLY_USES = {
+    "await": lambda handle: handle,
+    "stored": lambda handle: handle.stored(),
+    "send": lambda handle: handle.send("paid"),
+    "ask": lambda handle: handle.ask("total"),
+    "stream": lambda handle: anext(aiter(handle.stream())),
+    "result": lambda handle: asyncio.to_thread(handle.result),
+    "status": lambda handle: asyncio.to_thread(handle.status),
+    "state": lambda handle: asyncio.to_thread(handle.state),
+}
+
+
+async def test_an_id_that_is_used_too_early_gets_an_error_that_names_the_outbox(app, db, confirm, subtests):
+    with db:
+        task_id = submit_in(db, "confirm", {"order": 1})
+    for name, use in EARLY_USES.items():
+        with subtests.test(name), pytest.raises(UnknownTask, match=f"no task '{task_id}'.*from the outbox"):
+            await use(confirm.handle(task_id))
+
+
+async def test_the_guides_remedy_waits_until_the_task_is_stored(app, db, confirm):
+    [block] = [block for block in blocks_of(ROOT / "docs/outbox.md") if "def stored_handle" in block.text]
+    has_asked = asyncio.Event()
+
+    def handle(task_id):
+        has_asked.set()
+        return confirm.handle(task_id)
+
+    guide = {"confirm": SimpleNamespace(handle=handle)}
+    exec(block.text.replace("timeout(10)", "timeout(60)"), guide)
+    task_id = submit_in(db, "confirm", {"order": 2})
+    async with app.workers():
+        waiting = asyncio.create_task(guide["stored_handle"](task_id))
+        for _ in range(2):  # so the first look has found no task
+            await has_asked.wait()
+            has_asked.clear()
+        db.commit()
+        assert await (await waiting) == 2
 
 
 async def test_type_hints_restore_the_inputs(app, db):
