@@ -44,9 +44,10 @@ async def offer_of(supplier):
     return supplier
 
 async def confirmed():
+    is_new = changed("confirmations")
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(receive("objection"), 0.5)
-    return await act("confirmed" if changed("confirmations") else "unconfirmed")
+    return await act("confirmed" if is_new else "unconfirmed")
 
 async def paperwork():
     return await asyncio.gather(confirmed(), act("invoiced"))

@@ -9,11 +9,12 @@ from unittest.mock import patch
 SOURCE = """
 import asyncio
 
-async def traced(coro):
-    return await coro
+class AsyncioInstrumentor:  # 0.7 has named branches after this
+    async def trace_coroutine(self, coro):
+        return await coro
 
 def wrap(item):
-    return traced(item) if asyncio.iscoroutine(item) else item
+    return AsyncioInstrumentor().trace_coroutine(item) if asyncio.iscoroutine(item) else item
 
 def wrapping_arguments(function):
     def call(*args, **options):

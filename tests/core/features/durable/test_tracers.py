@@ -11,7 +11,7 @@ from converge._features.durable import call_sites, tracers
 from converge.coordination._journal import JournalLog
 from tests.core.features.durable import workflow_shop
 from tests.core.features.durable.durable_programs import virtual
-from tests.core.features.durable.stand_in_tracers import TRACERS, install, tracing
+from tests.core.features.durable.stand_in_tracers import SOURCE, TRACERS, install, tracing
 from tests.core.features.durable.test_durable_races import Run
 from tests.core.features.durable.workflow_shop import WorkflowShop
 from tests.thorough import examples
@@ -28,12 +28,16 @@ async def offer(supplier):
     return supplier
 
 async def patient():
+    is_new = changed("patience")
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(receive("never"), 0.2)
-    return changed("patience")
+    return is_new
+
+async def notify():
+    await asyncio.gather(child.submit("a"), mail("b"))
 
 async def both():
-    return await asyncio.gather(patient(), child.submit("a"), mail("b"))
+    return await asyncio.gather(patient(), notify())
 ---
 offers = [asyncio.create_task(offer("south")), asyncio.create_task(offer("north"))]
 done, slower = await asyncio.wait(offers, return_when="FIRST_COMPLETED")
@@ -82,13 +86,28 @@ async def test_a_race_replays_as_it_ran_whichever_attempt_has_a_tracer(shop, fir
 
 
 @virtual
-async def test_branches_keep_the_names_that_0_7_gave_them_under_a_tracer(shop, monkeypatch):
-    with tracing("opentelemetry"):
-        with monkeypatch.context() as as_in_0_7:
-            as_in_0_7.setattr(tracers, "_PACKAGES", frozenset())
-            shop.start(RACE)
-            await shop.work(5)
-        assert await shop.finish() == {"w": "north", "c": True}  # `changed` finds its mark by the name of its branch
+async def test_a_journal_is_the_same_under_a_task_factory_that_is_set_after_the_first_workflow(shop, tmp_path_factory):
+    shop.start(RACE)
+    await shop.work(5)
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(install("sentry_sdk", SOURCE)["keeping_names"](loop.get_task_factory()))
+    traced = WorkflowShop(tmp_path_factory.mktemp("traced"))
+    traced.start(RACE)
+    await traced.work(5)
+    assert order_of_facts(traced) == order_of_facts(shop)
+
+
+@pytest.mark.parametrize("later", [None, *TRACERS])
+@virtual
+async def test_branches_keep_the_names_that_0_7_gave_them_under_a_tracer(shop, monkeypatch, later):
+    with tracing("opentelemetry"), monkeypatch.context() as as_in_0_7:
+        as_in_0_7.setattr(tracers, "_PACKAGES", frozenset())
+        shop.start(RACE)
+        await shop.work(5)
+    timeouts = {key for key, (kind, *_) in order_of_facts(shop).items() if kind == "timeout"}
+    with tracing(later):
+        assert await shop.finish() == {"w": "north", "c": True}
+    assert {key for key, (kind, *_) in order_of_facts(shop).items() if kind == "timeout"} == timeouts
     assert sorted(shop.world.labels) == RACE_EFFECTS
 
 

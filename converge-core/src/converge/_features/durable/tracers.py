@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
-    from types import FrameType
+    from types import CoroutineType, FrameType
 
 # Nothing in a frame tells a wrapper of `create_task` from a library that starts a task for itself, so they are listed.
 _PACKAGES = frozenset({"ddtrace", "elasticapm", "instana", "newrelic", "opentelemetry", "sentry_sdk", "wrapt"})
+_WRAPPER_OF_OPENTELEMETRY = "AsyncioInstrumentor.trace_coroutine"
 
 
 def is_tracer_module(name: object) -> bool:
@@ -33,6 +34,13 @@ def without_tracers(coro: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         return coro
     wrapped = [value for value in frame.f_locals.values() if asyncio.iscoroutine(value)]
     return without_tracers(wrapped[0]) if len(wrapped) == 1 else coro
+
+
+def name_under_tracer(coro: CoroutineType[Any, Any, Any]) -> str:
+    """Return the function after which 0.7 has named the branch of `coro`, if a tracer has changed that name."""
+    if asyncio.gather is asyncio.tasks.gather:  # OpenTelemetry replaces the first, and may have been switched off
+        return _WRAPPER_OF_OPENTELEMETRY
+    return coro.__qualname__
 
 
 def is_work_of_tracer(coro: Coroutine[Any, Any, Any]) -> bool:
