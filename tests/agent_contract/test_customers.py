@@ -47,6 +47,7 @@ async def test_a_task_over_its_users_budget_is_declined(contract, limit, tool, t
             assert (view.status(view.task(failed.task_id)), view.needs()) == ("declined", [])
     assert script.log == [(0, "whole")]
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
+    assert "Traceback" not in caplog.text, "it would read like a crash"
 
 
 @pytest.mark.parametrize("contract", FRAMEWORKS)

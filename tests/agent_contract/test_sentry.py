@@ -80,6 +80,13 @@ def test_the_event_of_a_bug_in_a_tool_has_no_hidden_input_and_no_secret_of_a_url
     assert not any(secret in json.dumps(event) for secret in SECRETS.values())
 
 
+def test_the_events_of_sentrys_own_integration_have_no_hidden_input_either(report):
+    events = report["secrets in the SDK"]["events"]
+    assert "openai_agents" in {event["exception"]["values"][-1]["mechanism"]["type"] for event in events}
+    assert SECRETS["CARD"] not in json.dumps(events)
+    assert all("<hidden> is blocked" in json.dumps(event) for event in events)
+
+
 @pytest.mark.parametrize(
     ("name", "reason", "user"),
     [

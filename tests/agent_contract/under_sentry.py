@@ -109,6 +109,11 @@ def add_agents(openai_url, anthropic_url):
         async def on_tool_start(self, context, agent, tool):
             ran.append("hook")
 
+    @agents.function_tool(failure_error_function=None)
+    async def pay_or_fail() -> str:
+        """Pay."""
+        return await pay(os.environ["CARD"])
+
     tools = [ship, tool(approval=True)(refund), price]
     client = AsyncOpenAI(base_url=openai_url, api_key="key")
     sdk_model = agents.OpenAIChatCompletionsModel("gpt-4o", client)
@@ -125,6 +130,7 @@ def add_agents(openai_url, anthropic_url):
         "openai-agents": app.add("openai-agents", sdk_agent),
         "langgraph": app.add("langgraph", create_agent(graph_model, [ship, refund, price], middleware=[review])),
         "hooked": app.add("hooked", sdk_agent.clone(hooks=Hooks())),
+        "paying": app.add("paying", sdk_agent.clone(tools=[pay_or_fail]), hidden=["card"]),
         "desk": app.add("desk", LLMAgent, provider, tools=[price_in_process, pay, decline, cart], hidden=["card"]),
     }
 
@@ -178,6 +184,7 @@ async def main(agents, clerk, vendors):
     await record("hooks", ask("hooked", "ship", {"order": 7}))
     await record("process has a bug", ask("desk", "price_in_process", {"order": 7}))
     await record("secrets", ask("desk", "pay", {}, card=os.environ["CARD"]))
+    await record("secrets in the SDK", ask("paying", "pay_or_fail", {}, card=os.environ["CARD"]))
     await record("on purpose", ask("desk", "decline", {"order": 7}))
     await record("mcp", ask("desk", "add", {"item": "tea"}))
     report["mcp"]["told"] = vendors["openai"].seen[-1].body["messages"][-1]["content"]

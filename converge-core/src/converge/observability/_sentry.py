@@ -7,7 +7,9 @@ object in a context variable. A copied context has the same object, so all tasks
 from __future__ import annotations
 
 import sys
+from collections import deque
 from contextlib import contextmanager
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from converge.core._hidden import HiddenValues
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 
 SENTRY: Final = "sentry_sdk"
 """The way of a task tests `SENTRY in sys.modules`, which costs no call."""
+# The other fields of an event hold ids and tags, which masking a short value would damage.
+_FIELDS_WITH_TEXTS: Final = ("breadcrumbs", "exception", "extra", "logentry", "message", "threads")
 
 
 class ScopeCopy(TypedDict):
@@ -58,10 +62,35 @@ def own_scope(earlier: object = None, *, user: str | None = None) -> Iterator[ob
         with sdk.scope.use_isolation_scope(earlier):
             yield earlier
     else:
+        _mask_all_events()
         with sdk.isolation_scope() as scope:
             scope.set_user(None if user is None else {"id": user})
             scope.clear_breadcrumbs()  # they are log lines about other tasks
             yield scope
+
+
+@cache
+def _mask_all_events() -> None:
+    """Keep hidden inputs out of the events that Sentry's own integrations send from within a task."""
+    _sdk().scope.add_global_event_processor(_mask_event)
+
+
+def _mask_event(event: dict[str, object], _hint: object) -> dict[str, object]:
+    hidden = hidden_now.get()
+    if not hidden:
+        return event
+    return event | {field: _without(hidden, event[field]) for field in _FIELDS_WITH_TEXTS if field in event}
+
+
+def _without(hidden: HiddenValues, part: object) -> object:
+    """Return a copy of a part of an event, with masked texts. It lacks the `vars` of frames, which Sentry shortens."""
+    if isinstance(part, str):
+        return hidden.redact(part)
+    if isinstance(part, dict):
+        return {name: _without(hidden, value) for name, value in part.items() if name != "vars"}
+    if isinstance(part, list | tuple | deque):
+        return [_without(hidden, item) for item in part]
+    return part
 
 
 def capture_tool_bug(bug: ErrorCopy) -> None:
