@@ -113,7 +113,7 @@ def notes_on_old_versions(text: str) -> list[str]:
 
 
 def test_only_the_upgrade_page_and_the_changelog_speak_of_versions_before_0_4() -> None:
-    pages = set(PAGES) - {DOCS / "reference/upgrade.md", ROOT / "CHANGELOG.md"}
+    pages = set(PAGES) - {*DOCS.glob("reference/upgrade*.md"), ROOT / "CHANGELOG.md"}
     notes = [
         f"{page.relative_to(ROOT)}: {note}"
         for page in sorted(pages)

@@ -54,7 +54,7 @@ def new(tmp_path_factory, built):
     git(clone, "add", ".")
     git(clone, "commit", "--message=The working tree")
     return {
-        "clone": [clone / word for word in documented("docs/reference/upgrade.md", "converge-core")],
+        "clone": [clone / word for word in documented("docs/reference/upgrade-older.md", "converge-core")],
         "wheels": [built[name].wheel.path for name in USED],
         "git": [word.replace("$URL", clone.as_uri()) for word in documented("docs/install.md", "subdirectory")],
     }
