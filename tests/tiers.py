@@ -200,6 +200,8 @@ MAIN_PATHS = {
         "core/features/durable/test_other_tasks.py::test_a_wait_for_another_task_parks_and_passes_a_check",
         "core/features/durable/test_restarts.py::test_a_restart_keeps_its_turn_and_loads_what_earlier_tasks_have_saved",
         "core/features/durable/test_workflow_journals.py::test_the_step_that_failed_is_shown_as_failed_until_a_retry_has_run_it",
+    ],
+    "pay-once": [
         "core/features/durable/test_reruns.py::test_an_equal_call_gets_its_earlier_key_wherever_it_stands",
         "core/features/durable/test_reruns.py::test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept",
     ],

@@ -83,7 +83,7 @@ def test_a_task_that_runs_again_pays_once_with_its_key(app, load, name, charges)
 @pytest.mark.parametrize(("name", "most_charges"), [("pay", 2), ("pay_once", 1)])
 def test_a_step_that_a_crash_repeats_pays_once_with_its_key(converge_sandbox, app, load, name, most_charges):
     payments, charges = Payments(), []
-    pay = load("durable.md", payments=payments)[name]
+    pay = load("pay-once.md", payments=payments)[name]
 
     @app.workflow
     async def order() -> str:
