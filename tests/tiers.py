@@ -351,8 +351,6 @@ MAIN_PATHS = {
     "cooperate": [
         "core/features/polls/test_cooperation.py::test_an_auction_ends_once_all_have_bid_passed_or_failed",
         "core/features/polls/test_cooperation.py::test_the_named_governance_decides_in_each_run",
-    ],
-    "market": [
         "core/application/test_named_agents.py::test_each_winner_of_an_auction_takes_its_job",
     ],
     "messages": [
@@ -368,13 +366,9 @@ MAIN_PATHS = {
         "guests/test_work.py::test_an_unchanged_app_works_as_a_guest_and_streams_its_progress",
         "guests/test_seats.py::test_a_member_votes_and_bids_and_gets_the_work_that_it_wins",
     ],
-    "guest-files": [
-        "guests/test_pieces.py::test_large_values_go_both_ways_and_their_receipt_is_small",
-    ],
-    "suppliers": [
-        "guests/test_suppliers.py::test_a_failing_guest_rests_and_its_tasks_wait_for_a_busy_worker",
-    ],
     "guests-in-production": [
+        "guests/test_pieces.py::test_large_values_go_both_ways_and_their_receipt_is_small",
+        "guests/test_suppliers.py::test_a_failing_guest_rests_and_its_tasks_wait_for_a_busy_worker",
         "guests/test_renewal.py::test_a_guest_works_through_its_renewal_and_both_receipts_verify",
     ],
     # Integrations.
@@ -470,7 +464,10 @@ MAIN_PATHS = {
         "core/observability/test_logging.py",
         "core/observability/test_metrics.py",
     ],
-    # Extend.
+    # The platform and its plugins.
+    "agent-runtime": [
+        "websocket/test_transport.py::test_a_runtime_binds_the_identity_of_its_agent",
+    ],
     "plugins": [
         "cli/test_plugins_command.py::test_list_shows_what_is_installed_and_imports_nothing",
     ],
