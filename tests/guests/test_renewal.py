@@ -91,7 +91,7 @@ def test_the_functions_refuse_an_invalid_option(app, option):
 
 
 def test_the_program_of_the_guide(app):
-    [text] = [block.text for block in blocks_of(ROOT / "docs/guests-in-production.md") if block.language == "python"]
+    [text] = [block.text for block in blocks_of(ROOT / "docs/reference/guests.md") if block.language == "python"]
     program = {}
     exec(text, program)
     program["app"] = app
