@@ -1,4 +1,4 @@
-"""The README's chat and long task, and the project of `converge init --chat`, in real processes."""
+"""The README's chat, a long task, and the project of `converge init --chat`, in real processes."""
 
 import re
 import socket
@@ -96,22 +96,25 @@ def test_the_chat_of_the_readme_keeps_its_approval_and_its_limit_through_a_crash
         assert len(page.history()) == 6
 
 
-INVOICES = """
-from converge.app import tool
+AUDIT = """
+from converge.app import App, tool
 
 @tool(read_only=True)
 async def read_invoice(number: int) -> str:
     "Return an invoice."
     return f"Invoice {number}"
 
-TOOLS = [read_invoice]
+app = App("sqlite:audit.db", executor={"use": "standard", "tool_timeout_sec": 900})
+audit = app.add("audit", "llm", model="openai:gpt-5.4", tools=[read_invoice], long_tasks=True)
+job = audit.options(key="May", budget={"money": 20})
+
+if __name__ == "__main__":
+    print(app.run(job.ask("Check all 500 invoices.")))
 """
 
 
-def test_the_long_task_of_the_readme_makes_over_fifty_calls_and_a_second_start_repeats_none(tmp_path, vendor):
-    (example,) = [block.text for block in blocks_of(ROOT / "README.md") if "long_tasks" in block.text]
-    (tmp_path / "audit.py").write_text(example)
-    (tmp_path / "invoices.py").write_text(INVOICES)
+def test_a_long_task_makes_over_fifty_calls_and_a_second_start_repeats_none(tmp_path, vendor):
+    (tmp_path / "audit.py").write_text(AUDIT)
     vendor.will(*(calling("read_invoice", number=number) for number in range(55)), Answer("All are right."))
     for _ in range(2):
         assert run(tmp_path, "python audit.py", **settings_of(vendor)) == (0, "All are right.\n")
