@@ -1,6 +1,8 @@
 """A request that a chat shows to its user is no need of the staff."""
 
 import json
+import logging
+import re
 import time
 from types import SimpleNamespace
 
@@ -17,6 +19,7 @@ from tests.cli.conftest import _same_log, converge  # noqa: F401  # fixtures
 from tests.dashboard.browser import wait_until
 from tests.dashboard.scene import KEY
 from tests.dashboard.scene import serving as dashboard
+from tests.dashboard.test_server import text_of
 
 ASKING = ["Let me check.", "tool-cancel approval-requested"]
 
@@ -86,6 +89,57 @@ def test_a_request_outside_the_chat_is_a_need_at_once(page, shop):
     shop.agent.options(user="ann", session="chat-1").submit("CALL cancel:A", customer="ann")
     waiting_request(shop.app, "cancel")
     assert needs(shop) == ["desk needs approval for cancel."]
+
+
+def lines_about_approvals(caplog):
+    """Wait for the log to tell of a request, and return the level and the text of each such line."""
+    wait_until(lambda: "to approve" in caplog.text)
+    return [(record.levelname, record.getMessage()) for record in caplog.records if "to approve" in record.getMessage()]
+
+
+@pytest.mark.parametrize("start", ["", "BILLING "], ids=["first agent", "behind a handoff"])
+def test_the_log_does_not_ask_the_staff_for_what_the_user_approves(page, caplog, start):
+    caplog.set_level(logging.INFO, "converge.coordination.approvals")
+    page.say(f"{start}CALL cancel:A")
+    [(level, text)] = lines_about_approvals(caplog)
+    assert level == "INFO"
+    assert text.endswith("waits for its user to approve 'cancel' in a chat")
+
+
+def test_the_log_asks_the_staff_for_a_tool_that_the_user_may_not_approve(page, shop, caplog):
+    with page.posting(question("CALL refund:A")):
+        approval_id = waiting_request(shop.app, "refund")
+        [(level, text)] = lines_about_approvals(caplog)
+    assert level == "WARNING"
+    assert f"`converge approvals approve {approval_id[:8]}`" in text
+
+
+def test_a_chat_that_waits_for_a_button_is_only_called_waiting(page, shop, converge):  # noqa: F811
+    page.say("CALL cancel:A")
+    store = shop.app.tasks.store
+    wait_until(lambda: any(row["asleep"] for row in StoreView(store).functions()))
+
+    top = converge("top", "--once", "--store", f"sqlite:{shop.folder}/shop.db").out
+    assert "0 running, 1 waiting" in top
+    assert re.search(r"function +waiting +\(ready\) +running .*\ndesk +1 +0 +0 ", top)
+    html = Pages(store).render("now", {})
+    assert "1 waiting" in text_of(html)
+    assert re.search(r'data-label="waiting" *>1<', html)
+    assert "asleep" not in top + html
+
+
+def test_only_the_agents_that_the_program_has_added_are_counted(page, shop, converge):  # noqa: F811
+    store = ("--store", f"sqlite:{shop.folder}/shop.db")
+    page.say("Hello")
+
+    def names():
+        return sorted(agent.name for node in StoreView(shop.app.tasks.store).nodes() for agent in node.agents)
+
+    wait_until(lambda: names() == ["app", "billing", "desk"])
+    assert "2 agents" in text_of(Pages(shop.app.tasks.store).render("now", {}))
+    assert converge("top", "--once", *store).out.startswith("2 agents;")
+    assert "2 running" in converge("doctor", *store).out
+    assert json.loads(converge("top", "--json", *store).out)["counts"]["agents"] == 3  # as many as it lists
 
 
 def test_a_chat_completion_marks_nothing(page, shop):

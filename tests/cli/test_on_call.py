@@ -329,7 +329,7 @@ async def test_a_schedule_is_run_for_past_days_once(converge, store):
 def test_top_counts_a_backlog_that_it_does_not_load(converge, tasks):
     tasks.submit_many(call("export", n) for n in range(30, 1_200))
     shown = [line.split() for line in converge("top").out.splitlines()]
-    assert ["export", "1,200", "0", "0"] in [words[:4] for words in shown]
+    assert ["export", "1,200", "1,200", "0", "0"] in [words[:5] for words in shown]
     assert ["+1,199", "export"] in [words[1:3] for words in shown]
     described = json.loads(converge("top", "--json").out)
     assert [*described] == ["counts", "tasks", "agents", "functions", "causes", "controls"]

@@ -46,7 +46,7 @@ def seen(output: str) -> str:
     output = re.split(r"\x1b\[H|\x1b\[\?1049l", output)[-1]  # a new frame, or the end of the alternate screen
     text = re.sub(r"\x1b\[[?\d;]*[a-zA-Z]|\r|\^C", "", output)
     text = re.sub(r"\d[\d:.T-]+Z|\d\d:\d\d( on [\d-]+)?", "TIME", text)
-    text = re.sub(r"(?m)^(function .* workers|\w+(?: +\d+){4}) .*", r"\1", text)  # ages and rates in `top`
+    text = re.sub(r"(?m)^(function .* workers|\w+(?: +\d+){5}) .*", r"\1", text)  # ages and rates in `top`
     text = re.sub(r"(?m) +(?:last|[\d.]+ s) +(?=error\b|\w+Error at )", "  ", text)
     return "\n".join(line.rstrip(" ^~") for line in text.splitlines()).strip()
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 _FIRST_NEEDS = 5  # rows that show without a click
 _OPEN_STATES = ("ready", "limited", "running", "blocked", "delayed", "asleep")
+_WAITING_STATES = ("ready", "limited", "blocked", "delayed", "asleep")
 _SIGNS_OF_WORK = ("controls", "in_per_sec", "out_per_sec", *_OPEN_STATES)
 
 
@@ -42,13 +43,15 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     groups = _groups(view, view.tasks(), view.causes())
     agents = [agent for node in view.nodes() for agent in node.agents]
     controls = view.controls()
-    functions = view.functions()
+    # Converge starts the agent "app" in a program to send that program's messages.
+    added_agents = [agent for agent in agents if (agent.name, agent.class_name) != ("app", "Agent")]
+    functions = [row | {"waiting": sum(row[state] for state in _WAITING_STATES)} for row in view.functions()]
     busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
     is_day = "day" in query
     return {
         "counts": view.counts(),
         "first": _FIRST_NEEDS,
-        "agent_count": len(agents),
+        "agent_count": len(added_agents),
         "needs": _need_rows(view, agents, groups),
         "waiting": [group for group in groups if group.reason.level is Level.WAITING],
         "busy": sorted(busy, key=lambda row: [-bool(row["controls"]), *(-row[state] for state in _OPEN_STATES)]),
