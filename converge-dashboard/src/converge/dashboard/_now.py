@@ -45,7 +45,7 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     controls = view.controls()
     # Converge starts the agent "app" in a program to send that program's messages.
     added_agents = [agent for agent in agents if (agent.name, agent.class_name) != ("app", "Agent")]
-    functions = [row | {"waiting": sum(row[state] for state in _WAITING_STATES)} for row in view.functions()]
+    functions = [row | {"waiting": _count_waiting(row)} for row in view.functions()]
     busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
     is_day = "day" in query
     return {
@@ -65,6 +65,10 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
         "is_day": is_day,
         "polls": view.describe_polls(limit=0),
     }
+
+
+def _count_waiting(row: dict[str, Any]) -> int:
+    return sum(row[state] for state in _WAITING_STATES)
 
 
 def _need_rows(view: StoreView, agents: list[AgentStatus], groups: list[_Group]) -> list[tuple[str, object]]:
