@@ -261,7 +261,7 @@ def test_plugins_are_listed_checked_and_created(tmp_path):
 
 
 def test_a_new_project_works_with_the_line_that_init_prints_and_serves_its_dashboard(tmp_path):
-    line = Project(tmp_path)("init", "shop").splitlines()[-1]
+    (line,) = [line for line in Project(tmp_path)("init", "shop").splitlines() if "converge submit" in line]
     shop = Project(tmp_path / "shop")
     shop.environment["PATH"] = os.pathsep.join([str(Path(CONVERGE).parent), os.environ["PATH"]])
     with shop.serving("run", "--set", 'run.dashboard="127.0.0.1:0"', until=r"(http://\S+)/#key=") as link:
