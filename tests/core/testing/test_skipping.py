@@ -165,3 +165,34 @@ def test_a_month_with_a_daily_schedule_sets_fewer_timers_than_an_hour_of_polls()
 
     assert run_in_virtual_time(main()) < 4_000  # an hour has 12,000
     assert days == pytest.approx([9 * 3600] * 30, abs=0.01)
+
+
+@pytest.mark.parametrize("start", range(60))
+def test_heartbeats_never_keep_the_polls_from_being_skipped(start):
+    """Whether each heartbeat comes before the last poll has looked depends on the second in which the app starts."""
+    app = App("memory")
+
+    @app.every("0 9 * * *")
+    def daily() -> None:
+        pass
+
+    app.pool("board").add(app.add("voter", Member))
+
+    async def main():
+        await asyncio.sleep(start)
+        loop, timers, too_many = asyncio.get_running_loop(), [], asyncio.Event()
+        call_at = loop.call_at
+
+        def count(when, *args, **options):
+            timers.append(when)
+            if len(timers) == 4_000:  # five days of polls would take minutes
+                too_many.set()
+            return call_at(when, *args, **options)
+
+        loop.call_at = count
+        async with app:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(too_many.wait(), 5 * DAY)
+        return len(timers)
+
+    assert run_in_virtual_time(main()) < 4_000
