@@ -23,7 +23,6 @@ from converge.runtime.executor import StandardExecutor
 from tests.agent_contract.test_grants import Model
 from tests.core.runtime import remote_tools
 
-pytestmark = pytest.mark.slow
 TOOLS = [value for value in vars(remote_tools).values() if hasattr(value, "isolation") and hasattr(value, "run")]
 
 
