@@ -38,8 +38,8 @@ pytest_plugins = ["tests.leaks", "tests.windows"] if os.name == "nt" else ["test
 WORKER = os.environ.get("PYTEST_XDIST_WORKER")
 TESTS = Path(__file__).parent
 MEMORY = Path("/dev/shm")
-SHARED_FOLDERS = ("tests/guests", "tests/llm/providers", "tests/packaging", "tests/storage_postgres")
-"""Folders whose files share something costly: vendors' SDKs, the wheels, a server."""
+SHARED_FOLDERS = ("tests/core/core", "tests/guests", "tests/llm/providers", "tests/packaging", "tests/storage_postgres")
+"""Folders whose files share something costly: Hypothesis's table of Unicode, vendors' SDKs, the wheels, a server."""
 
 
 def has_room(folder: Path) -> bool:
