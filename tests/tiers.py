@@ -7,6 +7,8 @@ A new test needs no entry here. A new feature needs one in `MAIN_PATHS`.
 from fnmatch import fnmatchcase
 from functools import cache
 
+from tests.releases.recorded import PREVIOUS_RELEASE
+
 SLOW = (
     # Anywhere: contract suites, random histories, and tests that start many processes.
     "*contract.py",
@@ -410,7 +412,7 @@ MAIN_PATHS = {
         "cli/test_store_copy.py::test_a_copy_there_and_back_is_equal[file]",
     ],
     "upgrading": [
-        "releases/test_api.py::test_everything_that_a_release_offered_is_still_there[d4aac2a]",
+        f"releases/test_api.py::test_everything_that_a_release_offered_is_still_there[{PREVIOUS_RELEASE}]",
         "core/coordination/test_later_release.py",
         "cli/test_closed_tasks.py::test_the_doctor_counts_the_tasks_that_each_rollback_waits_for",
     ],
