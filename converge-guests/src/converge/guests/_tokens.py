@@ -72,7 +72,8 @@ class Signer:
     def sign(self, kind: str, said: msgspec.Struct | str) -> str:
         """Return a token of this kind. A str is a payload from `payload_of`."""
         payload = said if isinstance(said, str) else payload_of(said)
-        return _JWS.encode(payload.encode(), self._key, _ALGORITHM, {"typ": f"converge-{kind}", "jwk": self._jwk})
+        key = jwt.Key.load(self._key, _ALGORITHM, jws=_JWS)
+        return _JWS.encode(payload.encode(), key, _ALGORITHM, {"typ": f"converge-{kind}", "jwk": self._jwk})
 
 
 def payload_of(said: msgspec.Struct) -> str:
@@ -119,7 +120,7 @@ def parse(payload: bytes, kind: str, shape: type[_T]) -> _T:
 
 
 @lru_cache(1024)
-def _key_in_header(header: str, kind: str) -> tuple[str, Ed25519PublicKey]:
+def _key_in_header(header: str, kind: str) -> tuple[str, jwt.Key]:
     """A header has these three fields and no other, so no option of JOSE can change how it is checked."""
     try:
         fields: Any = parse_json(base64url_decode(header).decode())
@@ -132,7 +133,9 @@ def _key_in_header(header: str, kind: str) -> tuple[str, Ed25519PublicKey]:
             f"the header must have only alg {_ALGORITHM} or {_NEWER_NAME}, typ converge-{kind}, "
             "and jwk with kty, crv and x"
         )
-    return fingerprint_of(public_key), Ed25519PublicKey.from_public_bytes(public_key)
+    # PyJWT binds a key to one name of its algorithm, and refuses a token that has the other name.
+    key = jwt.Key.load(Ed25519PublicKey.from_public_bytes(public_key), algorithm, jws=_JWS)
+    return fingerprint_of(public_key), key
 
 
 def _jwk_of(public_key: bytes) -> dict[str, str]:
