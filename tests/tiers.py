@@ -35,6 +35,7 @@ SLOW = (
     "e2e/*",
     "examples/*",
     "guests/*",
+    "integrations/*",
     "llm/agent/*",
     "llm/long/*",
     "llm/providers/*",
@@ -49,7 +50,6 @@ SLOW = (
     "stores/*",
     "web/*",
     "websocket/*",
-    "with_*",
     # The costly files of the other folders.
     "core/*_model.py",
     "core/adapters/test_interface.py",
@@ -345,23 +345,23 @@ MAIN_PATHS = {
     ],
     # Integrations.
     "pydantic-ai": [
-        "with_pydantic_ai/test_agent.py::test_the_model_is_held_to_the_type_that_the_caller_wants",
-        "with_pydantic_ai/test_agent.py::test_a_session_has_its_system_prompt_and_its_latest_exchanges",
-        "with_pydantic_ai/test_agent.py::test_a_budget_of_two_stops_at_two",
-        "with_pydantic_ai/test_agent.py::test_the_stream_has_the_items_of_an_llm_agent",
+        "integrations/pydantic_ai/test_agent.py::test_the_model_is_held_to_the_type_that_the_caller_wants",
+        "integrations/pydantic_ai/test_agent.py::test_a_session_has_its_system_prompt_and_its_latest_exchanges",
+        "integrations/pydantic_ai/test_agent.py::test_a_budget_of_two_stops_at_two",
+        "integrations/pydantic_ai/test_agent.py::test_the_stream_has_the_items_of_an_llm_agent",
         "agent_contract/test_pydantic_ai.py::TestPydanticAI::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
     ],
     "langgraph": [
-        "with_langgraph/test_agent.py::test_a_chat_graph_gets_a_message_streams_and_shows_its_calls",
-        "with_langgraph/test_agent.py::test_a_session_is_a_thread_that_keeps_a_failed_request_too",
-        "with_langgraph/test_agent.py::test_a_retry_repeats_only_the_node_that_failed",
-        "with_langgraph/test_agent.py::test_money_is_charged_at_the_given_prices",
+        "integrations/langgraph/test_agent.py::test_a_chat_graph_gets_a_message_streams_and_shows_its_calls",
+        "integrations/langgraph/test_agent.py::test_a_session_is_a_thread_that_keeps_a_failed_request_too",
+        "integrations/langgraph/test_agent.py::test_a_retry_repeats_only_the_node_that_failed",
+        "integrations/langgraph/test_agent.py::test_money_is_charged_at_the_given_prices",
         "agent_contract/test_langgraph.py::TestLangGraph::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
     ],
     "openai-agents": [
-        "with_openai_agents/test_agent.py::test_a_session_starts_each_task_with_the_first_agent_as_the_sdk_does",
-        "with_openai_agents/test_agent.py::test_a_retry_runs_only_the_tool_that_has_raised",
-        "with_openai_agents/test_agent.py::test_returning_sets_the_output_type_also_after_a_handoff",
+        "integrations/openai_agents/test_agent.py::test_a_session_starts_each_task_with_the_first_agent_as_the_sdk_does",
+        "integrations/openai_agents/test_agent.py::test_a_retry_runs_only_the_tool_that_has_raised",
+        "integrations/openai_agents/test_agent.py::test_returning_sets_the_output_type_also_after_a_handoff",
         "agent_contract/test_openai_agents.py::TestOpenAIAgents::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
     ],
     "write-an-adapter": [
@@ -378,9 +378,9 @@ MAIN_PATHS = {
         "mcp/test_serve.py::test_a_client_over_stdio_submits_a_task_and_gets_its_result",
     ],
     "a2a": [
-        "with_a2a/test_agent.py::test_the_result_is_the_reply_or_the_artifacts",
-        "with_a2a/test_serve.py::test_the_agent_a2a_calls_this_server",
-        "with_a2a/test_voting.py",
+        "integrations/a2a/test_agent.py::test_the_result_is_the_reply_or_the_artifacts",
+        "integrations/a2a/test_serve.py::test_the_agent_a2a_calls_this_server",
+        "integrations/a2a/test_voting.py",
     ],
     "coding-agents": [
         "mcp/test_work.py::test_ten_tasks_are_ten_executions_also_among_subagents",
@@ -388,7 +388,7 @@ MAIN_PATHS = {
         "mcp/test_work.py::test_a_disconnected_client_is_replaced_and_its_late_report_refused",
     ],
     "dask": [
-        "with_dask/test_cluster.py::test_a_total_holds_and_a_rejected_call_gives_its_amount_back",
+        "integrations/dask/test_cluster.py::test_a_total_holds_and_a_rejected_call_gives_its_amount_back",
     ],
     # Production.
     "service": [

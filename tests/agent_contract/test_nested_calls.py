@@ -17,7 +17,7 @@ from converge.extensions.llm import InnerCall, LLMAgent, OpenAIProvider
 from converge.extensions.llm.testing._model import Model
 from converge.runtime.errors import Refused
 from tests.agent_contract import nesting_tools, test_langgraph, test_llm_agent, test_openai_agents, test_pydantic_ai
-from tests.with_langgraph.conftest import eventually
+from tests.integrations.langgraph.conftest import eventually
 
 
 class GraphWithoutCheckpoints(test_langgraph.TestLangGraph):

@@ -98,7 +98,7 @@ async def to_an_mcp_client(app, monkeypatch):
 
 @asynccontextmanager
 async def from_a_remote_agent(app, monkeypatch):
-    from tests.with_a2a import remote_agent
+    from tests.integrations.a2a import remote_agent
 
     to_parts = remote_agent.to_parts
     monkeypatch.setattr(remote_agent, "to_parts", lambda text: to_parts(text.replace("no luck", build_log("Ann"))))

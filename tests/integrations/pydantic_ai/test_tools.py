@@ -12,7 +12,7 @@ from pydantic_ai import ApprovalRequired, FunctionToolset, RunContext, Tool
 from converge.app import App, TaskFailed, tool
 from converge.coordination.approvals import Approvals
 from converge.pydantic_ai import durable
-from tests.with_pydantic_ai.shop import JOB, Shop, app_in, record_of
+from tests.integrations.pydantic_ai.shop import JOB, Shop, app_in, record_of
 
 RULE = '[approvals]\nneeded_for = ["InvokeTool:pay"]'
 

@@ -17,8 +17,8 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
+from tests.integrations.a2a.remote_agent import bound_socket, serving, url_of
 from tests.store_steps import SteppedStore
-from tests.with_a2a.remote_agent import bound_socket, serving, url_of
 
 CARD = "/.well-known/agent-card.json"
 UNSETTLED = "cannot tell whether message .* arrived.* It was not sent again"

@@ -13,7 +13,7 @@ from langgraph.types import interrupt
 from converge.app import TaskFailed
 from converge.coordination.approvals import Approvals
 from converge.langgraph._call_indexes import install_indexes
-from tests.with_langgraph.conftest import eventually, parked
+from tests.integrations.langgraph.conftest import eventually, parked
 
 NAMES = "abcd"
 BALANCES = {name: f"balance of {name}" for name in NAMES}

@@ -21,7 +21,7 @@ from converge.inspection import unreadable_records
 from converge.langgraph import StoreCheckpointer
 from converge.langgraph._store import _warn_of_query
 from converge.runtime.errors import ConfigError
-from tests.with_langgraph.graphs import Scripted, chain, in_turns
+from tests.integrations.langgraph.graphs import Scripted, chain, in_turns
 
 
 @dataclass

@@ -23,7 +23,7 @@ from pydantic_ai import (
 from converge.app import App, TaskFailed
 from converge.extensions.llm import LLMAgent, MemoryWindow, ScriptedProvider
 from converge.pydantic_ai import durable
-from tests.with_pydantic_ai.shop import Shop, record_of
+from tests.integrations.pydantic_ai.shop import Shop, record_of
 
 
 class Item(BaseModel):

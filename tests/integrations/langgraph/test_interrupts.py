@@ -14,8 +14,8 @@ from langgraph.types import interrupt
 from converge.app import App, TaskFailed
 from converge.coordination.approvals import Approvals
 from converge.core.task import Task
-from tests.with_langgraph.conftest import approvals_asked, eventually, parked
-from tests.with_langgraph.graphs import chain, in_turns, side_by_side
+from tests.integrations.langgraph.conftest import approvals_asked, eventually, parked
+from tests.integrations.langgraph.graphs import chain, in_turns, side_by_side
 
 
 class Notes(TypedDict):

@@ -15,7 +15,7 @@ from langgraph.graph import MessagesState
 
 from converge.app import TaskFailed
 from converge.extensions.llm import OverBudget
-from tests.with_langgraph.graphs import chain, in_turns
+from tests.integrations.langgraph.graphs import chain, in_turns
 
 USAGE = {"prompt_tokens": 700, "completion_tokens": 300, "total_tokens": 1000}
 

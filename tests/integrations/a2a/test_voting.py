@@ -2,7 +2,7 @@
 
 from converge.a2a._parts import from_parts
 from converge.app import App
-from tests.with_a2a.remote_agent import serving
+from tests.integrations.a2a.remote_agent import serving
 
 
 async def test_it_votes_and_bids_and_fails_by_name():

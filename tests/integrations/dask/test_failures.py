@@ -9,14 +9,14 @@ import pytest
 import trustme
 
 from converge.app import App
-from tests.with_dask import tools
-from tests.with_dask.clerk import add_clerk, request_for, results_in
-from tests.with_dask.cluster import Cluster, caller, until
+from tests.integrations.dask import tools
+from tests.integrations.dask.clerk import add_clerk, request_for, results_in
+from tests.integrations.dask.cluster import Cluster, caller, until
 
 PROGRAM = """
 from converge.app import App
-from tests.with_dask import tools
-from tests.with_dask.clerk import add_clerk
+from tests.integrations.dask import tools
+from tests.integrations.dask.clerk import add_clerk
 
 app = App()
 add_clerk(app, tools.record)

@@ -10,8 +10,8 @@ from langgraph.types import Overwrite, interrupt
 
 from converge.coordination.approvals import Approvals
 from converge.core.plain import pack
-from tests.with_langgraph.conftest import approvals_asked
-from tests.with_langgraph.graphs import chain
+from tests.integrations.langgraph.conftest import approvals_asked
+from tests.integrations.langgraph.graphs import chain
 
 PAGE_BYTES = 50_000
 

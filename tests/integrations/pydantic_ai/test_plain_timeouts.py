@@ -7,7 +7,7 @@ import pytest
 
 from converge.app import App, TaskFailed
 from converge.core.task import TaskState
-from tests.with_pydantic_ai.shop import Shop
+from tests.integrations.pydantic_ai.shop import Shop
 
 
 @pytest.mark.parametrize("limit_of", ["worker", "framework"])

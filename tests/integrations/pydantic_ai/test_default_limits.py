@@ -6,7 +6,7 @@ from pydantic_ai import ModelRetry
 from converge.app import App, TaskFailed
 from converge.pydantic_ai import durable
 from tests.clock_jump import take
-from tests.with_pydantic_ai.shop import Shop
+from tests.integrations.pydantic_ai.shop import Shop
 
 LONG_JOB = (*[[("look_up", {"item": "tea"})]] * 50, "Done.")
 

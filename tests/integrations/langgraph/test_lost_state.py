@@ -5,7 +5,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import ShellToolMiddleware
 from langgraph.store.memory import InMemoryStore
 
-from tests.with_langgraph.graphs import in_turns
+from tests.integrations.langgraph.graphs import in_turns
 
 
 async def warnings_at_start(app, caplog, **options):

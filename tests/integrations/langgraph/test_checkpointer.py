@@ -17,7 +17,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import unreadable_records
 from converge.langgraph import StoreCheckpointer
-from tests.with_langgraph.graphs import chain
+from tests.integrations.langgraph.graphs import chain
 
 THREAD = {"configurable": {"thread_id": "ann"}}
 SKIPPED = {

@@ -17,7 +17,7 @@ from converge.inspection._conversation import conversation_in, journal_entries, 
 from converge.plugins import PluginError
 from converge.pydantic_ai import PydanticAIAgent, durable
 from converge.runtime.errors import ConfigError
-from tests.with_pydantic_ai.shop import JOB, Shop, app_in, record_of
+from tests.integrations.pydantic_ai.shop import JOB, Shop, app_in, record_of
 
 
 class Invoice(BaseModel):

@@ -10,9 +10,9 @@ from converge.core.decisions import InvokeTool
 from converge.dask import DaskExecutor
 from converge.plugins import PluginOptionsError, default_manager
 from converge.runtime.executor import ToolLimits
-from tests.with_dask import tools
-from tests.with_dask.clerk import add_clerk, request_for
-from tests.with_dask.cluster import free_port, registry_of
+from tests.integrations.dask import tools
+from tests.integrations.dask.clerk import add_clerk, request_for
+from tests.integrations.dask.cluster import free_port, registry_of
 
 ADDRESS = f"tcp://127.0.0.1:{free_port()}"
 GPU = {"GPU": 1}

@@ -12,7 +12,7 @@ import pytest
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.with_langgraph.conftest import eventually
+from tests.integrations.langgraph.conftest import eventually
 
 CONFIG = """
 [store]

@@ -10,8 +10,8 @@ from converge.app import App, TaskFailed
 from converge.extensions.llm import ToolCall
 from converge.langgraph._thinking_blocks import without_thinking
 from converge.testing.llm import Answer
+from tests.integrations.langgraph.graphs import chain
 from tests.llm.providers.strict_vendors import Anthropic, Called, Said
-from tests.with_langgraph.graphs import chain
 
 
 def track(order: int) -> str:

@@ -26,8 +26,8 @@ from converge.core.tools import tool as converge_tool
 from converge.inspection import StoreView, unreadable_records
 from converge.langgraph import StoreCheckpointer
 from converge.runtime.errors import ConfigError
-from tests.with_langgraph.conftest import eventually
-from tests.with_langgraph.graphs import Scripted, chain, in_turns, side_by_side
+from tests.integrations.langgraph.conftest import eventually
+from tests.integrations.langgraph.graphs import Scripted, chain, in_turns, side_by_side
 
 
 class Joke(TypedDict):

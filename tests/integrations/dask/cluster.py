@@ -13,7 +13,7 @@ from distributed import Client
 from converge.core.decisions import InvokeTool
 from converge.core.tools import ToolRegistry
 from converge.dask import DaskExecutor
-from tests.with_dask import tools
+from tests.integrations.dask import tools
 
 HERE = Path(__file__).parent
 ON_LOOPBACK = ("--host", "127.0.0.1", "--no-dashboard", "--dashboard-address", "127.0.0.1:0")
@@ -51,7 +51,7 @@ class Cluster:
 
     def launch(self, *arguments):
         """Start a module in a process that can use only loopback addresses."""
-        paths = filter(None, [str(HERE.parents[1]), os.environ.get("PYTHONPATH")])
+        paths = filter(None, [str(HERE.parents[2]), os.environ.get("PYTHONPATH")])
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join(paths),
             "OTHER_ADDRESSES": str(self._other_addresses),

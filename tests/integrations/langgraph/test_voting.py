@@ -5,7 +5,7 @@ from typing import TypedDict
 from langchain.agents import create_agent
 from langgraph.func import entrypoint
 
-from tests.with_langgraph.graphs import Scripted, chain
+from tests.integrations.langgraph.graphs import Scripted, chain
 
 
 class Voter(TypedDict):

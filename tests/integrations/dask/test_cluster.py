@@ -14,9 +14,9 @@ from converge.app import App
 from converge.coordination.approvals import Approvals
 from converge.dask import DaskExecutor
 from converge.testing.executor import ExecutorContract
-from tests.with_dask import tools
-from tests.with_dask.clerk import add_clerk, request_for, results_in
-from tests.with_dask.cluster import PATIENCE_SEC, Cluster, caller, until
+from tests.integrations.dask import tools
+from tests.integrations.dask.clerk import add_clerk, request_for, results_in
+from tests.integrations.dask.cluster import PATIENCE_SEC, Cluster, caller, until
 
 
 @pytest.fixture(scope="module")
