@@ -86,7 +86,7 @@ async def test_the_doctor_counts_the_tasks_that_each_rollback_waits_for(converge
         await parked(app, older)
     listing = "(`converge doctor --json` lists the ids)"
     waits = f"a rollback to 0.7 has to wait for 1 open task that 0.7 cannot resume: {newer.id[:8]} {listing}"
-    assert to_0_7 == (waits, [newer.id])
+    assert to_0_7 == (f"a rollback to the previous minor release is possible; {waits}", [newer.id])
 
     first, (text, task_ids) = rollbacks()
     assert first == to_0_7

@@ -336,9 +336,9 @@ def test_doctor_says_that_a_rollback_is_possible_and_which_feature_keeps_0_4_out
     gated = ("ok", f"{possible[1]}, but not to 0.4, because colours have been used")
     own = version("converge-core")
     old = f"process 77 on attic runs converge-core 0.4.0, and this is {own}"
-    previous = ("ok", f"process 78 on cellar runs converge-core 0.7.0, and this is {own}")
+    previous = ("ok", f"process 78 on cellar runs converge-core 0.8.0, and this is {own}")
     assert release_findings(converge) == [possible]
-    start_previous(store, "0.7.0")
+    start_previous(store, "0.8.0")
     assert release_findings(converge) == [possible, previous]
     start_old(store)
     assert release_findings(converge) == [possible, ("warning", old), previous]
