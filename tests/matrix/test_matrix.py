@@ -9,10 +9,10 @@ from tests.matrix.batches import all_batches, sample
 from tests.matrix.expectations import assert_as_expected
 from tests.matrix.shop.callees import CALLEES
 from tests.matrix.shop.callers import CALLERS
-from tests.releases import conftest, test_side_by_side
+from tests.releases import conftest
 
 postgres = conftest.postgres
-address = test_side_by_side.address
+address = conftest.address
 
 SEED = 1
 SAMPLED = ["kill_in", "deploy_in", "error_in", "error_after", "retry_in"]

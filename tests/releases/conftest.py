@@ -1,8 +1,14 @@
-"""A private copy of each store that a release wrote. In `make soak`, the releases also write them afresh."""
+"""A private copy of each store that a release wrote, and two releases on one store.
 
+In `make soak`, the releases also write their stores afresh.
+"""
+
+import sys
 import tarfile
+from contextlib import closing
 from functools import cache
 from typing import NamedTuple
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -10,6 +16,8 @@ from local_postgres import LocalPostgres
 
 from converge.plugins import default_manager
 from scripts import add_release
+from tests.releases.deployment import Side
+from tests.releases.guest_parties import Party
 from tests.releases.recorded import DURABLE_STORES, FOLDER, STORES, version_of
 from tests.releases.samples import WRITTEN_AT, clock_set_to
 
@@ -93,3 +101,33 @@ def written(request, tmp_path, record_again):
 def store(written):
     with default_manager().build("store", written.table) as opened:
         yield opened
+
+
+@pytest.fixture
+def address(kind, tmp_path, request):
+    if kind == "sqlite":
+        return f"sqlite:{tmp_path / 'store.db'}"
+    return f"{request.getfixturevalue('postgres').url}?schema=test_{uuid4().hex}"
+
+
+@pytest.fixture
+def old(release, install, address, tmp_path):
+    python, _ = install(release)
+    with closing(Side("old", python, address, tmp_path)) as side:
+        yield side
+
+
+@pytest.fixture
+def new(address, tmp_path):
+    with closing(Side("new", sys.executable, address, tmp_path)) as side:
+        yield side
+
+
+@pytest.fixture
+def sides(release, install, address, tmp_path):
+    python, _ = install(release)
+    with (
+        closing(Party("old", python, address, tmp_path)) as old,
+        closing(Party("new", sys.executable, address, tmp_path)) as new,
+    ):
+        yield {"old": old, "new": new}

@@ -6,15 +6,11 @@ import signal
 
 import pytest
 
-from tests.releases import agent_kinds, test_side_by_side
+from tests.releases import agent_kinds
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_the_previous_release, effects_in
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, effects_in, output_of
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
 
 # The total is 60, and the kill comes while 20 are being spent. If that call counted twice, 30 would be refused. If it
 # did not count, 1 would be spent.

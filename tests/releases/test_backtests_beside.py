@@ -8,19 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases import test_side_by_side
-from tests.releases.test_customers_beside import DESK, output_of
-from tests.releases.test_side_by_side import (
+from tests.releases.desk import CHAT, DESK, chat_under, verdicts_by_title
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
     beside_0_5,
     beside_0_6_and_the_previous_release,
     beside_the_previous_release,
+    output_of,
     stored,
 )
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite"])]
 
 ASK = 'from jobs import *\ndesk.submit("{}").result(60)'
 WAIT_FOR_APPROVAL = """
@@ -41,13 +39,6 @@ approvals.approve(approvals.waiting()[0].id, by="carol")
 desk.options(key="both").submit("Cancel it.").result(60)
 """
 SHORT_MEMORY = DESK.replace("tools=[cancel_order]", 'tools=[cancel_order], memory={"messages": 4}')
-CHAT = """
-from jobs import *
-
-chat = desk.options(user="ann", session="s")
-for text in sys.argv[1:]:
-    chat.submit(text).result(60)
-"""
 IN_CHAT = 'user="ann", session="s", key="both"'
 EXPIRE = """
 from jobs import *
@@ -100,19 +91,6 @@ def test_a_backtest_skips_what_0_5_has_recorded_or_finished(old, new):
 
 def snapshots_in(address):
     return {key: value for key, value in stored(address, "memo:").items() if key.endswith("+history")}
-
-
-def chat_under(side, *texts):
-    side.start_worker()
-    output_of(side.run("-c", CHAT, *texts))
-    side.end_worker()
-
-
-def verdicts_by_title(new):
-    printed = new.converge("backtest", "jobs.py", "--name", "desk", "--json").stdout
-    verdicts = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
-    assert "Models: 0 requests" in printed, printed  # so each history is the one that its turn has seen
-    return {verdict["title"]: verdict["verdict"] for verdict in verdicts}
 
 
 @beside_0_6_and_the_previous_release

@@ -5,12 +5,11 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
-from tests.releases import test_side_by_side
 from tests.releases.recorded import RELEASE_0_6
-from tests.releases.test_side_by_side import beside_0_6_and_the_previous_release
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_6_and_the_previous_release
 from tests.storage_postgres.test_revision import routine_text, was_locked_first
 
-pytestmark = test_side_by_side.pytestmark
+pytestmark = SIDE_BY_SIDE
 
 COUNT_UP = """
 import sys

@@ -4,15 +4,10 @@ import json
 
 import pytest
 
-from tests.releases import test_side_by_side
 from tests.releases.recorded import RELEASE_0_6
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_0_6_and_the_previous_release, effects_in, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_6_and_the_previous_release, effects_in, output_of, stored
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 
 PROGRAM = """
 from converge.app import receive

@@ -11,17 +11,19 @@ import pytest
 
 from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
-from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_backtests_beside import chat_under, verdicts_by_title
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_long_tasks_beside import result_of
-from tests.releases.test_side_by_side import beside_the_previous_release, effects_in, stored
+from tests.releases.desk import chat_under, verdicts_by_title
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_the_previous_release,
+    closed_ids_by_the_doctor,
+    effects_in,
+    output_of,
+    result_of,
+    stored,
+)
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
 
 DESK = '''
 from converge.extensions.llm import OpenAIProvider
@@ -116,12 +118,6 @@ def submit_and_die(side, vendor):
     task_id = output_of(side.converge("submit", "desk", "--ask", "Rome")).split()[-1]  # a warning may come first
     assert side.worker.wait(PATIENCE_SEC) == -signal.SIGKILL
     return task_id
-
-
-def closed_ids_by_the_doctor(side):
-    findings = json.loads(side.converge("doctor", "--json").stdout)
-    waits = [found for found in findings if "a rollback to 0.7 has to wait" in found["text"]]
-    return [task_id for found in waits for task_id in found["task_ids"]]
 
 
 @pytest.mark.parametrize("order", [("old", "new", "old", "new"), ("new", "old", "new")], ids="-".join)

@@ -5,30 +5,13 @@ import time
 
 import pytest
 
-from tests.releases import test_side_by_side
+from tests.releases.desk import DESK
 from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_5
 from tests.releases.samples import DAY
-from tests.releases.test_side_by_side import effects_in, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, effects_in, output_of, stored
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 
-DESK = """
-@tool(approval=True)
-async def cancel_order() -> str:
-    do("desk", f"cancel for {current_call().user}")
-    return "cancelled"
-
-def desk_model(messages):
-    if messages[-1].role == "user" and "Cancel" in messages[-1].content:
-        return Reply("", (ToolCall("1", "cancel_order", {}),), finish="tool_calls")
-    do("desk", "answer")
-    return "Done."
-
-desk = app.add("desk", LLMAgent, ScriptedProvider(desk_model), tools=[cancel_order])
-"""
 ASK = """
 from jobs import *
 
@@ -56,11 +39,6 @@ assert "tool-approval-request" in response.text, response.text
 def _desk(old, new):
     for side in (old, new):
         side.add_to_program(DESK)
-
-
-def output_of(done):
-    assert done.returncode == 0, done.stdout
-    return done.stdout
 
 
 def counted_needs(side):

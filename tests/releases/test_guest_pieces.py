@@ -7,13 +7,12 @@ import pytest
 
 from converge.app import App
 from converge.guests import guest
-from tests.releases import test_guests_beside, test_side_by_side
-from tests.releases.test_guests_beside import PATIENCE_SEC, free_port, stop
-from tests.releases.test_side_by_side import beside_0_4, beside_the_previous_release, format_of
+from tests.releases import guest_parties
+from tests.releases.deployment import PATIENCE_SEC
+from tests.releases.guest_parties import free_port, stop
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_4, beside_the_previous_release, format_of
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite"])]
-address = test_guests_beside.address
-sides = test_guests_beside.sides
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite"])]
 
 FARM = """
 from converge.app import App
@@ -28,7 +27,7 @@ def render(scene: str, size: int = 1) -> str:
 
 @beside_0_4
 async def test_large_values_begin_when_the_gateway_is_upgraded(sides, address, monkeypatch):
-    monkeypatch.setattr(test_guests_beside, "FARM", FARM)
+    monkeypatch.setattr(guest_parties, "FARM", FARM)
     port = free_port()
     new = sides["new"]
     gateway = sides["old"].serve(port)
@@ -50,7 +49,7 @@ async def test_large_values_begin_when_the_gateway_is_upgraded(sides, address, m
 
 @beside_the_previous_release
 async def test_large_values_begin_beside_a_gateway_of_the_previous_release(sides, address, monkeypatch):
-    monkeypatch.setattr(test_guests_beside, "FARM", FARM)
+    monkeypatch.setattr(guest_parties, "FARM", FARM)
     new = sides["new"]
     sides["old"].serve(free_port())
     new.join("farm", new.invite("farm"))

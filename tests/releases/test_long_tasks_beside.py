@@ -1,24 +1,22 @@
 """A worker of either release takes over a model's task after a kill, and no effect is repeated because of that."""
 
-import json
 import signal
 import time
 
 import pytest
 
-from tests.releases import test_side_by_side
+from tests.releases.clerks import keyed_effects_in, submit_and_die
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import (
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
     beside_0_6,
     beside_0_6_and_the_previous_release,
     beside_the_previous_release,
+    output_of,
+    result_of,
 )
 
-pytestmark = test_side_by_side.pytestmark
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = SIDE_BY_SIDE
 
 # Each place that calls `die_once` kills its worker if the test has made a file of that name.
 CLERKS = '''
@@ -174,29 +172,12 @@ checker.context_tokens = 12_000
 auditor = app.add("auditor", LLMAgent, checker, tools=[source], **new_options)
 archivist = app.add("archivist", LLMAgent, ScriptedProvider(archivist_model), tools=[scan, log_in])
 '''
-RESULT = f"from jobs import *\nprint({{}}.handle({{!r}}).result({PATIENCE_SEC}))"
 
 
 @pytest.fixture
 def clerks(old, new):
     for side in (old, new):
         side.add_to_program(CLERKS)
-
-
-def effects_in(folder):
-    return [tuple(json.loads(line)) for line in (folder / "clerk.log").read_text("utf-8").splitlines()]
-
-
-def submit_and_die(side, agent, folder, place):
-    (folder / place).touch()
-    side.start_worker()
-    task_id = output_of(side.converge("submit", agent, "--ask", "Go ahead.")).split()[-1]  # a warning may come first
-    assert side.worker.wait(PATIENCE_SEC) == -signal.SIGKILL
-    return task_id
-
-
-def result_of(side, agent, task_id):
-    return output_of(side.run("-c", RESULT.format(agent, task_id))).strip()
 
 
 @beside_0_6
@@ -214,7 +195,7 @@ def test_a_task_without_a_repeat_is_taken_over_and_pays_once(old, new, clerks, t
     task_id = submit_and_die(first, "cashier", tmp_path, place)
     second.start_worker()
     assert result_of(second, "cashier", task_id) == "Done."
-    assert [what for what, _, _ in effects_in(tmp_path)] == [paid_by]
+    assert [what for what, _, _ in keyed_effects_in(tmp_path)] == [paid_by]
 
 
 @beside_0_6
@@ -237,8 +218,8 @@ def test_0_6_leaves_a_task_with_a_repeat_alone(old, new, clerks, tmp_path, place
 
     new.start_worker()
     assert result_of(old, "cashier", retry_id) == "Done."
-    assert len(set(effects_in(tmp_path))) == 1
-    assert [(what, side) for what, _, side in effects_in(tmp_path)] == [("transfer", "new")] * (
+    assert len(set(keyed_effects_in(tmp_path))) == 1
+    assert [(what, side) for what, _, side in keyed_effects_in(tmp_path)] == [("transfer", "new")] * (
         1 + (place == "in the repeat")
     )
 
@@ -254,7 +235,7 @@ def test_a_task_with_a_repeat_is_taken_over_and_pays_under_one_key(old, new, cle
     second.start_worker()
     assert result_of(second, "cashier", task_id) == "Done."
     payers = {"before the repeat": [second], "in the repeat": [first, second], "after the payment": [first]}[place]
-    effects = effects_in(tmp_path)
+    effects = keyed_effects_in(tmp_path)
     _, key, _ = effects[0]
     assert effects == [("transfer", key, side.name) for side in payers]
 
@@ -269,7 +250,7 @@ def test_a_long_task_goes_to_an_earlier_release_and_back_without_repeating_a_cal
     new.start_worker()
     assert result_of(new, "author", task_id) == "Done."
 
-    effects = [(what, side) for what, _, side in effects_in(tmp_path)]
+    effects = [(what, side) for what, _, side in keyed_effects_in(tmp_path)]
     chapters = [(f"chapter {number}", "old" if 15 <= number < 20 else "new") for number in range(30)]
     assert [effect for effect in effects if effect[0].startswith("chapter")] == chapters
     assert sorted(what for what, _ in effects if what.startswith("edit")) == ["edit A", "edit B"]
@@ -288,7 +269,7 @@ def test_a_summary_of_one_release_serves_the_other(old, new, clerks, tmp_path, f
     second.start_worker()
     assert result_of(second, "novelist", task_id) == "Quentin"
 
-    effects = [(what, side) for what, _, side in effects_in(tmp_path)]
+    effects = [(what, side) for what, _, side in keyed_effects_in(tmp_path)]
     assert [what for what, _ in effects if what.startswith("chapter")] == [f"chapter {n}" for n in range(40)]
     writer = second if place == "in the summary" else first
     assert [side for what, side in effects if what == "first summary"] == [writer.name]
@@ -312,4 +293,4 @@ def test_the_previous_release_does_not_send_a_rejected_file_again(old, new, cler
     task_id = submit_and_die(new, "archivist", tmp_path, "after the rejection")
     old.start_worker()
     assert result_of(old, "archivist", task_id) == "Done."
-    assert [what for what, _, _ in effects_in(tmp_path)] == ["scan"]
+    assert [what for what, _, _ in keyed_effects_in(tmp_path)] == ["scan"]

@@ -4,16 +4,11 @@ import time
 
 import pytest
 
-from tests.releases import test_side_by_side
+from tests.releases.clerks import keyed_effects_in, submit_and_die
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_long_tasks_beside import effects_in, result_of, submit_and_die
-from tests.releases.test_side_by_side import beside_0_6, beside_the_previous_release
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_6, beside_the_previous_release, output_of, result_of
 
-pytestmark = test_side_by_side.pytestmark
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = SIDE_BY_SIDE
 
 # `lead` has an inner agent refund three orders. `scripter` refunds them from a tool that is no step, as CodeMode does.
 AGENTS = """
@@ -84,7 +79,7 @@ def agents(old, new):
 
 
 def assert_one_key_for_each_order(folder, agent):
-    effects = effects_in(folder)
+    effects = keyed_effects_in(folder)
     assert [order for order, _, _ in effects] == ORDERS_PAID[agent]
     assert len({(order, key) for order, key, _ in effects}) == 3
     return effects

@@ -5,15 +5,10 @@ import time
 
 import pytest
 
-from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_0_6, beside_the_previous_release, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_6, beside_the_previous_release, output_of, stored
 
-pytestmark = test_side_by_side.pytestmark
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = SIDE_BY_SIDE
 
 DESK = """
 def pick_size() -> str:

@@ -2,14 +2,9 @@
 
 import pytest
 
-from tests.releases import test_side_by_side
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_the_previous_release
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, output_of
 
-pytestmark = test_side_by_side.pytestmark
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = SIDE_BY_SIDE
 
 PROGRAM = """
 import asyncio

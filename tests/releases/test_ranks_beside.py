@@ -1,22 +1,23 @@
 """0.7 obeys the rank of an interrupted task and the period of a retry, which the present release has stored."""
 
 import json
-import time
 
 import pytest
 
-from tests.releases import test_side_by_side
-from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_side_by_side import beside_the_previous_release, stored
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_the_previous_release,
+    lines_of,
+    output_of,
+    stored,
+    wait_for_lines,
+)
 
 pytestmark = [
-    *test_side_by_side.pytestmark,
+    *SIDE_BY_SIDE,
     beside_the_previous_release,
     pytest.mark.parametrize("kind", ["sqlite", "postgres"]),
 ]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
 
 SHIPPING = """
 import asyncio
@@ -71,55 +72,39 @@ except TaskFailed as failed:
 """
 
 
-def lines_of(file):
-    return file.read_text("utf-8").split() if file.exists() else []
-
-
-def wait_for_lines(file, count):
-    deadline = time.monotonic() + PATIENCE_SEC
-    while len(lines_of(file)) < count:
-        assert time.monotonic() < deadline, lines_of(file)
-        time.sleep(0.1)
-
-
-def succeed(done):
-    assert done.returncode == 0, done.stdout
-    return done.stdout
-
-
 @pytest.mark.parametrize("function", ["plain", "limited"])
 def test_0_7_goes_on_with_the_interrupted_task_first(old, new, address, tmp_path, function):
     for side in (old, new):
         side.add_to_program(SHIPPING)
     new.start_worker()
-    succeed(new.run("-c", f"from jobs import *\n{function}.submit('first')"))
+    output_of(new.run("-c", f"from jobs import *\n{function}.submit('first')"))
     wait_for_lines(tmp_path / "dispatched", 1)
-    succeed(old.run("-c", f"from jobs import *\nfor order in 'abc': {function}.submit(order)"))
+    output_of(old.run("-c", f"from jobs import *\nfor order in 'abc': {function}.submit(order)"))
     new.end_worker()
     orders = [task for task in stored(address, "task:").values() if "order" in task.get("inputs", ())]
     ranks = {task["inputs"]["order"]: task["_lane"][1] for task in orders}
     assert all(ranks["first"] < ranks[order] for order in "abc")
 
-    succeed(old.converge("store", "check"))
+    output_of(old.converge("store", "check"))
     findings = [finding for finding in json.loads(old.converge("doctor", "--json").stdout) if finding["status"] != "ok"]
     assert all("is running" in finding["text"] for finding in findings), "only the lack of a worker is amiss"
-    assert "first" in succeed(old.converge("tasks", "--waiting"))
+    assert "first" in output_of(old.converge("tasks", "--waiting"))
     (tmp_path / "may-go-on").touch()
     old.start_worker()
     wait_for_lines(tmp_path / "dispatched", 5)
     assert lines_of(tmp_path / "dispatched") == ["first", "first", "a", "b", "c"]
     old.end_worker()
-    succeed(new.converge("store", "check"))
+    output_of(new.converge("store", "check"))
 
 
 def retry_what_was_declined_yesterday(agent, first, second, new):
     """Have a task declined under the worker of `first`, retry it with `new`, and return its answer under `second`."""
     first.start_worker()
-    task_id = succeed(first.run("-c", DECLINE_YESTERDAY.format(agent=agent))).split()[-1]
+    task_id = output_of(first.run("-c", DECLINE_YESTERDAY.format(agent=agent))).split()[-1]
     first.end_worker()
-    assert "warning" not in succeed(new.converge("retry", task_id))
+    assert "warning" not in output_of(new.converge("retry", task_id))
     second.start_worker()
-    return succeed(second.run("-c", f"from jobs import *\nprint({agent}.handle('{task_id}~2').result(60))"))
+    return output_of(second.run("-c", f"from jobs import *\nprint({agent}.handle('{task_id}~2').result(60))"))
 
 
 @pytest.mark.parametrize("second", ["old", "new"])
@@ -128,7 +113,7 @@ def test_a_task_that_0_7_has_declined_goes_on_under_either_release(old, new, tmp
         side.add_to_program(PAYING)
     answer = retry_what_was_declined_yesterday("cashier", old, {"old": old, "new": new}[second], new)
     assert ("All paid." in answer, lines_of(tmp_path / "settled")) == (True, ["0", "1", "2"])
-    succeed(old.converge("store", "check"))
+    output_of(old.converge("store", "check"))
 
 
 @pytest.mark.parametrize("is_upgrade", [True, False])

@@ -4,16 +4,11 @@ import time
 
 import pytest
 
-from tests.releases import test_side_by_side
+from tests.releases.clerks import keyed_effects_in
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_long_tasks_beside import effects_in
-from tests.releases.test_side_by_side import beside_the_previous_release
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, output_of
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
 
 SALE = """
 import asyncio
@@ -85,12 +80,12 @@ def test_a_worker_of_the_previous_release_redoes_the_named_calls_and_no_others(o
     if beginner is new:
         new.end_worker()
         old.start_worker()
-    before = effects_in(tmp_path)
+    before = keyed_effects_in(tmp_path)
 
     (tmp_path / "price").write_text("5")
     told = output_of(new.converge("retry", "A7", "--redo", "look_up:2", "--redo", "postage", "--yes", "--wait"))
     assert told.splitlines() == ["These came later, and run AGAIN if their arguments change: tell (2 calls).", "10"]
-    after = effects_in(tmp_path)[len(before) :]
+    after = keyed_effects_in(tmp_path)[len(before) :]
     assert [what for what, _, _ in after] == ["look up cup", "set aside cup", "postage", "bill 10"]
     assert {side for _, _, side in after} == {"old"}
     assert {key for _, key, _ in after}.isdisjoint(key for _, key, _ in before)

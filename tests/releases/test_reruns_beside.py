@@ -24,12 +24,9 @@ from tests.matrix.machine import PATIENCE_SEC
 from tests.matrix.shop.settings import USER, Settings
 from tests.matrix.shop.world import Place, Trap
 from tests.matrix.vendor import DEFAULT_MODEL
-from tests.releases import test_side_by_side
-from tests.releases.test_chats_beside import closed_ids_by_the_doctor
-from tests.releases.test_side_by_side import beside_the_previous_release, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, closed_ids_by_the_doctor, stored
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
-address = test_side_by_side.address
+pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
 on_sqlite = pytest.mark.parametrize("kind", ["sqlite"])
 
 ADDED_AGENTS = ["llm", "pydantic", "sdk", "graph"]

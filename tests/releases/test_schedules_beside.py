@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.releases import test_side_by_side
 from tests.releases.deployment import PATIENCE_SEC, Side
-from tests.releases.test_side_by_side import (
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
     assert_refuses_the_store,
     beside_0_4,
     effects_in,
@@ -17,10 +17,7 @@ from tests.releases.test_side_by_side import (
     wait_until_why_says,
 )
 
-pytestmark = [*test_side_by_side.pytestmark, beside_0_4, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_0_4, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 
 SCHEDULES = """
 from converge.app import current_call

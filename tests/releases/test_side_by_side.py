@@ -15,27 +15,23 @@ under 0.4 too. Where the two releases are meant to behave differently, write a t
 
 import json
 import signal
-import sys
-import time
-from contextlib import closing
-from uuid import uuid4
 
 import pytest
 
 from converge.application import named_store
-from tests.releases.deployment import PATIENCE_SEC, Side
-from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_5, RELEASE_0_6, ROOT, SHUT_OUT_RELEASE
+from tests.releases.recorded import ROOT
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    assert_refuses_the_store,
+    beside_0_4,
+    beside_the_previous_release,
+    effects_in,
+    format_of,
+    stored,
+    wait_until_why_says,
+)
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.timeout(600, func_only=True),  # without the installation
-]
-beside_the_previous_release = pytest.mark.parametrize("release", [PREVIOUS_RELEASE])
-beside_0_6 = pytest.mark.parametrize("release", [RELEASE_0_6])
-beside_0_6_and_the_previous_release = pytest.mark.parametrize("release", [RELEASE_0_6, PREVIOUS_RELEASE])
-beside_0_5 = pytest.mark.parametrize("release", [RELEASE_0_5])
-beside_0_5_and_the_previous_release = pytest.mark.parametrize("release", [RELEASE_0_5, PREVIOUS_RELEASE])
-beside_0_4 = pytest.mark.parametrize("release", [SHUT_OUT_RELEASE])
+pytestmark = SIDE_BY_SIDE
 
 RENAME_THE_FOLLOW_UP = """
 from converge.coordination._tasks.dependents import Dependents
@@ -60,41 +56,6 @@ async def decorate(name: str) -> None:
     await pay(name)
     await paint_red.submit(name)
 """
-
-
-@pytest.fixture
-def address(kind, tmp_path, request):
-    if kind == "sqlite":
-        return f"sqlite:{tmp_path / 'store.db'}"
-    return f"{request.getfixturevalue('postgres').url}?schema=test_{uuid4().hex}"
-
-
-@pytest.fixture
-def old(release, install, address, tmp_path):
-    python, _ = install(release)
-    with closing(Side("old", python, address, tmp_path)) as side:
-        yield side
-
-
-@pytest.fixture
-def new(address, tmp_path):
-    with closing(Side("new", sys.executable, address, tmp_path)) as side:
-        yield side
-
-
-def stored(address, prefix):
-    """The records with this prefix, by key."""
-    with named_store(address).open(create=False, read_only=True) as store:
-        return {key: store.get(key) for key in store.list(prefix)}
-
-
-def format_of(address):
-    return stored(address, "converge:format")["converge:format"]["format"]
-
-
-def effects_in(file):
-    """Each effect, with the side whose worker has had it."""
-    return [tuple(json.loads(line)) for line in file.read_text("utf-8").splitlines()]
 
 
 def hand_over(round_name, first, second, how, shared):
@@ -266,19 +227,6 @@ def test_the_previous_release_runs_sessions_and_erases_states_and_replies(old, n
 
     assert forgotten.returncode == 0, forgotten.stdout
     assert "passport" not in repr(stored(address, ""))
-
-
-def wait_until_why_says(side, task_id, text):
-    deadline = time.monotonic() + PATIENCE_SEC  # it may take a heartbeat
-    while text not in (reason := side.converge("why", task_id).stdout):
-        assert time.monotonic() < deadline, reason
-        time.sleep(1)
-
-
-def assert_refuses_the_store(side):
-    refused = side.converge("run", "jobs.py")
-    assert refused.returncode == 1, refused.stdout
-    assert "records format" in refused.stdout
 
 
 @beside_0_4

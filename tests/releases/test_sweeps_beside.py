@@ -5,13 +5,9 @@ from collections import Counter
 import pytest
 
 from converge.application import named_store
-from tests.releases import test_side_by_side
-from tests.releases.test_side_by_side import beside_the_previous_release, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, stored
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
 
 USERS = 120  # more than a page
 SHOP = f"""

@@ -4,14 +4,16 @@ import json
 
 import pytest
 
-from tests.releases import test_side_by_side
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_0_5, beside_0_6, beside_the_previous_release, stored
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_0_5,
+    beside_0_6,
+    beside_the_previous_release,
+    output_of,
+    stored,
+)
 
-pytestmark = [*test_side_by_side.pytestmark, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 
 DESK = """
 @tool

@@ -2,15 +2,10 @@
 
 import pytest
 
-from tests.releases import test_side_by_side
 from tests.releases.recorded import ROOT
-from tests.releases.test_ranks_beside import lines_of, succeed, wait_for_lines
-from tests.releases.test_side_by_side import beside_the_previous_release
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, lines_of, output_of, wait_for_lines
 
-pytestmark = [*test_side_by_side.pytestmark, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
 
 OWN_PACKAGE = """
 import asyncio
@@ -82,11 +77,13 @@ def test_a_parked_workflow_finishes_under_the_other_release(old, new, tmp_path, 
     first, second = (old, new) if is_upgrade else (new, old)
 
     first.start_worker()
-    task_id = succeed(first.run("-c", "from jobs import *\nprint(buy.submit().id)")).split()[-1]
+    task_id = output_of(first.run("-c", "from jobs import *\nprint(buy.submit().id)")).split()[-1]
     wait_for_lines(tmp_path / "acts", len(ACTS) - 1)
-    succeed(first.run("-c", f"from jobs import *\nwhile app.tasks.get_task({task_id!r}).assigned_to: time.sleep(0.1)"))
+    output_of(
+        first.run("-c", f"from jobs import *\nwhile app.tasks.get_task({task_id!r}).assigned_to: time.sleep(0.1)")
+    )
     first.end_worker()
 
     second.start_worker()
-    assert "paid-north" in succeed(second.run("-c", FINISH.format(task_id=task_id)))
+    assert "paid-north" in output_of(second.run("-c", FINISH.format(task_id=task_id)))
     assert sorted(lines_of(tmp_path / "acts")) == ACTS

@@ -2,14 +2,9 @@
 
 import pytest
 
-from tests.releases import test_side_by_side
-from tests.releases.test_customers_beside import output_of
-from tests.releases.test_side_by_side import beside_0_5_and_the_previous_release, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_5_and_the_previous_release, output_of, stored
 
-pytestmark = [*test_side_by_side.pytestmark, beside_0_5_and_the_previous_release]
-address = test_side_by_side.address
-old = test_side_by_side.old
-new = test_side_by_side.new
+pytestmark = [*SIDE_BY_SIDE, beside_0_5_and_the_previous_release]
 
 NOTE = """
 from converge.app import recall, remember
