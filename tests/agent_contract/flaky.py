@@ -19,7 +19,7 @@ from pydantic_ai.providers.openai import OpenAIProvider as PydanticOpenAI
 
 from converge.extensions.llm import AnthropicProvider, LLMAgent, OpenAIProvider
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
-from tests.llm.providers.test_guard import CONTEXT
+from tests.llm.providers.calling import CONTEXT
 
 ANSWER = "Hello."
 BILLED_TOKENS = 15

@@ -29,7 +29,7 @@ from tests.agent_contract.flaky import (
     provider,
     pydantic_model,
 )
-from tests.llm.providers.test_guard import CONTEXT, PLAIN, in_a_task
+from tests.llm.providers.calling import CONTEXT, PLAIN, in_a_task
 from tests.mcp.conftest import eventually
 
 SERVER_ERROR = {"type": "api_error", "code": "server_error", "message": "The server had an error."}

@@ -28,6 +28,7 @@ from converge.observability.logging import JsonFormatter
 from converge.runtime._work.origins import origin_of_timeout
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.app import failing_places
+from tests.core.app.failure_records import attempts_of, record_of
 from tests.core.runtime.conftest import until
 
 SOURCE = Path(failing_places.__file__).read_text().splitlines()
@@ -39,14 +40,6 @@ log = logging.getLogger("shop")
 
 def at(mark):
     return f"at failing_places.py:{next(n for n, line in enumerate(SOURCE, 1) if line.endswith(f'# {mark}'))}"
-
-
-def record_of(tasks, task_id):
-    return next(iter(tasks._tasks.read_each([task_id])))[0]
-
-
-def attempts_of(tasks, task_id):
-    return describe_attempts(tasks.store, record_of(tasks, task_id))
 
 
 def side_records(tasks):

@@ -134,3 +134,9 @@ async def serving(listener=None, *, binding="JSONRPC", names=None, takes="applic
             connection.transport.abort()
         await handler.aclose()
         await asyncio.gather(*server.server_state.tasks)
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110  # the state is another's
+            await asyncio.sleep(0.005)

@@ -17,7 +17,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
-from tests.integrations.a2a.remote_agent import bound_socket, serving, url_of
+from tests.integrations.a2a.remote_agent import bound_socket, serving, until, url_of
 from tests.store_steps import SteppedStore
 
 CARD = "/.well-known/agent-card.json"
@@ -40,12 +40,6 @@ async def remote():
 def app_for(url, store=None, **options):
     app = App(store or MemoryStore())
     return app, app.add("far", "a2a", url=url, **options)
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110  # the state is another's
-            await asyncio.sleep(0.005)
 
 
 async def ended(store, task):

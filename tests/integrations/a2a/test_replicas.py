@@ -7,8 +7,7 @@ import pytest
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.integrations.a2a.remote_agent import serving
-from tests.integrations.a2a.test_agent import until
+from tests.integrations.a2a.remote_agent import serving, until
 
 PROGRAM = """
 from converge.app import App

@@ -1,19 +1,16 @@
 """A resumed node gives no `@task` call and no subgraph the result of another, in whichever order it makes them."""
 
 import asyncio
-from itertools import count
 from typing import TypedDict
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
-from langgraph.func import entrypoint, task
+from langgraph.func import task
 from langgraph.graph import START, StateGraph, add_messages
-from langgraph.types import interrupt
 
 from converge.app import TaskFailed
-from converge.coordination.approvals import Approvals
 from converge.langgraph._call_indexes import install_indexes
-from tests.integrations.langgraph.conftest import eventually, parked
+from tests.integrations.langgraph.conftest import after_an_approval
 
 NAMES = "abcd"
 BALANCES = {name: f"balance of {name}" for name in NAMES}
@@ -44,25 +41,6 @@ def as_subgraph(calls):
         return (await graph.ainvoke({"name": name}))["balance"]
 
     return invoke
-
-
-async def after_an_approval(app, store, work):
-    """Return what `work` returns in its second run. It gets the number of the run."""
-    runs = count()
-
-    @entrypoint()
-    async def audit(_given):
-        result = await work(next(runs))
-        interrupt("Send the report?", response_schema=bool)
-        return result
-
-    agent = app.add("auditor", audit)
-    async with app:
-        handle = agent.submit("Go.")
-        [request] = await eventually(Approvals(store).waiting)
-        await parked(app, handle)
-        Approvals(store).approve(request.id, by="ann")
-        return await handle
 
 
 @pytest.mark.parametrize("kind", [as_task, as_subgraph])

@@ -19,7 +19,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from converge.app import TaskFailed
-from tests.integrations.langgraph.test_call_indexes import after_an_approval
+from tests.integrations.langgraph.conftest import after_an_approval
 
 NAMES = "abc"
 OTHER_OBJECTS = r"calls serve with other arguments than before: an object has other attributes.*such as its id"

@@ -5,7 +5,7 @@ from typing import Annotated
 from langchain.agents import create_agent
 from langchain_core.tools import InjectedToolArg
 
-from tests.integrations.langgraph.test_joining import Scripted
+from tests.integrations.langgraph.graphs import Scripted
 
 
 def orders(customer: str) -> str:

@@ -18,33 +18,12 @@ from converge.extensions import llm
 from converge.extensions.llm import Attachment, ChatMessage, LLMAgent, ToolCall
 from converge.pydantic_ai import PydanticAIProvider
 from converge.testing.llm import Answer, Failure
-from tests.core.features.durable.test_durable import finish
+from tests.core.features.durable.running import finish
+from tests.integrations.pydantic_ai.scripted import Scripted
+from tests.llm.providers.calling import WAYS, calls_allowed
 from tests.llm.providers.loopback import LoopbackVendor
-from tests.llm.providers.test_budgets import WAYS, calls_allowed
 
 HELLO = ChatMessage("user", "Hello")
-
-
-class Scripted(FunctionModel):
-    """Replies "Yes, sure.", or with `response`; `asked` has the requests."""
-
-    def __init__(self, response=None, **options):
-        self.asked = []
-
-        async def whole(messages, info):
-            self.asked.append((messages, info))
-            if isinstance(response, Exception):
-                raise response
-            return response or ModelResponse([TextPart("Yes, sure.")])
-
-        async def streamed(messages, info):
-            self.asked.append((messages, info))
-            yield "Yes, "
-            if isinstance(response, Exception):
-                raise response
-            yield "sure."
-
-        super().__init__(whole, stream_function=streamed, **options)
 
 
 @pytest.fixture

@@ -9,10 +9,9 @@ from converge.app import TaskFailed
 from converge.extensions.llm import ProviderTimeout
 from converge.pydantic_ai import PydanticAIProvider
 from converge.testing.llm import Answer
-from tests.integrations.pydantic_ai.test_provider import Scripted
+from tests.integrations.pydantic_ai.scripted import Scripted
+from tests.llm.providers.calling import POLICY, answer_of, ask, slow, text_of, virtual  # noqa: F401  # a fixture
 from tests.llm.providers.loopback import LoopbackVendor
-from tests.llm.providers.test_long_calls import answer_of, slow, text_of, virtual  # noqa: F401  # a fixture
-from tests.llm.providers.test_settings import POLICY, ask
 
 
 def claude_at(url, monkeypatch, **options):

@@ -6,11 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge.core.identity import Identity
-from converge.extensions.llm import FallbackProvider, LLMAgent, RecordingProvider, ScriptedProvider, retrying
+from converge.extensions.llm import FallbackProvider, RecordingProvider, ScriptedProvider, retrying
 from converge.extensions.llm.errors import KeyMissing
-from converge.network.transport.local import LocalTransport, LocalTransportRegistry
-from converge.runtime.loop import AgentRuntime
+from tests.llm.providers.calling import started
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,12 +19,6 @@ class Keyless(ScriptedProvider):
 
     def check_ready(self) -> None:
         raise KeyMissing("keyless: no API key; set KEYLESS_API_KEY")
-
-
-async def started(provider: Any) -> None:
-    agent = LLMAgent(Identity.generate(), provider)
-    async with AgentRuntime(agent, LocalTransport(agent.id, LocalTransportRegistry())):
-        pass
 
 
 @pytest.mark.parametrize("wrapped", [False, True])

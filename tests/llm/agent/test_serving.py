@@ -29,8 +29,8 @@ from converge.extensions.llm import (
     retrying,
 )
 from converge.extensions.storage.memory import MemoryStore
-from tests.core.app.test_failure_details import attempts_of, record_of
-from tests.core.features.durable.test_durable import finish, virtual, work
+from tests.core.app.failure_records import attempts_of, record_of
+from tests.core.features.durable.running import finish, virtual, work
 from tests.llm.agent import in_a_process
 from tests.llm.agent.conftest import Model, TextModel, ask, calls
 

@@ -1,7 +1,6 @@
 """A task's budget covers each way to call a provider, once."""
 
-import asyncio
-from contextlib import aclosing, suppress
+from contextlib import suppress
 
 import pytest
 
@@ -19,40 +18,11 @@ from converge.extensions.llm import (
     retrying,
 )
 from converge.testing.llm import Answer
-from tests.core.features.durable.test_durable import finish
+from tests.core.features.durable.running import finish
 from tests.llm.providers import in_a_process
+from tests.llm.providers.calling import HELLO, PLAIN, WAYS, asking, calls_allowed, read
 from tests.llm.providers.loopback import Raw
-from tests.llm.providers.test_stop_reasons import chunk, sse
-from tests.llm.providers.test_vendor_features import HELLO, asking
-
-PLAIN = [{"role": "user", "content": "Hello"}]
-
-
-async def read(model):
-    return [piece async for piece in model.stream([HELLO])]
-
-
-async def leave_early(model):
-    async with aclosing(model.stream([HELLO])) as pieces:
-        await anext(pieces)
-
-
-WAYS = {
-    "complete": lambda model: model.complete([HELLO]),
-    "stream": read,
-    "a stream that is left": leave_early,
-    "chat": lambda model: asyncio.to_thread(model.chat, PLAIN),
-    "chat_stream": lambda model: asyncio.to_thread(list, model.chat_stream(PLAIN)),
-}
-
-
-async def calls_allowed(call):
-    for made in range(5):
-        try:
-            await call()
-        except OverBudget:
-            return made
-    return None
+from tests.llm.providers.raw_replies import chunk, sse
 
 
 @pytest.mark.parametrize("way", WAYS)

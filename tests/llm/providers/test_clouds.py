@@ -10,8 +10,9 @@ import pytest
 from converge.app import TaskFailed
 from converge.extensions.llm._guard.http import _warn_of_api
 from converge.testing.llm import Answer
+from tests.llm.providers.calling import PLAIN, client, in_a_task
 from tests.llm.providers.loopback import LoopbackVendor, Raw
-from tests.llm.providers.test_guard import PLAIN, TEXT, client, in_a_task, piece, whole
+from tests.llm.providers.raw_replies import TEXT, piece, whole
 
 CLOUDS = {
     "vertex": (anthropic.AsyncAnthropicVertex, {"region": "global", "project_id": "p", "access_token": "t"}),

@@ -5,7 +5,7 @@ import pytest
 from converge.app import App
 from converge.extensions.llm import LLMAgent
 from converge.testing.llm import Answer
-from tests.llm.providers.test_vendor_features import asking
+from tests.llm.providers.calling import asking
 
 
 @pytest.mark.parametrize("fixed", [["Be kind."], []])

@@ -10,8 +10,8 @@ from converge.app import App, TaskFailed
 from converge.core.tools import tool
 from converge.extensions.llm import LLMAgent, ToolSpec, retrying
 from converge.testing.llm import Answer
+from tests.llm.providers.calling import HELLO, asking, raw
 from tests.llm.providers.loopback import Raw
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
 from tests.llm.providers.wires import Wire
 
 TOOLS = [ToolSpec("look_up", "Look it up. " * 100, {"type": "object", "properties": {}})]

@@ -17,10 +17,8 @@ from converge.extensions.llm import (
 from converge.extensions.llm._agent.call import CallFailed
 from converge.extensions.llm._providers.failure_policy import FailureKind, kind_of
 from converge.testing.llm import Answer
+from tests.llm.providers.calling import HELLO, PLAIN, ask, asking, client, in_a_task, raw
 from tests.llm.providers.loopback import LoopbackVendor, Raw
-from tests.llm.providers.test_guard import PLAIN, client, in_a_task
-from tests.llm.providers.test_settings import ask
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
 
 SLIP = {
     "code": "tool_use_failed",

@@ -30,17 +30,11 @@ from converge.extensions.llm import (
 from converge.extensions.llm._budgets.prices import url_of
 from converge.extensions.llm._guard.http import _warn_of_thread
 from converge.testing.llm import Answer, Failure
-from tests.core.features.durable.test_durable import finish
+from tests.llm.providers.calling import PLAIN, client, in_a_task
 from tests.llm.providers.loopback import Cut, LoopbackVendor, Raw
+from tests.llm.providers.raw_replies import TEXT, piece, whole
 
-PLAIN = [{"role": "user", "content": "Hello"}]
-TEXT = "Pay the invoice, but only if the goods have arrived."
 LIMITED = Failure("rate_limited", retry_after="0.001")
-CONTEXT = httpx2.create_ssl_context()  # each client would read the certificates again
-
-
-def client(kind):
-    return guarded(kind(verify=CONTEXT, trust_env=False))
 
 
 def ask_blocking(vendor, stream, **more):
@@ -62,26 +56,6 @@ def create(sdk, stream, more):
     if hasattr(sdk, "chat"):
         return sdk.chat.completions.create(model="gpt-4o", messages=PLAIN, stream=stream, **more)
     return sdk.messages.create(model="a-model", messages=PLAIN, stream=stream, max_tokens=100)
-
-
-def piece(event):
-    if hasattr(event, "choices"):
-        return event.choices[0].delta.content or ""  # fails on a chunk of usage that it did not ask for
-    return event.delta.text if event.type == "content_block_delta" else ""
-
-
-def whole(reply):
-    return reply.choices[0].message.content if hasattr(reply, "choices") else reply.content[0].text
-
-
-async def in_a_task(body, **options):
-    app = App("memory")
-
-    @app.task(**options)
-    async def work() -> object:
-        return await body()
-
-    return await finish(app, work.submit())
 
 
 @pytest.mark.parametrize("name", ["openai", "anthropic"])

@@ -13,8 +13,8 @@ from httpcore2._async import http11
 
 from converge.extensions.llm._providers.connections import tls_context
 from converge.testing.llm import Answer
+from tests.llm.providers.calling import HELLO, KINDS
 from tests.llm.providers.loopback import LoopbackVendor, Raw
-from tests.llm.providers.test_vendor_features import HELLO, KINDS
 from tests.llm.providers.wires import Wire
 
 

@@ -10,9 +10,8 @@ import pytest
 from converge.core.identity import Identity
 from converge.extensions.llm import FallbackProvider, LLMAgent, OpenAIProvider, RecordingProvider, retrying
 from converge.testing.llm import Answer
-from tests.llm.agent.test_ready import started
+from tests.llm.providers.calling import HELLO, started
 from tests.llm.providers.loopback import LoopbackVendor
-from tests.llm.providers.test_vendor_features import HELLO
 
 WORKING = "import threading\nfrom openai import *\nfrom openai import __path__\nthread = threading.current_thread()"
 BROKEN = "raise ImportError('the library is broken')"

@@ -1,10 +1,8 @@
 """A call may take as long as its server shows signs of life. The server moves the clock, so nothing waits."""
 
 import asyncio
-import json
-import re
 import time
-from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import nullcontext
 
 import anthropic
 import pytest
@@ -13,7 +11,6 @@ from converge.app import App, TaskFailed
 from converge.extensions.llm import (
     AnthropicProvider,
     Budget,
-    ChatMessage,
     LLMAgent,
     ProviderTimeout,
     Reply,
@@ -22,62 +19,7 @@ from converge.extensions.llm import (
 )
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.llm import Answer
-from converge.testing.simulation import run_in_virtual_time
-from tests.llm.providers.test_vendor_features import KINDS, asking, raw
-from tests.llm.providers.wires import Wire
-
-HELLO = ChatMessage("user", "Hello")
-DONE = {"status": "completed", "output": [{"type": "message", "content": [{"type": "output_text", "text": "Done."}]}]}
-
-
-@pytest.fixture
-def slow(monkeypatch):
-    """`slow(vendor, *pauses)` serves "Done." after those seconds of silence, with a ping after each if it streams."""
-    real, skipped = time.monotonic, [0.0]
-    monkeypatch.setattr(time, "monotonic", lambda: real() + skipped[0])
-
-    @asynccontextmanager
-    async def serve(vendor, *pauses):
-        async def respond(reader, writer):
-            with suppress(OSError, asyncio.CancelledError):
-                head = (await reader.readuntil(b"\r\n\r\n")).decode()
-                body = json.loads(await reader.readexactly(int(re.search(r"(?i)content-length: (\d+)", head)[1])))
-                is_stream = body.get("stream")
-                kind = b"text/event-stream" if is_stream else b"application/json"
-                writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: %s\r\n\r\n" % kind)
-                for pause in pauses:
-                    await asyncio.sleep(0.02)
-                    skipped[0] += pause
-                    await asyncio.sleep(0.01)
-                    writer.write(b": ping\n\n" if is_stream else b"")
-                wire, answer = Wire(vendor), Answer("Done.")
-                if "input" in body:
-                    writer.write(
-                        b"data: %s\n\n" % json.dumps({"type": "response.completed", "response": DONE}).encode()
-                    )
-                else:
-                    writer.write(
-                        b"".join(wire.events(answer)) if is_stream else json.dumps(wire.whole(answer)).encode()
-                    )
-            writer.close()
-
-        async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-            yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-
-    return serve
-
-
-async def text_of(provider):
-    async with aclosing(provider):
-        return (await provider.complete([HELLO])).text
-
-
-async def answer_of(provider, **options):
-    """The answer of an agent that has only one attempt."""
-    app = App(MemoryStore())
-    desk = app.add("desk", LLMAgent, provider, **options)
-    async with aclosing(provider), app:
-        return await desk.options(budget={"requests": 1}).ask("Hello")
+from tests.llm.providers.calling import HELLO, KINDS, answer_of, asking, raw, text_of, virtual
 
 
 @pytest.mark.parametrize(("vendor", "options"), [*((name, {}) for name in KINDS), ("openai", {"api": "responses"})])
@@ -121,10 +63,6 @@ async def test_a_server_that_refuses_to_stream_is_asked_for_the_whole_reply():
         server.will(refusal, Answer("One."), Answer("Two."))
         assert [(await provider.complete([HELLO])).text for _ in range(2)] == ["One.", "Two."]
     assert [seen.body.get("stream") for seen in server.seen] == [True, None, None]
-
-
-def virtual(test):
-    return lambda: run_in_virtual_time(test())
 
 
 class Writer:

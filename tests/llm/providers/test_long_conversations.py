@@ -7,9 +7,8 @@ import pytest
 
 from converge.extensions.llm import Attachment, ChatMessage, OpenAIProvider, Rejected, ToolCall
 from converge.testing.llm import Answer
-from tests.llm.providers.test_stop_reasons import APIS, response, serving
-from tests.llm.providers.test_tool_schemas import refusal
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
+from tests.llm.providers.calling import HELLO, asking, raw
+from tests.llm.providers.raw_replies import APIS, refusal, response, serving
 
 
 def item(letter, number):

@@ -23,8 +23,8 @@ from converge.extensions.llm import (
 from converge.plugins import PluginError, PluginManager
 from converge.testing.llm import Answer
 from tests.docs.reader import ROOT, blocks_of
+from tests.llm.providers.calling import HELLO
 from tests.llm.providers.loopback import LoopbackVendor
-from tests.llm.providers.test_vendor_features import HELLO
 
 ADDRESSES = {
     "gemini": "https://generativelanguage.googleapis.com/v1beta/openai",

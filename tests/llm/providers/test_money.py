@@ -12,10 +12,9 @@ from converge.extensions.llm import LLMAgent, relay
 from converge.extensions.storage.memory import MemoryStore
 from converge.pydantic_ai import PydanticAIProvider
 from converge.testing.llm import Answer
+from tests.llm.providers.calling import CONTEXT, HELLO, PLAIN, asking, client, raw
 from tests.llm.providers.loopback import LoopbackVendor
-from tests.llm.providers.test_guard import CONTEXT, PLAIN, client
-from tests.llm.providers.test_sent_back import stream
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
+from tests.llm.providers.raw_replies import stream
 from tests.llm.providers.wires import Wire
 
 CHAT = {"prompt_tokens": 1000, "completion_tokens": 100}

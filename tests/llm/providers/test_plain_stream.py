@@ -19,9 +19,9 @@ from converge.extensions.llm._providers.connections import tls_context
 from converge.extensions.llm._providers.events import EventDecoder
 from converge.extensions.llm._providers.plain_stream import is_instrumented
 from converge.testing.llm import Answer, FunctionCall
+from tests.llm.providers.calling import HELLO, KINDS, asking
 from tests.llm.providers.loopback import LoopbackVendor, Raw
-from tests.llm.providers.test_settings import CLIENTS
-from tests.llm.providers.test_vendor_features import HELLO, KINDS, asking
+from tests.llm.providers.sdk_clients import CLIENTS
 from tests.llm.providers.wires import Wire
 
 RESOURCES = {"openai": openai.resources.chat.AsyncCompletions, "anthropic": anthropic.resources.AsyncMessages}

@@ -13,8 +13,8 @@ import pydantic
 from converge.app import App
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.testing.llm import Answer
-from tests.llm.providers.test_stop_reasons import APIS, response, serving
-from tests.llm.providers.test_vendor_features import HELLO
+from tests.llm.providers.calling import HELLO
+from tests.llm.providers.raw_replies import APIS, response, serving
 
 
 @dataclass

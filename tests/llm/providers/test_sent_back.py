@@ -9,17 +9,11 @@ import pytest
 
 from converge.extensions.llm import ChatMessage, OpenAIProvider, Rejected, ToolCall
 from converge.testing.llm import Answer
-from tests.llm.providers.loopback import Raw
-from tests.llm.providers.test_settings import ask, refund
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
+from tests.llm.providers.calling import HELLO, ask, asking, raw, refund
+from tests.llm.providers.raw_replies import stream
 from tests.llm.providers.wires import Wire
 
 CALL = {"id": "abcdefghi", "type": "function", "function": {"name": "refund", "arguments": '{"order":"a"}'}}
-
-
-def stream(*events, end=""):
-    text = "".join(f"event: {event.get('type', 'message')}\ndata: {json.dumps(event)}\n\n" for event in events)
-    return Raw((text + end).encode(), "text/event-stream")
 
 
 def chunks(*deltas):

@@ -7,12 +7,8 @@ from contextlib import aclosing
 import anthropic
 import openai
 import pytest
-from mistralai.azure.client import MistralAzure
-from mistralai.client import Mistral
-from mistralai.client.utils import BackoffStrategy, RetryConfig
 
 from converge.app import App
-from converge.core.tools import tool
 from converge.extensions.llm import (
     Budget,
     ChatMessage,
@@ -25,29 +21,15 @@ from converge.extensions.llm import (
     ToolSpec,
     retrying,
 )
-from converge.extensions.storage.memory import MemoryStore
 from converge.plugins import default_manager
 from converge.testing.llm import Answer, Failure, FunctionCall
+from tests.llm.providers.calling import DONE, KINDS, POLICY, ask, asking, raw, refund
 from tests.llm.providers.loopback import LoopbackVendor
-from tests.llm.providers.test_long_calls import DONE
-from tests.llm.providers.test_vendor_features import KINDS, asking, raw
+from tests.llm.providers.sdk_clients import CLIENTS
 from tests.llm.providers.wires import Wire
 
 HELLO = ChatMessage("user", "Hello")
-POLICY = "Follow the refund policy."
 MARK = {"type": "ephemeral"}
-
-
-@tool
-def refund(order: str) -> str:
-    return order
-
-
-async def ask(provider, task_budget=None, **options):
-    app = App(MemoryStore())
-    desk = app.add("desk", LLMAgent, provider, **options)
-    async with app:
-        return await (desk.options(budget=task_budget) if task_budget else desk).ask("Hello")
 
 
 # -- limits
@@ -195,23 +177,6 @@ def test_extra_body_cannot_change_what_budgets_count_on(extra):
 
 
 # -- client
-
-RETRIES = RetryConfig("backoff", BackoffStrategy(1, 2, 1.1, 1000), retry_connection_errors=True)
-CLIENTS = {
-    "openai": ("openai", lambda url: openai.AsyncOpenAI(api_key="sk-own", base_url=url)),
-    "azure": ("openai", lambda url: openai.AsyncAzureOpenAI(api_key="sk-own", azure_endpoint=url, api_version="1")),
-    "anthropic": ("anthropic", lambda url: anthropic.AsyncAnthropic(api_key="sk-own", base_url=url)),
-    "vertex": (
-        "anthropic",
-        lambda url: anthropic.AsyncAnthropicVertex(region="eu", project_id="p", access_token="sk-own", base_url=url),
-    ),
-    "bedrock": (
-        "anthropic",
-        lambda url: anthropic.AsyncAnthropicBedrock(api_key="sk-own", aws_region="eu-west-1", base_url=url),
-    ),
-    "mistral": ("mistral", lambda url: Mistral(api_key="sk-own", server_url=url, retry_config=RETRIES)),
-    "mistral-azure": ("mistral", lambda url: MistralAzure(api_key="sk-own", server_url=url)),
-}
 
 
 @pytest.mark.parametrize("name", CLIENTS)

@@ -23,13 +23,12 @@ from converge.extensions.llm import (
     ScriptedProvider,
 )
 from converge.testing.llm import Answer, FunctionCall
+from tests.llm.providers.calling import HELLO, raw
 from tests.llm.providers.loopback import Raw
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
+from tests.llm.providers.raw_replies import APIS, CALL, chunk, response, serving, sse
 from tests.llm.providers.wires import Wire
 
 PAY = Answer("Paying.", (FunctionCall("pay", {}),), finish="tool_calls")
-CALL = {"type": "function_call", "call_id": "c", "name": "pay", "arguments": "{}"}
-APIS = {"chat": ("openai", {}), "responses": ("openai", {"api": "responses"})}
 APIS |= {"anthropic": ("anthropic", {}), "mistral": ("mistral", {})}
 
 
@@ -40,20 +39,6 @@ def literals(*hints):
 
 def of_field(model, name):
     return literals(model.model_fields[name].annotation)
-
-
-def serving(api):
-    return asking(APIS[api][0], **APIS[api][1])
-
-
-def sse(*events):
-    lines = [f"event: {each.get('type')}\n" * ("type" in each) + f"data: {json.dumps(each)}\n\n" for each in events]
-    return Raw("".join(lines).encode(), "text/event-stream")
-
-
-def response(stream, **fields):
-    body = {"status": "completed", "output": [CALL]} | fields
-    return sse({"type": f"response.{body['status']}", "response": body}) if stream else raw(**body)
 
 
 def endings(api, stream):
@@ -121,10 +106,6 @@ async def test_an_agent_executes_only_a_whole_reply(api, whole, stream):
             with suppress(TaskFailed):
                 assert await desk.ask("Pay") == "Done."
     assert paid == whole
-
-
-def chunk(reason, **delta):
-    return {"choices": [{"index": 0, "delta": delta, "finish_reason": reason}]}
 
 
 async def test_a_stream_is_not_made_whole_by_an_empty_or_a_second_reason():

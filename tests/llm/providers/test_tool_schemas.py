@@ -14,8 +14,8 @@ from converge.core.tools import tool
 from converge.extensions.llm import LLMAgent, Rejected, ScriptedProvider, ToolSpec
 from converge.testing.llm import Answer
 from tests.llm.agent.conftest import Model, calls
-from tests.llm.providers.test_stop_reasons import APIS, response, serving
-from tests.llm.providers.test_vendor_features import HELLO, asking, raw
+from tests.llm.providers.calling import HELLO, asking
+from tests.llm.providers.raw_replies import APIS, refusal, response, serving
 from tests.llm.providers.vendor_rules import objection, parameters_in
 from tests.thorough import examples
 
@@ -115,10 +115,6 @@ def damaged(chance, schema):
 
 def specs(schemas):
     return [ToolSpec(f"tool{number}", "", schema) for number, schema in enumerate(schemas)]
-
-
-def refusal(text, status=400):
-    return raw(status, error={"type": "invalid_request_error", "message": text})
 
 
 @pytest.mark.parametrize("api", APIS)

@@ -2,18 +2,15 @@
 
 import asyncio
 import json
-from contextlib import aclosing, asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
 
 from converge.extensions.llm import (
-    AnthropicProvider,
     Attachment,
     BadReply,
     ChatMessage,
     FallbackProvider,
-    MistralProvider,
     OpenAIProvider,
     RateLimited,
     RecordingProvider,
@@ -24,23 +21,11 @@ from converge.extensions.llm import (
     retrying,
 )
 from converge.testing.llm import Answer
-from tests.llm.providers.loopback import LoopbackVendor, Raw
+from tests.llm.providers.calling import HELLO, KINDS, asking, raw
+from tests.llm.providers.loopback import Raw
 from tests.llm.providers.wires import Wire
 
-KINDS = {"openai": OpenAIProvider, "anthropic": AnthropicProvider, "mistral": MistralProvider}
-HELLO = ChatMessage("user", "Hello")
 FILES = (Attachment(b"png", "image/png"), Attachment(b"pdf", "application/pdf"))
-
-
-@asynccontextmanager
-async def asking(vendor, **options):
-    with LoopbackVendor(vendor) as server:
-        async with aclosing(KINDS[vendor]("key", base_url=server.url, **options)) as provider:
-            yield server, provider
-
-
-def raw(status_code=200, **body):
-    return Raw(json.dumps(body).encode(), status=status_code)
 
 
 async def test_responses_streams_and_sends_its_reasoning_back():

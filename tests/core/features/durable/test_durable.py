@@ -1,7 +1,6 @@
 """Durable tasks, task trees and the options of a call, through `converge.app` in virtual time."""
 
 import asyncio
-import functools
 import gc
 import time
 import uuid
@@ -19,19 +18,7 @@ from converge.core.decisions import InvokeTool
 from converge.core.task import TaskState
 from converge.core.tools import current_call, tool
 from converge.extensions.storage.memory import MemoryStore
-from converge.testing.simulation import run_in_virtual_time
-
-
-def virtual(test):
-    async def opened(**fixtures):
-        assert not fixtures["app"].tasks.blocking  # opened here, so that no real thread writes the first task
-        await asyncio.wait_for(test(**fixtures), 1_000)
-
-    @functools.wraps(test)
-    def run(**fixtures):
-        run_in_virtual_time(opened(**fixtures))
-
-    return run
+from tests.core.features.durable.running import finish, virtual, work
 
 
 @pytest.fixture
@@ -52,17 +39,6 @@ def pay(app, paid):
         return len(paid)
 
     return pay
-
-
-async def work(app, seconds=1):
-    """Run the workers for a while, and stop them as a deploy does."""
-    async with app.workers():
-        await asyncio.sleep(seconds)
-
-
-async def finish(app, handle):
-    async with app.workers():
-        return await handle
 
 
 def state(app, handle):

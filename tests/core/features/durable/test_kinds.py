@@ -14,7 +14,7 @@ from converge.core.task import Task, TaskState
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import StoreView
-from tests.core.features.durable.test_durable import virtual, work
+from tests.core.features.durable.running import virtual, work
 
 
 @pytest.fixture
