@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import threading
 from collections import Counter
 from collections.abc import Callable, Generator
 from typing import NamedTuple
@@ -117,13 +118,25 @@ class Hooks:
 
     def __init__(self, find_installed: Callable[[Kind, str], object | None]) -> None:
         self.failures: Counter[str] = Counter()
+        self._find_installed = find_installed
         self._manager = pluggy.PluginManager(PROJECT)
-        self._manager.add_hookspecs(DriverSpecs)
         self._registered: dict[int, _Registered] = {}
         self._entry_points = _HookObject()
-        for kind in KINDS:
-            setattr(self._entry_points, hook_name(kind), hookimpl(_for_kind(find_installed, kind), trylast=True))
-        self._manager.register(self._entry_points, "converge-entry-points")
+        self._set_up_lock = threading.Lock()
+
+    def _set_up(self) -> None:
+        """Give pluggy the specs, and the entry points as the last plugin, unless it has them.
+
+        That takes a millisecond, and each run of an app has hooks of its own. So it waits for the first `register`.
+        """
+        with self._set_up_lock:
+            if self._manager.is_registered(self._entry_points):
+                return
+            self._manager.add_hookspecs(DriverSpecs)
+            for kind in KINDS:
+                find = hookimpl(_for_kind(self._find_installed, kind), trylast=True)
+                setattr(self._entry_points, hook_name(kind), find)
+            self._manager.register(self._entry_points, "converge-entry-points")
 
     def copy_to(self, other: Hooks) -> None:
         """Register the same objects with `other`, in the same order."""
@@ -132,16 +145,21 @@ class Hooks:
 
     def find(self, kind: Kind, name: str) -> object | None:
         """Return the first result, the entry points included, or None."""
+        if not self._registered:
+            return self._find_installed(kind, name)
         found: object | None = getattr(self._manager.hook, hook_name(kind))(name=name)
         return found
 
     def find_registered(self, kind: Kind, name: str) -> object | None:
         """Return the first result of a registered object, or None."""
+        if not self._registered:
+            return None
         found: object | None = self._manager.subset_hook_caller(hook_name(kind), [self._entry_points])(name=name)
         return found
 
     def register(self, plugin: object, name: str | None) -> str:
         """Register `plugin` ahead of the existing ones, and return its name."""
+        self._set_up()
         if id(plugin) in self._registered:
             raise ValueError(f"{plugin!r} is registered already; unregister it first")
         label = name or self._manager.get_canonical_name(plugin)
