@@ -16,7 +16,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from tests.thorough import THOROUGH, examples
-from tests.tiers import has_only_slow_tests, is_slow
+from tests.tiers import THINNED_CASES, TIERS, has_only_slow_tests, is_slow
 from tests.workers import worker_count
 
 if TYPE_CHECKING:
@@ -69,10 +69,14 @@ def is_slow_file(path: Path) -> bool:
     return path.is_relative_to(TESTS) and has_only_slow_tests(path.relative_to(TESTS).as_posix())
 
 
+def id_of(item: pytest.Item) -> str:
+    return item.nodeid.removeprefix("tests/")
+
+
 def tier_of(item: pytest.Item) -> str:
     if item.get_closest_marker("soak"):
         return "soak"
-    return "slow" if item.get_closest_marker("slow") or is_slow(item.nodeid.removeprefix("tests/")) else "quick"
+    return "slow" if item.get_closest_marker("slow") or is_slow(id_of(item)) else "quick"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -114,9 +118,13 @@ def pytest_make_collect_report(
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the chosen tier. Give all workers the same order, with the shared folders first, as they take longest."""
+    for item in items:
+        if id_of(item) in THINNED_CASES:
+            item.add_marker(pytest.mark.soak)
+    tiers = config.stash[TIERS] = {id_of(item): tier_of(item) for item in items}
     if (tier := config.getoption("tier")) is not None:
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
-        items[:] = [item for item in items if tier_of(item) == tier]
+        config.hook.pytest_deselected(items=[item for item in items if tiers[id_of(item)] != tier])
+        items[:] = [item for item in items if tiers[id_of(item)] == tier]
     if WORKER:
         items.sort(key=lambda item: (not item.nodeid.startswith(SHARED_FOLDERS), item.path.parts))
 

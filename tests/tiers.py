@@ -1,11 +1,14 @@
 """Which tests `make test` runs, and which are left to `make test-slow`. Each test without `soak` is in one of the two.
 
 A test is quick, unless it has the marker `slow`, or its file matches `SLOW` and `MAIN_PATHS` does not list it.
-A new test needs no entry here. A new feature needs one in `MAIN_PATHS`.
+A new test needs no entry here. A new feature needs one in `MAIN_PATHS`. The cases in thinned.txt are left to the soak.
 """
 
 from fnmatch import fnmatchcase
 from functools import cache
+from pathlib import Path
+
+import pytest
 
 from tests.releases.recorded import PREVIOUS_RELEASE
 
@@ -526,6 +529,22 @@ of pytest without `tests/`: a file, a test function, or one case of a parametriz
 
 LISTED_TESTS = {test for tests in MAIN_PATHS.values() for test in tests}
 LISTED_FILES = {test.partition("::")[0] for test in LISTED_TESTS}
+TIERS = pytest.StashKey[dict]()
+"""In the stash of pytest's config: "quick", "slow" or "soak" for the id of each collected test, selected or not."""
+
+
+def read_thinned_cases():
+    """Return the ids in thinned.txt, in which each file is followed by its cases, indented."""
+    cases = set()
+    for line in Path(__file__).with_name("thinned.txt").read_text("utf-8").splitlines():
+        if line.startswith("tests/"):
+            file = line.removeprefix("tests/")
+        elif line.startswith(" "):
+            cases.add(f"{file}::{line.strip()}")
+    return cases
+
+
+THINNED_CASES = read_thinned_cases()
 
 
 def entries_for(test):

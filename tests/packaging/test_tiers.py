@@ -52,9 +52,35 @@ def collected(paths, *options):
     return {line.removeprefix("tests/") for line in lines if "::" in line}
 
 
+@pytest.fixture
+def tier_by_id(pytestconfig):
+    """The tier of each test of the suite. To collect them again would take half a minute."""
+    is_whole_suite = pytestconfig.args_source is pytest.Config.ArgsSource.TESTPATHS
+    if not is_whole_suite or pytestconfig.getoption("tier") != "slow":
+        pytest.skip("it needs `make test-slow`, which collects all tests")
+    return pytestconfig.stash[tiers.TIERS]
+
+
 @pytest.mark.slow
-def test_each_main_path_is_in_the_quick_tier():
-    quick = collected(sorted(tiers.LISTED_FILES), "--tier=quick")
+def test_each_thinned_case_exists(tier_by_id):
+    assert sorted(tiers.THINNED_CASES - tier_by_id.keys()) == [], "rename or remove these in tests/thinned.txt"
+
+
+def product_of(test):
+    """Return what the cases of one test function have in common, also if several classes of a folder inherit it."""
+    file, *_classes, function = test.partition("[")[0].split("::")
+    return file.rpartition("/")[0], function
+
+
+@pytest.mark.slow
+def test_each_thinned_test_keeps_a_case_outside_the_soak(tier_by_id):
+    kept = {product_of(test) for test, tier in tier_by_id.items() if tier != "soak"}
+    assert {product_of(test) for test in tiers.THINNED_CASES} - kept == set()
+
+
+@pytest.mark.slow
+def test_each_main_path_is_in_the_quick_tier(tier_by_id):
+    quick = [test for test, tier in tier_by_id.items() if tier == "quick"]
     found = {entry for test in quick for entry in tiers.entries_for(test)}
     assert tiers.LISTED_TESTS - found == set(), "these name no test, or one with the marker `slow` or `soak`"
 
