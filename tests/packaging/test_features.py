@@ -3,6 +3,7 @@
 import ast
 import re
 import tomllib
+from functools import cache
 
 from tests.packaging.conftest import ROOT
 from tests.packaging.test_layers import settings
@@ -10,7 +11,7 @@ from tests.packaging.test_layers import settings
 SOURCE = ROOT / "converge-core/src"
 FEATURES = "converge._features."
 MODULES = {
-    ".".join(file.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__"): ast.parse(file.read_bytes())
+    ".".join(file.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__"): file
     for file in SOURCE.rglob("*.py")
 }
 EXCEPTIONS = [line.split(" -> ") for line in settings()["contracts"][0]["ignored_imports"]]
@@ -26,10 +27,15 @@ ONLY_FOR_TYPES = {
 """Public signatures of the kernel name these classes. import-linter does not see such imports."""
 LAZY_FRONTS = {"converge.app", "converge.application", "converge.observability.http"}
 KERNEL = {
-    name: tree
-    for name, tree in MODULES.items()
+    name
+    for name in MODULES
     if not re.match(r"converge\.(_features|adapters|inspection|testing)\b", name) and name not in FRONTS | LAZY_FRONTS
 }
+
+
+@cache
+def tree_of(module):
+    return ast.parse(MODULES[module].read_bytes())
 
 
 def imports(node, *, at_load_time):
@@ -46,19 +52,19 @@ def imports(node, *, at_load_time):
 
 
 def test_the_kernel_imports_no_feature_at_load_time():
-    trees = KERNEL | {name: MODULES[name] for name in LAZY_FRONTS}
-    assert [(name, target) for name, tree in trees.items() for target in imports(tree, at_load_time=True)] == []
+    modules = sorted(KERNEL | LAZY_FRONTS)
+    assert [(name, target) for name in modules for target in imports(tree_of(name), at_load_time=True)] == []
 
 
 def test_the_kernel_imports_only_the_listed_parts_of_features():
-    found = {(name, target) for name, tree in KERNEL.items() for target in imports(tree, at_load_time=False)}
+    found = {(name, target) for name in KERNEL for target in imports(tree_of(name), at_load_time=False)}
     assert found == LAZY | ONLY_FOR_TYPES
     assert len(found) <= 29, "reach the feature through a hook; lower this number when an import goes"
 
 
 def test_the_public_module_of_a_feature_only_re_exports():
     definitions = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    assert [name for name in FRONTS if any(isinstance(node, definitions) for node in MODULES[name].body)] == []
+    assert [name for name in FRONTS if any(isinstance(node, definitions) for node in tree_of(name).body)] == []
 
 
 def test_each_folder_has_an_entry_point_and_names_its_files():
@@ -68,5 +74,5 @@ def test_each_folder_has_an_entry_point_and_names_its_files():
     del expected["backtest"]  # each run imports the registered features, and none may import this one
     assert manifest["project"]["entry-points"]["converge.features"] == expected
     for folder in folders:
-        named = re.findall(r"`(\w+)`", ast.get_docstring(MODULES[FEATURES + folder.name]))
+        named = re.findall(r"`(\w+)`", ast.get_docstring(tree_of(FEATURES + folder.name)))
         assert {file.stem for file in folder.glob("[a-z]*.py")} - {*named} == set(), folder.name
