@@ -7,7 +7,7 @@ import pytest
 from converge.chat import ChatUser, _turn
 from converge.chat._budget_wait import NOTICE
 from converge.extensions.llm import LLMAgent, ScriptedProvider
-from tests.chat import test_ag_ui as ag_ui
+from tests.chat import ag_ui_runs as ag_ui
 from tests.chat.pages import events_in, question, shown
 from tests.chat.shop import Shop
 from tests.llm.agent.chatting import calls

@@ -21,7 +21,7 @@ from converge.inspection import Selector
 from converge.ops import Operator
 from converge.runtime._tools.calls import ToolCalls
 from converge.runtime._work.slots import Slots
-from tests.chat import test_ag_ui as ag_ui
+from tests.chat import ag_ui_runs as ag_ui
 from tests.chat.pages import (
     PDF,
     Page,

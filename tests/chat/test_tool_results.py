@@ -4,7 +4,7 @@ import pytest
 
 from converge.chat import chat_api, try_chat
 from converge.coordination.task_io import TaskStream
-from tests.chat import test_ag_ui as ag_ui
+from tests.chat import ag_ui_runs as ag_ui
 from tests.chat.pages import approve_as_staff, assemble, events_in, question, waiting_request
 from tests.chat.shop import SECRET, login
 

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from converge.app import tool
-from tests.chat import test_ag_ui as ag_ui
+from tests.chat import ag_ui_runs as ag_ui
 from tests.chat.pages import decided, events_in, file_part, question
 from tests.chat.shop import Shop
 from tests.dashboard.browser import wait_until

@@ -15,8 +15,8 @@ from local_postgres import LocalPostgres
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
+from tests.dashboard.reading import ask
 from tests.dashboard.scene import serving
-from tests.dashboard.test_server import ask
 from tests.docs.reader import eventually
 
 JOBS = """

@@ -21,8 +21,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
 from converge.ops import Operator, parse_selector, read_audit, selector_text
+from tests.llm.agent.delegating import delegating, run
 from tests.llm.agent.test_chats import TOPICS, requests, support
-from tests.llm.agent.test_delegation import delegating, run
 
 ANN = Selector(session="ann")
 

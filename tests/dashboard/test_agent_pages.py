@@ -21,8 +21,8 @@ from converge.inspection import Selector, StoreView
 from converge.ops import read_audit
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.dashboard.company import USAGE, open_company
+from tests.dashboard.reading import text_of
 from tests.dashboard.scene import KEY, fill, serving
-from tests.dashboard.test_server import text_of
 
 HOSTILE = """ '"></textarea></title></svg><img src=x onerror="window.owned=1">&id=#/../{{7*7}}""" + "W" * 50
 SESSION = f"session?name={quote('ann' + HOSTILE, safe='')}"

@@ -11,8 +11,8 @@ from converge.dashboard import _pages
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import StoreView
 from tests.dashboard.coder import PAUSE, READ, REPEAT, REQUEST, Coder, count_page_reads, edits
+from tests.dashboard.reading import ask, text_of
 from tests.dashboard.scene import serving
-from tests.dashboard.test_server import ask, text_of
 
 
 def page(address, path):

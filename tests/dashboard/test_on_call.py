@@ -28,8 +28,8 @@ from converge.inspection import Selector, StoreView
 from converge.ops import Operator, read_audit
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.dashboard.incident import open_incident
+from tests.dashboard.reading import WITH_KEY, ask, text_of
 from tests.dashboard.scene import KEY, fill, serving
-from tests.dashboard.test_server import WITH_KEY, ask, text_of
 
 in_chromium = pytest.mark.skipif(CHROMIUM is None, reason="chromium not found; on Debian: apt install chromium")
 

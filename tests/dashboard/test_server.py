@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import socket
 from collections.abc import Iterator
 from contextlib import closing
@@ -29,9 +28,8 @@ from converge.dashboard._replay import REPLAY_KEY, summarize
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime.errors import ConfigError
-from tests.dashboard.scene import KEY, fill, serving
-
-WITH_KEY = {"Authorization": f"Bearer {KEY}"}
+from tests.dashboard.reading import WITH_KEY, ask, text_of
+from tests.dashboard.scene import fill, serving
 
 
 @pytest.fixture(scope="module")
@@ -44,19 +42,6 @@ def store() -> MemoryStore:
 def address(store: MemoryStore) -> Iterator[str]:
     with serving(store) as url:
         yield urlsplit(url).netloc
-
-
-def ask(address: str, path: str, headers: dict[str, str] = WITH_KEY, **action: object) -> tuple[int, str]:
-    """The status and the first line of the response."""
-    with closing(HTTPConnection(address)) as connection:
-        connection.request("POST" if action else "GET", path, json.dumps(action) if action else None, headers)
-        response = connection.getresponse()
-        assert response.headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self';")
-        return response.status, response.readline().decode()
-
-
-def text_of(html: str) -> str:
-    return " ".join(re.sub("<[^>]*>", "", html).split())
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from converge.inspection._costs import costliest_open_task
 from converge.runtime._deaths import Deaths, earlier_deaths
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.dashboard.lab import Lab
+from tests.dashboard.reading import text_of
 from tests.dashboard.scene import KEY, serving
-from tests.dashboard.test_server import text_of
 
 HOUR = 3_600
 

@@ -14,7 +14,7 @@ import pytest
 
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
-from tests.dashboard.test_server import ask, text_of
+from tests.dashboard.reading import ask, text_of
 
 pytestmark = pytest.mark.soak  # two processes import the frameworks
 

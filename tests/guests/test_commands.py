@@ -20,7 +20,7 @@ from converge.guests import guest
 from converge.guests._keys import announce
 from converge.guests._records import Records
 from converge.ops import read_audit
-from tests.dashboard.test_server import text_of
+from tests.dashboard.reading import text_of
 from tests.docs.reader import ROOT, blocks_of, matches
 
 PAGE = blocks_of(ROOT / "docs/guests.md")

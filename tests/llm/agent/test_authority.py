@@ -16,7 +16,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.extensions.llm import AgentTool, DecisionRules, LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.memory import MemoryStore
-from tests.llm.agent.test_delegation import calls, run
+from tests.llm.agent.delegating import calls, run
 
 PAY = {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}
 

@@ -24,9 +24,7 @@ from converge.extensions.llm import (
     DecisionRules,
     LLMAgent,
     RecordingProvider,
-    Reply,
     ScriptedProvider,
-    ToolCall,
 )
 from converge.extensions.llm._agent.decisions import DECISIONS
 from converge.extensions.storage.memory import MemoryStore
@@ -34,6 +32,7 @@ from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.transport.local import LocalTransport
 from converge.runtime.loop import AgentRuntime
 from converge.testing.simulation import run_in_virtual_time
+from tests.llm.agent.delegating import calls, delegating, run
 
 KINDS = ["llm", "plugin", "worker", "typed", "task", "function"]
 
@@ -41,26 +40,6 @@ KINDS = ["llm", "plugin", "worker", "typed", "task", "function"]
 @dataclass
 class Refund:
     amount: int
-
-
-def calls(name, /, **arguments):
-    return Reply("", tool_calls=(ToolCall("1", name, arguments),), finish="tool_calls")
-
-
-def delegating(name, /, **arguments):
-    """Return a model that makes one call, and answers with its result."""
-    return ScriptedProvider(
-        lambda said: f"told {said[-1].content}" if said[-1].role == "tool" else calls(name, **arguments)
-    )
-
-
-def run(app, main):
-    async def with_workers():
-        assert not app.tasks.blocking  # opened here, so that no real thread writes the first task
-        async with app.workers(), asyncio.timeout(5_000):
-            return await main()
-
-    return run_in_virtual_time(with_workers(), seed=len(app.tasks.list_tasks()))  # or a second run repeats ids
 
 
 def shown(model):
