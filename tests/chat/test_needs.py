@@ -12,14 +12,14 @@ from converge.coordination.approvals import Approvals
 from converge.core.errors import StoreError
 from converge.dashboard._pages import Pages
 from converge.inspection import StoreView
-from tests.chat import test_ag_ui as ag_ui
+from tests.chat import ag_ui_runs as ag_ui
 from tests.chat.pages import decided, events_in, question, serving, shown, waiting_request
 from tests.chat.shop import Shop
 from tests.cli.conftest import _same_log, converge  # noqa: F401  # fixtures
 from tests.dashboard.browser import wait_until
+from tests.dashboard.reading import text_of
 from tests.dashboard.scene import KEY
 from tests.dashboard.scene import serving as dashboard
-from tests.dashboard.test_server import text_of
 
 ASKING = ["Let me check.", "tool-cancel approval-requested"]
 
@@ -107,10 +107,11 @@ def test_the_log_does_not_ask_the_staff_for_what_the_user_approves(page, caplog,
 
 
 def test_the_log_asks_the_staff_for_a_tool_that_the_user_may_not_approve(page, shop, caplog):
+    caplog.set_level(logging.INFO, "converge.coordination.approvals")
     with page.posting(question("CALL refund:A")):
         approval_id = waiting_request(shop.app, "refund")
         [(level, text)] = lines_about_approvals(caplog)
-    assert level == "WARNING"
+    assert level == "INFO"
     assert f"`converge approvals approve {approval_id[:8]}`" in text
 
 

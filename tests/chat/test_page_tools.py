@@ -9,7 +9,7 @@ import pytest
 from converge.chat import ChatUser, chat_api
 from converge.extensions.llm import page_tool
 from converge.inspection import StoreView
-from tests.chat import test_ag_ui as ag_ui
+from tests.chat import ag_ui_runs as ag_ui
 from tests.chat.pages import assemble, decided, events_in, question, shown
 from tests.chat.shop import Shop
 from tests.dashboard.browser import wait_until
@@ -252,6 +252,7 @@ def test_a_specialist_behind_a_handoff_asks_the_page(page, shop):
 
 
 def test_a_waiting_call_holds_no_worker_and_why_names_its_tool(page, shop, caplog):
+    caplog.set_level("INFO", "converge.app._durable.waits")
     task_id = say(page, "CALL pick:A")["id"]
 
     def why():
@@ -363,6 +364,8 @@ def test_a_declaration_that_cannot_work_is_refused(shop):
     for timeout in (0, True, "600", float("inf"), None):
         with pytest.raises(ValueError, match="timeout_sec must be a number of seconds above 0"):
             page_tool(timeout_sec=timeout)
+    with pytest.raises(TypeError, match="Did you mean 'timeout_sec'"):
+        page_tool(timeout=600)
     for names in ("pick", {"pick": False}, True, [pick]):
         with pytest.raises(TypeError, match="page_tools"):
             chat_api(shop.app, shop.agent, user=lambda request: "ann", page_tools=names)

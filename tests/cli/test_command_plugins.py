@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+import click
 import pytest
+
+from converge.cli.main import cli
 
 if TYPE_CHECKING:
     from tests.cli.conftest import Converge
@@ -77,6 +80,16 @@ def test_a_plugin_cannot_replace_a_command_of_ours(converge: Converge, site: Sit
 def test_a_plugin_keeps_a_name_that_a_later_command_of_ours_has_too(converge: Converge, site: Site, name: str) -> None:
     install(site, name, GREET.replace("greet", name), f"acme-{name}")
     assert converge(name, "you").out == "hello you\n"
+    assert re.findall(rf"(?m)^  {name} +(.*)", converge("--help").out) == [f"From acme-{name} 1.0."]
+
+
+def test_help_lists_each_command_once_under_a_heading(converge: Converge, site: Site) -> None:
+    install(site, "greet", GREET, "acme-greet")
+    _options, *sections = converge("--help").out.partition("Options:")[2].split("\n\n")
+    groups = {section.partition(":")[0]: re.findall(r"(?m)^  (\w+)", section) for section in sections}
+    assert groups["Get started"][:3] == ["init", "run", "submit"]
+    assert "greet" in groups["Commands of plugins"]
+    assert sorted(name for names in groups.values() for name in names) == cli.list_commands(click.Context(cli))
 
 
 def test_one_that_is_disabled_is_not_listed_and_says_by_what(

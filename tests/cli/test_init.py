@@ -3,11 +3,13 @@
 import json
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
-from importlib import metadata
+from importlib import metadata, resources
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -78,6 +80,36 @@ def test_the_agent_and_its_test_that_the_comments_offer_pass_without_a_key(proje
 @pytest.mark.parametrize("options", [[], ["--chat"]])
 def test_init_says_how_to_run_the_tests(converge, options):
     assert converge("init", *options).out.endswith("pytest\n")
+
+
+@pytest.mark.parametrize("options", [[], ["--chat"]])
+def test_init_says_how_to_get_pytest_if_it_is_missing(converge, monkeypatch, options):
+    monkeypatch.setitem(sys.modules, "pytest", None)
+    assert converge("init", *options).out.endswith("  pip install pytest\n  pytest\n")
+
+
+@pytest.mark.parametrize("options", [[], ["--chat"]])
+def test_init_says_how_to_activate_its_environment_unless_that_is_active(converge, monkeypatch, tmp_path, options):
+    scripts = tmp_path / "my env" / "bin"
+    scripts.mkdir(parents=True)
+    (scripts / "activate").touch()
+    (scripts / "python").touch(0o700)
+    monkeypatch.setattr(sys, "executable", str(scripts / "python"))
+    assert f"\n  . '{scripts}/activate'\n" in converge("init", "first", *options).out
+    monkeypatch.setenv("PATH", str(scripts), prepend=os.pathsep)
+    assert "activate" not in converge("init", "second", *options).out
+
+
+def test_the_page_of_a_chat_is_the_built_in_one_with_messages_that_its_model_knows(converge):
+    assert converge("init", "--chat").code == 0
+    page = Path("page/index.html").read_text()
+    built_in = resources.files("converge.chat").joinpath("_static/index.html").read_text()
+    welcome = re.compile(r'<div id="welcome">.*?</div>', re.DOTALL)
+    assert welcome.sub("", page) == welcome.sub("", built_in)
+
+    reply = runpy.run_path("stand_in.py")["reply"]
+    replies = [reply([SimpleNamespace(role="user", content=text)]) for text in re.findall("<q>(.*?)</q>", page)]
+    assert [call.name for reply in replies for call in reply.tool_calls] == ["refund", "refund", "cancel_order"]
 
 
 @pytest.mark.soak

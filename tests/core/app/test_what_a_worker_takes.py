@@ -111,6 +111,7 @@ def test_the_tool_of_any_agent_may_ask_for_approval():
 
 
 def test_the_first_wait_for_an_event_is_logged_with_the_way_to_send_it(caplog):
+    caplog.set_level("INFO", "converge.app._durable.waits")
     app = App("memory")
 
     @app.task(durable=True)
@@ -127,6 +128,7 @@ def test_the_first_wait_for_an_event_is_logged_with_the_way_to_send_it(caplog):
     assert run(app, main) == ["Ann", "Ann"]
     (said,) = caplog.messages
     assert "waits for the event 'signature'; to send it, call handle.send('signature', value)" in said
+    assert caplog.records[0].levelname == "INFO"
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
-from tests.llm.agent.test_delegation import calls, delegating, run
+from tests.llm.agent.delegating import calls, delegating, run
 
 SPELLINGS = pytest.mark.parametrize("kind", [LLMAgent, "llm"])
 
@@ -39,6 +39,7 @@ async def requests(app, count=1):
 @SPELLINGS
 @pytest.mark.parametrize("is_plugin", [False, True])
 def test_a_tool_that_asks_for_approval_runs_only_when_it_is_approved(kind, is_plugin, caplog):
+    caplog.set_level(logging.INFO, "converge.coordination.approvals")
     app, paid = App("memory"), []
 
     @tool(approval=True)
@@ -62,7 +63,7 @@ def test_a_tool_that_asks_for_approval_runs_only_when_it_is_approved(kind, is_pl
         first, (allowed, denied) = run(app, main)
     assert (allowed, paid) == ('told "paid"', ["secret 17"])
     assert "not twice" in denied
-    said = warnings(caplog, "waits for a person")
+    said = [line for line in caplog.messages if "waits for a person" in line]
     assert len(said) == 2  # and not again in a replay
     assert any(f'.approve("{first.id}", by=' in line and "'refund'" in line for line in said)
     assert "secret" not in "".join(said)
@@ -70,6 +71,7 @@ def test_a_tool_that_asks_for_approval_runs_only_when_it_is_approved(kind, is_pl
 
 async def test_the_approval_of_a_tool_follows_the_configured_number_of_people(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("CONVERGE_APPROVALS__NEEDS", "2")
+    caplog.set_level(logging.INFO, "converge.coordination.approvals")
     app = App(f"sqlite:{tmp_path}/chat.db")
 
     @tool(approval=True)
@@ -85,7 +87,8 @@ async def test_the_approval_of_a_tool_follows_the_configured_number_of_people(tm
         approvals.approve(asked.id, by="dave")
         assert await handle == 'told "paid"'
     app.tasks.store.close()
-    assert warnings(caplog, f"`converge approvals approve {asked.id[:8]}`")
+    assert f"`converge approvals approve {asked.id[:8]}`" in caplog.text
+    assert not warnings(caplog, "to approve")
 
 
 @pytest.mark.parametrize("way", ["renamed", "decorated", "task", "agent"])

@@ -1,4 +1,4 @@
-"""The Python files that `converge init --chat` writes."""
+"""The program, the page and the tests that `converge init --chat` writes."""
 
 _DESK = '''\
 """The agent and its tools. `web.py` says who may use them, and within which limits."""
@@ -84,6 +84,8 @@ In a deployment:  converge run
                   uvicorn web:create_web --factory --timeout-graceful-shutdown 5
 """
 
+from pathlib import Path
+
 from converge.chat import ChatUser, chat_api, try_chat
 
 from desk import app, desk
@@ -125,7 +127,9 @@ def create_web():
 
 
 if __name__ == "__main__":
-    try_chat(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, may_delete=True)
+    # This page suggests messages to try. For your customers, edit it and give it to `chat_api` too.
+    page = Path(__file__).with_name("page")
+    try_chat(app, desk, user=login, may_approve=MAY_APPROVE, if_busy="stop", rewind=True, may_delete=True, page=page)
 '''
 
 _TEST = '''\
@@ -167,4 +171,49 @@ async def test_a_cancellation_waits_for_an_approval(converge_sandbox):
     assert "cancelled order 7 for ann" in model.asked[-1].messages[-1].content  # what the tool told the model
 '''
 
-FILES = {"desk.py": _DESK, "stand_in.py": _STAND_IN, "web.py": _WEB, "test_desk.py": _TEST}
+# The page of converge-chat, with another welcome. Its scripts and styles come from that package.
+_PAGE = """\
+<!doctype html>
+<html lang="en">
+<head>
+  <meta charset="utf-8">
+  <meta name="viewport" content="width=device-width, initial-scale=1, interactive-widget=resizes-content">
+  <meta http-equiv="Content-Security-Policy" content="default-src 'self'; img-src data:">
+  <title>Chat</title>
+  <link rel="icon" href="data:,">
+  <link rel="stylesheet" href="builtin/messages.css">
+  <link rel="stylesheet" href="style.css">
+  <script type="module" src="page.js"></script>
+</head>
+<body>
+  <header>
+    <button id="show-chats" type="button" popovertarget="earlier-chats" aria-label="Your chats"></button>
+    <h1>Chat</h1>
+    <a id="new-chat" class="button" href="./">New chat</a>
+  </header>
+  <nav id="earlier-chats" aria-label="Your chats" popover>
+    <h2>Your chats</h2>
+    <ul></ul>
+  </nav>
+  <main>
+    <div id="messages" role="log"></div>
+    <div id="welcome">
+      <h2>How can we help?</h2>
+      <p>Try <q>refund 30</q>, then <q>refund 900</q> or <q>cancel order 7</q>.</p>
+    </div>
+  </main>
+  <footer>
+    <p id="problem" role="alert"></p>
+    <form>
+      <input id="files" type="file" multiple hidden>
+      <button id="attach" type="button">Attach</button>
+      <textarea id="text" rows="1" dir="auto" aria-label="Message" placeholder="Write a message" autofocus></textarea>
+      <button id="send" class="primary">Send</button>
+      <button id="stop" type="button" hidden>Stop</button>
+    </form>
+  </footer>
+</body>
+</html>
+"""
+
+FILES = {"desk.py": _DESK, "stand_in.py": _STAND_IN, "web.py": _WEB, "page/index.html": _PAGE, "test_desk.py": _TEST}

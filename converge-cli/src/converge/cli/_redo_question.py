@@ -29,7 +29,7 @@ def confirm_redo(manager: TaskManager, task_id: str, steps: tuple[str, ...], *, 
     view = StoreView(manager.store)
     latest = view.latest_retry(task_id)
     if latest is not None and latest.state in ("failed", "cancelled"):
-        command = f"converge retry {latest.id} {redo_options(steps)}"
+        command = f"converge retry {shell_quoted(latest.id)} {redo_options(steps)}"
         raise InvalidTransition(f"task {task_id} was already retried without success; run `{command}`", task_id)
 
     later_effects = manager.plan_redo(task_id, steps)

@@ -16,41 +16,53 @@ from converge.core.text import decode_argument, did_you_mean
 
 __all__ = ["cli", "main"]
 
-_COMMANDS = {
-    "agents": "List the agents that are running.",
-    "alerts": "List what needs you, or send a test notice.",
-    "approvals": "List, approve and deny decisions that need approval.",
-    "ask": "Ask a running workflow, and print its reply.",
-    "audit": "List who did what.",
-    "backtest": "Try a program on finished tasks, without their effects.",
-    "cancel": "Cancel tasks.",
-    "check": "Name the open workflows that would not fit a program.",
-    "completion": "Print the completion script for a shell.",
-    "doctor": "Find what is wrong with this installation.",
-    "event": "Send an event to a task.",
-    "forget": "Delete tasks that have ended.",
-    "init": "Create a project to start from.",
-    "keys": "List, rotate and revoke the keys of agents.",
-    "limit": "Change a limit without a deploy, or list the controls.",
-    "pause": "Keep workers from starting some tasks.",
-    "plugins": "List and check the plugins, or create one.",
-    "pools": "List, show and change pools.",
-    "release": "Take running tasks from their agents.",
-    "resume": "End a pause.",
-    "retry": "Submit failed tasks again.",
-    "revoke": "End the grants that were given for a user.",
-    "run": "Run the agents of a config file.",
-    "schedules": "List, pause and delete the schedules that programs have set.",
-    "send": "Send a message to an agent.",
-    "state": "Print the state that a workflow has set.",
-    "store": "Show, check and copy the contents of a store.",
-    "submit": "Submit a task, and print its result if asked to.",
-    "task": "Show the details of a task.",
-    "tasks": "List the most recently changed tasks, or search all.",
-    "top": "Watch what needs you, what runs and what waits.",
-    "topics": "List and remove the subscriptions of a deployment.",
-    "why": "Explain the state of a task.",
+_GROUPS = {
+    "Get started": {
+        "init": "Create a project to start from.",
+        "run": "Run the agents of a config file.",
+        "submit": "Submit a task, and print its result if asked to.",
+        "doctor": "Find what is wrong with this installation.",
+        "completion": "Print the completion script for a shell.",
+        "plugins": "List and check the plugins, or create one.",
+    },
+    "See what happens": {
+        "top": "Watch what needs you, what runs and what waits.",
+        "tasks": "List the most recently changed tasks, or search all.",
+        "task": "Show the details of a task.",
+        "why": "Explain the state of a task.",
+        "state": "Print the state that a workflow has set.",
+        "agents": "List the agents that are running.",
+        "alerts": "List what needs you, or send a test notice.",
+        "audit": "List who did what.",
+    },
+    "Answer and steer tasks": {
+        "approvals": "List, approve and deny decisions that need approval.",
+        "event": "Send an event to a task.",
+        "ask": "Ask a running workflow, and print its reply.",
+        "send": "Send a message to an agent.",
+        "cancel": "Cancel tasks.",
+        "retry": "Submit failed tasks again.",
+        "release": "Take running tasks from their agents.",
+        "forget": "Delete tasks that have ended.",
+    },
+    "Try a change before a deploy": {
+        "check": "Name the open workflows that would not fit a program.",
+        "backtest": "Try a program on finished tasks, without their effects.",
+    },
+    "Operate a deployment": {
+        "pause": "Keep workers from starting some tasks.",
+        "resume": "End a pause.",
+        "limit": "Change a limit without a deploy, or list the controls.",
+        "schedules": "List, pause and delete the schedules that programs have set.",
+        "pools": "List, show and change pools.",
+        "topics": "List and remove the subscriptions of a deployment.",
+        "keys": "List, rotate and revoke the keys of agents.",
+        "revoke": "End the grants that were given for a user.",
+        "store": "Show, check and copy the contents of a store.",
+    },
 }
+"""The built-in commands, under the headings and in the order of `--help`."""
+_COMMANDS = {name: text for commands in _GROUPS.values() for name, text in commands.items()}
 _MODULES = {
     **dict.fromkeys(("cancel", "event", "forget", "release", "retry", "submit"), "tasks"),
     **dict.fromkeys(("agents", "task", "tasks", "top", "why"), "status"),
@@ -103,8 +115,15 @@ class _LazyGroup(click.Group):
         return found + click.Command.shell_complete(self, ctx, incomplete)  # a Group would import every command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(sorted((_from_plugins() | _COMMANDS).items()))
+        plugins = _from_plugins()
+        # Each name is listed once, as the command that it runs.
+        added = {name: plugins[name] for name in sorted(plugins) if name not in _COMMANDS or name in _ADDED_LATER}
+        for heading, commands in _GROUPS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name, text) for name, text in commands.items() if name not in added])
+        if added:
+            with formatter.section("Commands of plugins"):
+                formatter.write_dl([*added.items()])
 
 
 def _from_plugins() -> dict[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+import shlex
 import stat
 import time
 from contextlib import suppress
@@ -84,7 +85,8 @@ def make_key_folder(folder: Path) -> None:
     # Many systems give each user a group of their own, and let it write to every new folder.
     if _HAS_MODES and status.st_mode & (0o002 if status.st_gid == os.getegid() else 0o022):
         mode = stat.S_IMODE(status.st_mode)
-        raise IdentityError(f"{folder} has mode {mode:04o}: others can replace the keys; run: chmod 700 {folder}")
+        command = f"chmod 700 {shlex.quote(str(folder))}"
+        raise IdentityError(f"{folder} has mode {mode:04o}: others can replace the keys; run: {command}")
 
 
 def _require_own(path: Path, status: os.stat_result) -> None:
@@ -120,7 +122,8 @@ def _read(path: Path) -> bytes:
         _require_own(path, status)
         if _HAS_MODES and status.st_mode & 0o077:
             mode = stat.S_IMODE(status.st_mode)
-            raise IdentityError(f"{path} has mode {mode:04o}: others can reach the private key; run: chmod 600 {path}")
+            command = f"chmod 600 {shlex.quote(str(path))}"
+            raise IdentityError(f"{path} has mode {mode:04o}: others can reach the private key; run: {command}")
         with open(descriptor, "rb", closefd=False) as file:  # a descriptor, not a path
             # PEM is ASCII, but the text around it may be in any encoding.
             return read_text(file, name=str(path), encoding="latin-1", limit=_MAX_BYTES).encode()

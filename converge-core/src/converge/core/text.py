@@ -79,13 +79,16 @@ def shorten_ids(text: str) -> str:
     return _ID.sub(r"\1", text)
 
 
-# What other agent frameworks call the options of `LLMAgent`. Their spelling would suggest nothing, or a wrong option.
+# What agent frameworks and Celery call our options. Their spelling would suggest nothing, or a wrong option.
 _SYNONYMS = {
     "instructions": "system_prompt",
     "instruction": "system_prompt",
     "system_message": "system_prompt",
     "output_type": "result",
     "response_format": "result",
+    "time_limit": "timeout",
+    "soft_time_limit": "timeout",
+    "countdown": "delay",
 }
 
 

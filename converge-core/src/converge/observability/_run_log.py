@@ -69,6 +69,30 @@ def current_fallback() -> Fallback | None:
     return next((handler for handler in logging.root.handlers if isinstance(handler, Fallback)), None)
 
 
+def log_advice(logger: logging.Logger, text: str, *args: object) -> None:
+    """Log at INFO what a person can do next, although nothing is wrong.
+
+    A program that has not set up logging shows the line too. Otherwise it would seem to hang for no reason.
+    """
+    if logger.getEffectiveLevel() != logging.WARNING:
+        logger.info(text, *args, stacklevel=2)
+        return
+    handler = _default_handler(logger)
+    if handler is not None and logger.isEnabledFor(logging.WARNING):
+        path, line, function, _ = logger.findCaller(stacklevel=2)
+        record = logger.makeRecord(logger.name, logging.INFO, path, line, text, args, None, function)
+        if logger.filter(record):
+            handler.handle(record)
+
+
+def _default_handler(logger: logging.Logger) -> logging.Handler | None:
+    """Return the handler for what the program does not handle, or None if somebody has chosen what is shown."""
+    fallback = current_fallback()
+    if fallback is not None:
+        return fallback if fallback.asked_level is None else None
+    return None if logger.hasHandlers() else logging.lastResort
+
+
 @contextmanager
 def keeping_run_log() -> Iterator[None]:
     """Enclose code of the program that may set up logging. Afterwards, what the config has asked for holds again."""

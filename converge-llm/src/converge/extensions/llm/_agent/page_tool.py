@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, get_type_hints, overload
 
 from converge.core.errors import ToolFailed
 from converge.core.tools import as_plain, tool, value_validator
+from converge.extensions.llm._agent.unknown_options import suggest_options
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -73,6 +74,7 @@ class PageTool:
 def page_tool(function: Callable[..., object], /) -> Tool: ...
 @overload
 def page_tool(*, timeout_sec: float = ...) -> Callable[[Callable[..., object]], Tool]: ...
+@suggest_options
 def page_tool(
     function: Callable[..., object] | None = None, /, *, timeout_sec: float = DEFAULT_TIMEOUT_SEC
 ) -> Tool | Callable[[Callable[..., object]], Tool]:

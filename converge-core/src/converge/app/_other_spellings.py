@@ -1,0 +1,26 @@
+"""Say what to write in place of a method that the tasks of other libraries have, such as Celery's `delay`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+OF_FUNCTION: Final = {
+    "delay": "submit(…)",
+    "apply_async": "submit(…), or options(delay=…, priority=…).submit(…)",
+    "enqueue": "submit(…)",
+    "defer": "submit(…)",
+    "defer_async": "submit(…)",
+    "send": "submit(…)",
+}
+OF_HANDLE: Final = {"get": "result(), or await the handle", "revoke": "cancel()"}
+
+
+def explain_missing(owner: object, name: str, spellings: Mapping[str, str]) -> object:
+    """Raise the `AttributeError` for the `__getattr__` of `owner`, with a hint if `spellings` has `name`."""
+    if name in spellings:
+        raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}. Use {spellings[name]}.")
+    # Python has dropped its own error, which may have come from inside a property.
+    return object.__getattribute__(owner, name)
