@@ -14,6 +14,7 @@ from tests.chat.pages import Page, question, shown
 from tests.docs.reader import ROOT, blocks_of, environment
 from tests.llm.providers.loopback import LoopbackVendor
 
+README = ROOT / "README.md"
 DEPLOYED = "uvicorn web:create_web --factory --port 0"
 REAL_LOGIN = """
 def login(request):
@@ -81,19 +82,27 @@ def calling(name, **arguments):
 
 
 def test_the_chat_of_the_readme_keeps_its_approval_and_its_limit_through_a_crash(tmp_path, vendor):
-    (example,) = [block.text for block in blocks_of(ROOT / "README.md") if block.text.startswith("# shop.py")]
+    (example,) = [block.text for block in blocks_of(README) if block.text.startswith("# shop.py")]
     (tmp_path / "shop.py").write_text(example)
-    refund = calling("refund", euros=50)
-    vendor.will(refund, Answer("Paid."), calling("cancel_order", order=7), Answer("Gone."), refund, Answer("No."))
-    with chatting(tmp_path, "python shop.py", **settings_of(vendor)) as page:
+    (command,) = re.findall(r"Run `(python .*?)`", README.read_text())
+    with chatting(tmp_path, command) as page:
         assert "<title>Chat</title>" in page.request("GET", "/").text
-        assert shown(page.say("Refund 50.")) == ["tool-refund output-available", "Paid."]
-        asking = page.say("Cancel order 7.")
-        assert shown(asking) == ["tool-cancel_order approval-requested"]
-    with chatting(tmp_path, "python shop.py", **settings_of(vendor)) as page:
-        assert shown(page.decide(asking)) == ["tool-cancel_order output-available", "Gone."]
-        assert shown(page.say("Refund 50.")) == ["tool-refund output-denied", "No."]
-        assert len(page.history()) == 6
+        asking = page.say("A refund, please.")
+        assert shown(asking) == ["tool-refund approval-requested"]
+    with chatting(tmp_path, command) as page:
+        call, answer = shown(page.decide(asking))
+        assert call == "tool-refund output-available"
+        assert "paid 50 euros to ann" in answer
+        call, answer = shown(page.say("Another one."))
+        assert call == "tool-refund output-denied"
+        assert "30 is left" in answer
+        assert len(page.history()) == 4
+
+    (real_model,) = re.findall(r"`(model=.*?)`", README.read_text())
+    (tmp_path / "shop.py").write_text(example.replace("model=ScriptedProvider(stand_in)", real_model))
+    vendor.will(calling("refund", euros=50), Answer("No."))
+    with chatting(tmp_path, command, **settings_of(vendor)) as page:
+        assert shown(page.say("And another.")) == ["tool-refund output-denied", "No."]
 
 
 AUDIT = """
