@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from local_postgres import LocalPostgres
 
 from converge.application.config import load_config
 from converge.plugins import default_manager
-from tests.docs.reader import PAGES, ROOT, Block, Reader, blocks_of, free_port
+from tests.docs.following import DATABASE, RUNNABLE, follow
+from tests.docs.reader import PAGES, ROOT, Block, blocks_of
 
 OWN_TESTS = {
     "docs/reference/simulation.md": "tests/docs/test_simulation_page.py",
@@ -46,19 +45,6 @@ TUTORIAL = [f"docs/tutorial/{step}.md" for step in STEPS]
 BLOCKS = {name: read(page) for page in PAGES if (name := str(page.relative_to(ROOT))) not in OWN_TESTS}
 BLOCKS["tutorial"] = [block for step in TUTORIAL for block in BLOCKS.pop(step)]
 CODE = [block for blocks in BLOCKS.values() for block in blocks if block.is_code and not block.is_excused]
-RUNNABLE = ("python", "console", "sh")
-DATABASE = "postgresql://converge@db/agents"
-
-
-def follow(blocks: list[Block], home: Path) -> None:
-    text = "".join(block.text for block in blocks if not block.is_excused)
-    replacements = {port: free_port() for port in re.findall(r"127\.0\.0\.1:(\d{4})", text)}
-    replacements["converge dashboard &"] = f"converge dashboard --listen 127.0.0.1:{replacements.get('7400')} &"
-    replacements["converge hub &"] = f"converge hub --port {replacements.get('8765')} &"
-    with ExitStack() as stack:
-        if DATABASE in text:
-            replacements[DATABASE] = stack.enter_context(LocalPostgres()).url
-        stack.enter_context(closing(Reader(home, replacements))).follow(blocks)
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ import re
 import pytest
 import skills_ref
 
+from tests.docs.following import RUNNABLE, follow
 from tests.docs.reader import ROOT, blocks_of
-from tests.docs.test_examples import RUNNABLE, follow
 
 SKILL = ROOT / "converge-core/src/converge/.agents/skills/converge"
 FILES = sorted(SKILL.rglob("*.md"))
