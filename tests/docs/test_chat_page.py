@@ -1,12 +1,13 @@
 """The program of docs/recipes/support-chat.md, with a scripted model in place of the vendor's."""
 
 import asyncio
+import logging
 import runpy
 
 from converge.coordination.approvals import Approvals
 from converge.extensions import llm
 from tests.docs.reader import ROOT, blocks_of
-from tests.llm.agent.test_delegation import calls
+from tests.llm.agent.chatting import calls
 
 
 def reply(messages):
@@ -20,6 +21,7 @@ async def test_the_refund_waits_for_a_person(tmp_path, monkeypatch, capsys, capl
     program, sample_log = (next(block for block in blocks if block.language == kind) for kind in ("python", "text"))
     (tmp_path / "chat.py").write_text(program.text)
     monkeypatch.chdir(tmp_path)
+    caplog.set_level(logging.INFO, "converge")
     monkeypatch.setattr(llm.AnthropicProvider, "from_options", lambda options: llm.ScriptedProvider(reply))
     names = runpy.run_path("chat.py")
     app = names["app"]
