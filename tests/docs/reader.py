@@ -170,7 +170,7 @@ class Reader:
                     self._enter(command, shown, block)
 
     def _enter(self, command: str, shown: str, block: Block) -> None:
-        command = command.partition("  #")[0].strip()
+        command = command.strip()
         if command.startswith("pip install"):  # the tests have everything installed
             return
         if command.startswith(QUERIES):

@@ -31,7 +31,7 @@ def git(folder, *arguments):
 
 def documented(page, containing):
     text = CONTINUATION.sub(" ", (ROOT / page).read_text())
-    (line,) = re.findall(rf"(?m)^\$ pip install (.*{containing}.*?)(?:  #.*)?$", text)
+    (line,) = re.findall(rf"(?m)^\$ pip install (.*{containing}.*)$", text)
     return shlex.split(line)
 
 
