@@ -7,9 +7,12 @@ import importlib
 import re
 from functools import cache
 from pathlib import Path
+from types import ModuleType
 from typing import ParamSpec, TypeVar
 
 import pytest
+
+from tests.platforms import require_dask
 
 ROOT = Path(__file__).parents[2]
 
@@ -45,6 +48,12 @@ def modules() -> dict[str, Path]:
 MODULES = modules()
 
 
+def imported(name: str) -> ModuleType:
+    if name == "converge.dask":
+        require_dask()
+    return importlib.import_module(name)
+
+
 @cache
 def parsed(name: str) -> ast.Module:
     return ast.parse(MODULES[name].read_text("utf-8"))
@@ -77,7 +86,7 @@ def defined(name: str) -> set[str]:
         names.update(assigned(statement))
     if not names:  # importing a deprecated module would warn
         return names
-    module = importlib.import_module(name)
+    module = imported(name)
     return {
         made
         for made in names
@@ -115,7 +124,7 @@ def test_all_is_there_sorted_and_resolves(name: str) -> None:
         return
     assert len(set(offered)) == len(offered)
     assert offered == sorted(offered, key=rank)
-    module = importlib.import_module(name)
+    module = imported(name)
     assert [made for made in offered if not hasattr(module, made)] == []
 
 

@@ -14,6 +14,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core import errors
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.plugins import default_manager
+from tests.platforms import require_dask
 from tests.releases import routes
 from tests.releases.interfaces import interfaces, metrics
 from tests.releases.python_api import KINDS, python_losses
@@ -35,6 +36,7 @@ def removed_early():
 
 
 def losses(entries, served):
+    require_dask()  # every plugin is loaded, for its options
     offered = {*interfaces(ROOT), *served}
     others = {entry for entry in entries if entry.split()[0] not in KINDS}
     return {*python_losses(entries), *(others - offered)}

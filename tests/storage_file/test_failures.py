@@ -115,10 +115,10 @@ def test_whichever_call_fails_the_operation_is_done_or_raises_and_changed_nothin
 
 
 def test_a_failed_fsync_is_never_tried_again_on_the_same_file(store: FileStore, path: Path) -> None:
-    synced: list[str] = []
+    synced: list[int] = []
 
     def fsync(descriptor: int) -> None:
-        synced.append(str(Path(f"/proc/self/fd/{descriptor}").readlink()))
+        synced.append(descriptor)
         raise InjectedError(errno.EIO, "injected")
 
     with pytest.MonkeyPatch.context() as monkeypatch:

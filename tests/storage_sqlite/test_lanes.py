@@ -42,6 +42,13 @@ def sql(path, statement, values=()):
         return connection.execute(statement, values).get
 
 
+def test_holds_reach_other_objects(store, path):
+    store.put_many(dict.fromkeys("abc", READY))
+    with SQLiteStore(path) as other:
+        assert [[*each.lanes("").take(["ready"], 2, 60)] for each in (store, other, store)] == [["a", "b"], ["c"], []]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the notices need inotify, which only Linux has")
 def test_holds_reach_other_objects_and_send_no_notice(store, path):
     store.put_many(dict.fromkeys("abc", READY))
     with SQLiteStore(path) as other, closing(store.notices()) as notices:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from converge.core.store import Notices
 
 PATIENCE_SEC = 10.0
+needs_inotify = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has inotify")
 
 
 def is_told(notices: Notices) -> bool:
@@ -60,6 +61,7 @@ def write_into(file: Path) -> None:
         opened.write("XX")
 
 
+@needs_inotify
 @pytest.mark.parametrize("change", [append, cut, write_into])
 def test_each_change_of_a_file_is_told_until_it_is_cleared(
     file: Path, notices: FileNotices, change: Callable[[Path], None]
@@ -73,11 +75,13 @@ def test_each_change_of_a_file_is_told_until_it_is_cleared(
         assert is_told(notices)
 
 
+@needs_inotify
 def test_reading_is_no_change(file: Path, notices: FileNotices) -> None:
     file.read_text()
     assert not is_told(notices)
 
 
+@needs_inotify
 def test_a_file_in_the_place_of_the_one_that_was_watched_is_watched_then(file: Path, notices: FileNotices) -> None:
     with file.open():  # so that the old one lives on without a name
         for number in range(3):
@@ -91,6 +95,7 @@ def test_a_file_in_the_place_of_the_one_that_was_watched_is_watched_then(file: P
             notices.clear()
 
 
+@needs_inotify
 def test_a_file_that_is_gone_is_told_and_no_error(file: Path, notices: FileNotices) -> None:
     file.unlink()
     assert is_told(notices)
@@ -104,6 +109,7 @@ def test_there_are_none_where_there_is_no_file_or_no_such_system(file: Path, mon
     assert FileNotices.of(file) is None
 
 
+@needs_inotify
 def test_there_are_none_when_the_system_gives_no_more(file: Path) -> None:
     script = (
         "import resource, sys\n"
@@ -117,16 +123,17 @@ def test_there_are_none_when_the_system_gives_no_more(file: Path) -> None:
     assert done.stdout == "True None\n"
 
 
-def test_a_closed_one_holds_no_descriptor_and_is_closed_again_without_an_error(file: Path) -> None:
+@pytest.mark.parametrize("kind", ["memory", pytest.param("file", marks=needs_inotify)])
+def test_a_closed_one_holds_no_descriptor_and_is_closed_again_without_an_error(file: Path, kind: str) -> None:
     store = MemoryStore()
     before = descriptors()
     for _ in range(5):
-        for made in (FileNotices(file), store.notices()):
-            assert made is not None
-            assert descriptors() - before
-            made.close()
-            made.close()
-            assert made.fileno() == -1
+        made = FileNotices(file) if kind == "file" else store.notices()
+        assert made is not None
+        assert descriptors() - before
+        made.close()
+        made.close()
+        assert made.fileno() == -1
     store.put("k", 1)
     assert descriptors() <= before
 
@@ -162,6 +169,18 @@ def test_what_is_never_cleared_keeps_no_writer_waiting() -> None:
 # -- Pace
 
 
+@pytest.fixture
+def feed() -> Feed:
+    return Feed()
+
+
+def early_notices(feed: Feed) -> Notices:
+    """Return notices that may come before the write can be read, as those of a file do, but on any system."""
+    notices = feed.notices()
+    notices.is_after_commit = False
+    return notices
+
+
 async def test_without_notices_a_store_is_asked_less_often_when_nothing_has_happened_for_a_while() -> None:
     pace = Pace(asyncio.get_running_loop(), None, lambda: None)
     pauses = [pace.pause(changed=False) for _ in range(300)]
@@ -170,14 +189,14 @@ async def test_without_notices_a_store_is_asked_less_often_when_nothing_has_happ
     assert pace.pause(changed=True) == POLL_INTERVAL_SEC
 
 
-async def test_with_notices_it_is_asked_hardly_ever_until_one_comes(file: Path) -> None:
+async def test_with_notices_it_is_asked_hardly_ever_until_one_comes(feed: Feed) -> None:
     told = asyncio.Event()
-    pace = Pace(asyncio.get_running_loop(), FileNotices(file), told.set)
+    pace = Pace(asyncio.get_running_loop(), early_notices(feed), told.set)
     pauses = [pace.pause(changed=True), *(pace.pause(changed=False) for _ in range(30))]
     assert pauses[0] == POLL_INTERVAL_SEC
     assert pauses == sorted(pauses)
     assert pauses[-1] == NOTIFIED_INTERVAL_SEC
-    append(file)
+    feed.written("k")
     async with asyncio.timeout(PATIENCE_SEC):
         await told.wait()
     pauses = [pace.pause(changed=False) for _ in range(40)]
@@ -190,18 +209,18 @@ async def test_with_notices_it_is_asked_hardly_ever_until_one_comes(file: Path) 
     pace.close()
 
 
-async def test_many_writes_are_one_wake_until_the_store_was_asked_again(file: Path) -> None:
+async def test_many_writes_are_one_wake_until_the_store_was_asked_again(feed: Feed) -> None:
     wakes, loop = list[float](), asyncio.get_running_loop()
-    pace = Pace(loop, FileNotices(file), lambda: wakes.append(loop.time()))
+    pace = Pace(loop, early_notices(feed), lambda: wakes.append(loop.time()))
     for changed in (True, False):
         pace.pause(changed=changed)
     for _ in range(50):
-        append(file)
+        feed.written("k")
         await asyncio.sleep(0)
     assert len(wakes) == 1
     pace.pause(changed=True)
     for _ in range(50):
-        append(file)
+        feed.written("k")
         await asyncio.sleep(0)
     assert len(wakes) == 1, "what changes is asked again in 5 ms anyway"
     pace.pause(changed=False)
@@ -210,7 +229,7 @@ async def test_many_writes_are_one_wake_until_the_store_was_asked_again(file: Pa
     pace.close()
 
 
-def test_an_event_loop_that_cannot_wait_for_a_descriptor_asks_as_without_notices(file: Path) -> None:
+def test_an_event_loop_that_cannot_wait_for_a_descriptor_asks_as_without_notices(feed: Feed) -> None:
     class Deaf(asyncio.SelectorEventLoop):
         deaf = False
 
@@ -219,7 +238,7 @@ def test_an_event_loop_that_cannot_wait_for_a_descriptor_asks_as_without_notices
                 raise NotImplementedError  # as the proactor
             super().add_reader(*arguments)
 
-    loop, notices = Deaf(), FileNotices(file)
+    loop, notices = Deaf(), early_notices(feed)
     with closing(loop):
         loop.deaf = True
         pace = Pace(loop, notices, lambda: None)
@@ -228,13 +247,13 @@ def test_an_event_loop_that_cannot_wait_for_a_descriptor_asks_as_without_notices
         pace.close()
 
 
-async def test_a_closed_pace_wakes_nobody(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_closed_pace_wakes_nobody(feed: Feed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pacing, "NOTIFIED_INTERVAL_SEC", PATIENCE_SEC)
     wakes: list[bool] = []
-    pace = Pace(asyncio.get_running_loop(), FileNotices(file), lambda: wakes.append(True))
+    pace = Pace(asyncio.get_running_loop(), early_notices(feed), lambda: wakes.append(True))
     for _ in range(30):
         pace.pause(changed=False)
     pace.close()
-    append(file)
+    feed.written("k")
     await asyncio.sleep(0.01)
     assert wakes == []

@@ -116,7 +116,7 @@ class Resources(NamedTuple):
     def now(cls) -> Resources:
         gc.collect()
         return cls(
-            len(os.listdir("/proc/self/fd")),
+            len(os.listdir("/dev/fd")),
             Counter(thread.name for thread in threading.enumerate() if thread.name.startswith("converge")),
             Counter(task.get_coro().__qualname__ for task in asyncio.all_tasks()),  # type: ignore[union-attr]  # each has one
         )

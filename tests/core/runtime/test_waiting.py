@@ -7,6 +7,7 @@ import contextvars
 import gc
 import logging
 import pickle
+import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -268,6 +269,8 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Ver
 async def test_a_watch_of_a_silent_store_asks_hardly_ever_and_is_told_of_what_comes(
     stores: tuple[VersionedStore, VersionedStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if sys.platform != "linux" and not isinstance(stores[0], MemoryStore):
+        pytest.skip("the notices of a file need inotify, which only Linux has")
     monkeypatch.setattr(notices, "NOTIFIED_INTERVAL_SEC", 3600.0)  # only a notice can be what wakes it
     asked = 0
 

@@ -1,5 +1,11 @@
 """Tools run on a real scheduler with two Dask workers, under all rules of Converge."""
 
+# ruff: noqa: E402  # the module may be skipped before it imports Dask
+
+from tests.platforms import require_dask
+
+require_dask()
+
 import asyncio
 import importlib
 import os
