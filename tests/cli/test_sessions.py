@@ -6,13 +6,11 @@ import asyncio
 import json
 import math
 from contextlib import suppress
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from converge.app import App, GiveUp, Worker, current_journal, tool
-from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.core._store.format import lower_format
 from converge.core.task import Task
@@ -21,8 +19,9 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
 from converge.ops import Operator, parse_selector, read_audit, selector_text
+from tests.cli.erasing import THERE_AND_BACK, copy, expire_tasks, holding
 from tests.llm.agent.delegating import delegating, run
-from tests.llm.agent.test_chats import TOPICS, requests, support
+from tests.llm.agent.support_chat import TOPICS, requests, support
 
 ANN = Selector(session="ann")
 
@@ -34,22 +33,8 @@ def store(tmp_path, monkeypatch):
         yield store
 
 
-def holding(store, text):
-    """Return the kinds of records that have `text`."""
-    return {key.partition(":")[0] for key in store.list("") if text in repr(store.get(key))}
-
-
 def turn(session, agent="support", **constraints):
     return Task(objective="Mulberry", required_capabilities=[agent], constraints={"session": session, **constraints})
-
-
-def expire_tasks(store, failed_sec=0.0):
-    now = max(each.changed_at for each in StoreView(store).tasks()) + 60
-    clock = SimpleNamespace(time=lambda: now, monotonic=lambda: 0.0)
-    store.delete("retention:turn")
-    sweeper = Sweeper(store, Retention(completed_tasks_sec=0, failed_tasks_sec=failed_sec), clock=clock)
-    while sweeper.step():
-        pass
 
 
 def as_last_release(store):
@@ -71,10 +56,6 @@ def chat(lines):
         return app.tasks.store
 
     return run(app, main)
-
-
-def copy(source, store):
-    store.put_many({key: source.get(key) for key in source.list("")})
 
 
 # -- finding
@@ -112,8 +93,6 @@ def test_the_turns_of_the_last_release_are_found_before_and_after_the_migration(
 
 
 # -- erasing
-
-THERE_AND_BACK = ["billing please", "wifi is down", "thanks", "billing again"]
 
 
 @pytest.mark.parametrize("have_expired", [False, True])

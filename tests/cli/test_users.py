@@ -25,10 +25,10 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView, TaskSubmitter
 from converge.ops import Operator, parse_selector, read_audit, selector_text
-from tests.cli.test_sessions import THERE_AND_BACK, copy, expire_tasks, holding
-from tests.core.coordination.test_gate import start_old
+from tests.cli.erasing import THERE_AND_BACK, copy, expire_tasks, holding
+from tests.core.coordination.old_nodes import start_old
 from tests.llm.agent.delegating import delegating, run
-from tests.llm.agent.test_chats import TOPICS, requests, support
+from tests.llm.agent.support_chat import TOPICS, requests, support
 
 ANN = "ann@example.org"
 OF_ANN = Selector(user=ANN)

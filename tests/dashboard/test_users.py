@@ -15,7 +15,7 @@ from converge.core.decisions import InvokeTool
 from converge.dashboard._pages import Pages
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.cli.test_users import finish, refund, submit
-from tests.core.coordination.test_gate import start_old
+from tests.core.coordination.old_nodes import start_old
 from tests.core.features.http.test_task_api import call
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving

@@ -19,7 +19,7 @@ from converge.guests._large import PIECE_BYTES, piece_count
 from converge.guests._messages import Large
 from converge.guests._tokens import GuestError, payload_of
 from converge.inspection import rollback_ended_by
-from tests.core.coordination.test_gate import start_old, stop_old
+from tests.core.coordination.old_nodes import start_old, stop_old
 from tests.guests.checks import (
     get_of,
     new_ask,

@@ -20,11 +20,12 @@ from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView, TaskSubmitter, rollback_ended_by
-from converge.network.nodes import NodeDirectory, NodeRecord
+from converge.network.nodes import NodeDirectory
 from tests.cli.conftest import _same_log, converge  # noqa: F401  # fixtures
 from tests.core.coordination import made_up_feature
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.made_up_feature import CONSTRAINT, coloured
+from tests.core.coordination.old_nodes import start_old, start_previous, stop_old
 from tests.core.features.http.test_task_api import TOKEN, call
 
 REFUSAL = "colours cannot be used while process 77 on attic runs Converge 0.4.0; upgrade or stop that process"
@@ -48,23 +49,6 @@ def store(tmp_path, monkeypatch):
 @pytest.fixture
 def app(store):
     return App(store)
-
-
-def start_old(store, release="0.4.0", clock=None):
-    """Write a heartbeat as 0.4 does, without `reads_format`."""
-    NodeDirectory(store, clock).write(NodeRecord("old", "attic", 77, 1.0, release))
-    heartbeat = store.get("node:old")
-    del heartbeat["reads_format"]
-    store.put("node:old", heartbeat)
-
-
-def start_previous(store, release="0.5.0"):
-    """Write a heartbeat as 0.5 and later releases do."""
-    NodeDirectory(store).write(NodeRecord("previous", "cellar", 78, 1.0, release, reads_format=4))
-
-
-def stop_old(store):
-    NodeDirectory(store).remove("old")
 
 
 def red_task():

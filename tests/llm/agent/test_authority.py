@@ -3,7 +3,6 @@
 import asyncio
 import inspect
 import json
-import logging
 from functools import partial
 
 import pytest
@@ -16,6 +15,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.extensions.llm import AgentTool, DecisionRules, LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.memory import MemoryStore
+from tests.llm.agent.checking import Checking, warnings_in
 from tests.llm.agent.delegating import calls, run
 
 PAY = {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}
@@ -52,15 +52,6 @@ def ask(app, agent):
         return answer
 
     return run(app, main)
-
-
-def warnings_in(caplog):
-    return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-
-
-class Checking(LLMAgent):
-    async def decide(self, messages, tasks):
-        return await super().decide(messages, tasks)
 
 
 ROUTES = {

@@ -18,19 +18,13 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
 from tests.llm.agent.delegating import calls, delegating, run
+from tests.llm.agent.support_chat import TOPICS, last_line, requests, specialist, support, triage_model
 
 SPELLINGS = pytest.mark.parametrize("kind", [LLMAgent, "llm"])
 
 
 def warnings(caplog, word):
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING and word in each.message]
-
-
-async def requests(app, count=1):
-    approvals = Approvals(app.tasks.store)
-    while len(approvals.waiting()) < count:  # noqa: ASYNC110  # nothing announces it
-        await asyncio.sleep(0.1)
-    return approvals, approvals.waiting()
 
 
 # -- approvals
@@ -135,32 +129,6 @@ def test_a_tool_that_comes_too_late_to_ask_is_refused():
 
 
 # -- handoffs
-
-TOPICS = {"billing": "Invoices and refunds.", "wifi": "Trouble with the network."}
-
-
-def last_line(messages):
-    return [each for each in messages if each.role == "user"][-1].content.rpartition("\n")[2]
-
-
-def triage_model(messages):
-    topic = last_line(messages).split()[0]
-    return calls(f"transfer_to_{topic}") if topic in TOPICS else "triage answers"
-
-
-def specialist(name):
-    return ScriptedProvider(
-        lambda said: f"{name} answers" if last_line(said).startswith((name, "more")) else calls("transfer_to_triage")
-    )
-
-
-def support(kind, handoffs):
-    app, models = App("memory"), {name: specialist(name) for name in TOPICS}
-    models["triage"] = ScriptedProvider(triage_model)
-    triage = app.add("triage", kind, provider=models["triage"], handoffs=handoffs)
-    for name in TOPICS:
-        app.add(name, kind, provider=models[name], handoffs=["triage"])
-    return app, triage, models
 
 
 @SPELLINGS

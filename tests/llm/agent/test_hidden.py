@@ -12,8 +12,8 @@ from converge.core.identity import Identity
 from converge.extensions.llm import AgentTool, LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.observability.tracing import register_span_exporter, unregister_span_exporter
+from tests.llm.agent.checking import Checking, warnings_in
 from tests.llm.agent.delegating import calls, delegating, run
-from tests.llm.agent.test_authority import Checking, warnings_in
 
 SECRET = "Zq81 xK27-mWp4 v9Rt-" * 5
 

@@ -13,7 +13,7 @@ from converge.core.errors import StoreError, StoreUnavailable
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import rollback_ended_by, unreadable_records
-from tests.core.coordination.test_gate import start_old, stop_old
+from tests.core.coordination.old_nodes import start_old, stop_old
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
 HOUR = 3_600
