@@ -13,6 +13,7 @@ from converge.application.config import load_config
 from converge.plugins import default_manager
 from tests.docs.following import DATABASE, RUNNABLE, follow
 from tests.docs.reader import PAGES, ROOT, Block, blocks_of
+from tests.platforms import require_dask
 
 OWN_TESTS = {
     "docs/reference/simulation.md": "tests/docs/test_simulation_page.py",
@@ -91,6 +92,8 @@ def test_every_json_block_is_json() -> None:
 
 @pytest.mark.parametrize("block", [block for block in CODE if block.language == "toml"], ids=lambda block: block.place)
 def test_every_configuration_is_valid(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if '"dask"' in block.text:
+        require_dask()
     for name in re.findall(r'env = "(\w+)"', block.text):
         monkeypatch.setenv(name, "a secret of some length")
     tables, plugins = tomllib.loads(block.text), default_manager()

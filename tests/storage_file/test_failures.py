@@ -36,6 +36,12 @@ OPERATIONS: dict[str, tuple[Callable[[FileStore], object], dict[str, Plain]]] = 
 }
 
 
+@pytest.fixture(autouse=True)
+def _plain_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On macOS the store syncs with `fcntl`, which these tests do not make fail."""
+    monkeypatch.setattr("converge.extensions.storage.file._folder._FULL_SYNC", None)
+
+
 def version(store: FileStore) -> int:
     found = store.get_versioned("k")
     assert found is not None
