@@ -20,10 +20,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 
 
-def run(*command: str | Path, cwd: Path = ROOT) -> str:
+def run(*command: str | Path, cwd: Path = ROOT, checkout: Path = ROOT) -> str:
     """Return what a command prints. It can import tests.releases, and does not see the caller's Converge settings."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("CONVERGE_")}
-    environment["PYTHONPATH"] = str(ROOT)
+    environment["PYTHONPATH"] = str(checkout)
     return subprocess.check_output(command, cwd=cwd, env=environment, encoding="utf-8")  # noqa: S603  # our own commands
 
 
@@ -46,14 +46,22 @@ def install(source: Path, environment: Path) -> Path:
     return python
 
 
+def run_writer(python: Path, content: str, table: dict[str, str], folder: Path) -> None:
+    """Run the command `content` of record.py in `folder`, on the store that `table` configures."""
+    # A failed task stores its traceback. A link keeps the path of this checkout out of it.
+    with tempfile.TemporaryDirectory() as parent:
+        link = Path(parent, "checkout")
+        link.symlink_to(ROOT)
+        run(python, "-m", "tests.releases.record", content, json.dumps(table), cwd=folder, checkout=link)
+
+
 def write_store(python: Path, kind: str, folder: Path, content: str) -> None:
     """Let a release fill a store in `folder`, with a command of record.py. A PostgreSQL store is saved as a dump."""
-    command = (python, "-m", "tests.releases.record", content)
     if kind != "postgres":
-        run(*command, json.dumps({"use": kind, "path": "store"}), cwd=folder)
+        run_writer(python, content, {"use": kind, "path": "store"}, folder)
         return
     with runpy.run_path(str(ROOT / "examples/cluster/local_postgres.py"))["LocalPostgres"]() as server:
-        run(*command, json.dumps({"use": kind, "url": f"{server.url}?schema=released"}), cwd=folder)
+        run_writer(python, content, {"use": kind, "url": f"{server.url}?schema=released"}, folder)
         dump = run(server.programs / "pg_dump", "--schema=released", "--no-owner", "--rows-per-insert=1000", server.url)
     # Only psql knows the backslash commands, and older servers do not know every setting.
     lines = [line for line in dump.splitlines(keepends=True) if not line.startswith(("\\", "SET "))]
@@ -90,7 +98,7 @@ def record(python: Path, source: Path, target: Path) -> None:
 def main() -> None:
     """Add the release that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit", help="the commit or tag of the release")
+    parser.add_argument("commit", help="the commit of the release")
     parser.add_argument("--replace", action="store_true", help="record a release again, after adding a kind of record")
     arguments = parser.parse_args()
     try:

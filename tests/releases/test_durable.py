@@ -21,7 +21,7 @@ from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases import durable_programs_0_4 as programs_0_4
-from tests.releases import programs_0_5, programs_0_6, programs_0_7
+from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8
 from tests.releases.durable_programs import QUOTE
 from tests.releases.recorded import DURABLE_STORES, RELEASES, since, version_of
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
@@ -382,9 +382,11 @@ async def test_a_call_that_a_grant_has_refused_is_not_compensated(upgrade):
 
 
 @since(0, 7)
-def test_the_release_has_closed_the_tasks_that_0_6_would_replay_wrongly(store):
-    records = [record for record, _version in store.get_many(store.list("task:")).values()]
-    assert sum("of release 0.7 or later" in repr(record) for record in records) == 6  # see programs_0_7.py
+def test_the_release_has_closed_the_tasks_that_0_6_or_0_7_would_replay_wrongly(written, store):
+    view = StoreView(store)
+    counts = [len(view._closed_task_ids(release)) for release in ("0.6", "0.7")]
+    # The docstrings in programs_0_7.py and programs_0_8.py say which tasks these are.
+    assert counts == ([14, 7] if version_of(written.release) >= (0, 8) else [6, 0])
 
 
 @since(0, 7)
@@ -396,12 +398,14 @@ async def test_the_interrupted_repeat_of_a_failed_call_keeps_the_key_of_that_cal
 
 
 @since(0, 7)
-async def test_a_long_task_goes_on_from_its_summary(upgrade):
+async def test_a_long_task_goes_on_from_its_summary(upgrade, written):
     study = upgrade(programs_0_7.LongTask)
     before = study.effects
     assert "summary" in before
     assert await study.finish() == "Quentin"
-    assert study.effects == [*before, "chapter 17", "model 18"]
+    # 0.8 clears no results, so its rounds fill the room sooner.
+    due = ["summary"] if version_of(written.release) >= (0, 8) else []
+    assert study.effects == [*before, "chapter 17", *due, "model 18"]
 
 
 @since(0, 7)
@@ -456,3 +460,110 @@ async def test_an_interrupted_redo_keeps_its_new_key_and_repeats_no_other_step(u
     assert bad != redone
     assert await shop.finish() == 20
     assert shop.effects == [welcome, bad, redone, redone]
+
+
+@since(0, 8)
+async def test_a_task_goes_on_after_its_two_refused_replies(upgrade):
+    bank = upgrade(programs_0_8.Refusals)
+    assert await bank.finish() == "Done."
+    wire = bank.effects[3]
+    assert bank.effects == ["model", "model", "model", wire, wire, "model"]
+
+
+@since(0, 8)
+async def test_the_call_of_a_longer_reply_is_made_again_with_its_large_arguments(upgrade):
+    office = upgrade(programs_0_8.LongReply)
+    assert await office.finish() == "Done."
+    printed = office.effects[2]
+    assert printed.startswith(f"print {len(office.TEXT)}: ")
+    assert office.effects == ["model", "model", printed, printed, "model"]
+
+
+@since(0, 8)
+async def test_a_long_task_goes_on_from_the_summary_in_the_step_of_a_round(upgrade, store):
+    office = upgrade(programs_0_8.LateSummary)
+    before = office.effects
+    assert "late_summary" in repr(store.get_many(store.list("journal:")))
+    assert await office.finish() == "Rupert"
+    assert office.effects == [*before, "page 11", "model 12"]
+
+
+@since(0, 8)
+async def test_the_interrupted_repeat_of_an_added_agent_keeps_the_key_of_the_failed_call(upgrade):
+    bank = upgrade(programs_0_8.AgentRepeats)
+    assert await bank.finish() == "Done."
+    assert bank.effects == [bank.effects[0]] * 3
+
+
+@since(0, 8)
+async def test_each_kind_of_agent_pays_under_the_keys_of_its_earlier_runs(upgrade):
+    shop = upgrade(programs_0_8.Reruns)
+    before = {kind: shop.effects_of(kind) for kind in shop.callers}
+    async with shop.app.workers():
+        await asyncio.gather(*(caller.handle(shop.saved(kind)) for kind, caller in shop.callers.items()))
+    for kind, effects in before.items():
+        _, pay_a, pay_b, *_ = effects
+        assert effects == ["ask", pay_a, pay_b, "ask", pay_a, pay_b, "ask", pay_b], kind
+        assert set(shop.effects_of(kind)[len(effects) :]) == {"ask", pay_a, pay_b}, kind
+
+
+@since(0, 8)
+async def test_a_rerun_keeps_the_new_key_that_has_replaced_a_compensated_one(upgrade):
+    garage = upgrade(programs_0_8.Recharges)
+    compensated, release, interrupted = garage.effects
+    assert compensated != interrupted
+    async with garage.app.workers():
+        await garage.rent.handle(garage.saved("rerun"))
+    assert garage.effects == [compensated, release, interrupted, interrupted]
+
+
+@since(0, 8)
+async def test_a_retry_leaves_out_only_the_events_that_its_task_has_sent(upgrade):
+    shop = upgrade(programs_0_8.Senders)
+    async with shop.app.workers():
+        items = await shop.fill_basket.handle(shop.app.tasks.requeue(shop.saved("fill")))
+    assert items == ["fig", "fig", "pear", "pear"]
+
+
+@since(0, 8)
+async def test_an_interrupted_task_goes_on_before_those_that_wait(upgrade):
+    depot = upgrade(programs_0_8.Ranks)
+    async with depot.app.workers():
+        await asyncio.gather(*(depot.dispatch.handle(depot.saved(order)) for order in depot.ORDERS))
+    assert depot.effects == ["first", "first", "a", "b", "c"]
+
+
+@since(0, 8)
+async def test_a_retry_keeps_the_budget_of_the_period_in_which_it_was_made(upgrade):
+    office = upgrade(programs_0_8.Periods)
+    assert await office.finish() == "All paid."
+    assert office.effects == ["invoice 0", "invoice 1", "invoice 2"]
+
+
+@since(0, 8)
+async def test_a_race_under_a_tracer_is_replayed_without_one(upgrade):
+    shop = upgrade(programs_0_8.TracedRace)
+    async with shop.app.workers():
+        handle = shop.procure.handle(shop.saved("procure"))
+        await handle.send("delivered")
+        assert await handle == "north"
+    assert sorted(shop.effects) == ["ask north", "ask south"]
+
+
+@since(0, 8)
+async def test_the_calls_of_a_graph_are_told_apart_by_their_objects(upgrade):
+    bank = upgrade(programs_0_8.ObjectCalls)
+    assert await bank.finish() == {"ann": "balance of ann", "bob": "balance of bob"}
+    assert bank.effects == ["ann", "bob"]
+
+
+@since(0, 8)
+async def test_a_thread_keeps_the_answer_of_a_page_that_has_come_with_a_new_message(upgrade, store):
+    shop = upgrade(programs_0_8.StoppingAnswers)
+    assert "'stops'" in repr(store.get_many(store.list("event:")))
+    async with shop.app.workers():
+        assert await shop.thread() == shop.saved("thread")
+        answer = await shop.say("m3", "Many thanks.")
+    assert "mauve" in repr(shop.saved("thread"))
+    assert programs_0_5.text_of(answer) == "mauve wool thanks"
+    assert shop.effects == ["model"] * 3

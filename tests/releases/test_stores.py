@@ -54,7 +54,7 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases import programs_0_5, programs_0_6, programs_0_7
+from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8
 from tests.releases.guests import gateway, guests_command, lab
 from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, ROOT, since, version_of
 from tests.releases.samples import (
@@ -688,6 +688,32 @@ async def test_a_row_of_the_outbox_becomes_the_task_with_its_id(upgrade, tmp_pat
         await until(lambda: shop.effects)
         await shop.confirm_order.handle(shop.saved("order"))
     assert shop.effects == ["confirm Decimal('19.90') for pia"]
+
+
+@since(0, 8)
+async def test_a_model_gets_the_call_of_an_earlier_turn(upgrade):
+    theatre = upgrade(programs_0_8.EarlierCalls)
+    assert await theatre.ask("Which seat was it?") == "Seat 14C"
+    assert theatre.effects == ["find"]
+
+
+@since(0, 8)
+def test_a_history_with_a_rank_expires_30_days_after_its_last_use(store):
+    histories = store.get_many(store.list("agent-session:"))
+    (key,) = [key for key, history in histories.items() if "Seat 14C" in repr(history)]
+    assert store._ranks_of([key])[key] / 1000 == pytest.approx(WRITTEN_AT, abs=600)
+    for days, is_kept in ((29, True), (31, False)):
+        with clock_set_to(WRITTEN_AT + days * DAY):
+            sweep(store)
+        assert (store.get(key) is not None) == is_kept
+
+
+@since(0, 8)
+def test_a_task_shows_the_warning_of_its_subtask(upgrade, written):
+    arguments = ["task", upgrade(programs_0_8.Warnings).saved("dine"), "--json", "--store", written.address]
+    shown = CliRunner().invoke(cli, arguments, catch_exceptions=False)
+    (warning,) = json.loads(shown.stdout)["warnings"]
+    assert "its calls of tip differ" in warning["text"]
 
 
 @pytest.mark.usefixtures("written")

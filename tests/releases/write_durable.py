@@ -32,6 +32,10 @@ if importlib.util.find_spec("converge.outbox"):  # new in 0.7
     from tests.releases import programs_0_7
 
     PROGRAMS = [*PROGRAMS, *programs_0_7.PROGRAMS]
+if importlib.util.find_spec("converge.adapters"):  # new in 0.8
+    from tests.releases import programs_0_8
+
+    PROGRAMS = [*PROGRAMS, *programs_0_8.PROGRAMS]
 
 
 async def begin_all(store, ending):

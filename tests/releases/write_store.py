@@ -74,6 +74,9 @@ if IS_SINCE_0_6:
 IS_SINCE_0_7 = importlib.util.find_spec("converge.outbox") is not None
 if IS_SINCE_0_7:
     from tests.releases import programs_0_7
+IS_SINCE_0_8 = importlib.util.find_spec("converge.adapters") is not None
+if IS_SINCE_0_8:
+    from tests.releases import programs_0_8
 
 ANN, BOB = identity("ann"), identity("bob")
 WRITERS = []
@@ -171,6 +174,8 @@ async def finished_programs_since_0_6(store):
         return
     app = App(store)
     kinds = programs_0_6.FINISHED_PROGRAMS + (programs_0_7.FINISHED_PROGRAMS if IS_SINCE_0_7 else [])
+    if IS_SINCE_0_8:
+        kinds += programs_0_8.FINISHED_PROGRAMS
     programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in kinds]
     async with app.workers():
         for program in programs:
