@@ -7,13 +7,15 @@ import pytest
 
 from converge.application import named_store
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_5, RELEASE_0_6, SHUT_OUT_RELEASE
+from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, SHUT_OUT_RELEASE
 
 SIDE_BY_SIDE = [
     pytest.mark.soak,
     pytest.mark.timeout(600, func_only=True),  # without the installation
 ]
 beside_the_previous_release = pytest.mark.parametrize("release", [PREVIOUS_RELEASE])
+beside_0_7 = pytest.mark.parametrize("release", [RELEASE_0_7])
+beside_0_7_and_the_previous_release = pytest.mark.parametrize("release", [RELEASE_0_7, PREVIOUS_RELEASE])
 beside_0_6 = pytest.mark.parametrize("release", [RELEASE_0_6])
 beside_0_6_and_the_previous_release = pytest.mark.parametrize("release", [RELEASE_0_6, PREVIOUS_RELEASE])
 beside_0_5 = pytest.mark.parametrize("release", [RELEASE_0_5])

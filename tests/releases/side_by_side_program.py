@@ -26,6 +26,7 @@ from converge.inspection import StoreView
 SIDE = os.environ["SIDE"]  # "old" or "new"
 IS_SINCE_0_5 = find_spec("converge.chat") is not None
 IS_SINCE_0_7 = find_spec("converge.outbox") is not None
+IS_SINCE_0_8 = find_spec("converge.adapters") is not None
 SHARED = Path(os.environ["SHARED_FOLDER"])  # the only files that both sides see
 SCENARIOS = {}
 app = App()

@@ -8,9 +8,10 @@ import pytest
 
 from tests.releases import agent_kinds
 from tests.releases.deployment import PATIENCE_SEC
+from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_7
 from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, effects_in, output_of
 
-pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
+pytestmark = SIDE_BY_SIDE
 
 # The total is 60, and the kill comes while 20 are being spent. If that call counted twice, 30 would be refused. If it
 # did not count, 1 would be spent.
@@ -69,6 +70,7 @@ def answers_to(side, turn):
     return json.loads(output_of(side.run("-c", ANSWER, turn)).splitlines()[-1])
 
 
+@beside_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 @pytest.mark.parametrize("first", ["old", "new"])
 def test_only_the_interrupted_call_runs_again_with_its_key_and_counts_once(old, new, tmp_path, first):
@@ -152,9 +154,17 @@ print(claim.result({PATIENCE_SEC}))
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])
-@pytest.mark.parametrize(("first", "answer"), [("old", "paid"), ("new", "ann denied")])
+@pytest.mark.parametrize(
+    ("release", "first", "answer"),
+    [
+        (RELEASE_0_7, "old", "paid"),
+        (RELEASE_0_7, "new", "ann denied"),
+        (PREVIOUS_RELEASE, "old", "ann denied"),
+        (PREVIOUS_RELEASE, "new", "ann denied"),
+    ],
+)
 def test_a_marked_tool_under_durable_is_replayed_as_it_was_recorded(old, new, tmp_path, first, answer):
-    """0.7 pays without asking, but obeys the request that 0.8 has made."""
+    """0.7 pays without asking, but obeys the request that a later release has made."""
     for side in (old, new):
         side.add_to_program(CLAIM)
     first, second = (old, new) if first == "old" else (new, old)
@@ -164,4 +174,4 @@ def test_a_marked_tool_under_durable_is_replayed_as_it_was_recorded(old, new, tm
     (tmp_path / "claim.effects").touch()
     second.start_worker()
     assert answer in output_of(second.run("-c", END_CLAIM))
-    assert effects_in(tmp_path / "claim.effects") == ([("pay", "old")] if first is old else [])
+    assert effects_in(tmp_path / "claim.effects") == ([("pay", "old")] if answer == "paid" else [])

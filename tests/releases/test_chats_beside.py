@@ -1,4 +1,4 @@
-"""Workers of 0.7 and of the present release take turns in a chat, and take over a task after a refused or cut reply.
+"""Workers of two releases take turns in a chat, and take over a task after a refused or cut reply.
 
 Both use a vendor's SDK, because only the providers of vendors get the calls of earlier turns.
 """
@@ -13,8 +13,11 @@ from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
 from tests.releases.deployment import PATIENCE_SEC
 from tests.releases.desk import chat_under, verdicts_by_title
+from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_7
 from tests.releases.side_by_side import (
     SIDE_BY_SIDE,
+    beside_0_7,
+    beside_0_7_and_the_previous_release,
     beside_the_previous_release,
     closed_ids_by_the_doctor,
     effects_in,
@@ -23,7 +26,7 @@ from tests.releases.side_by_side import (
     stored,
 )
 
-pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite"])]
 
 DESK = '''
 from converge.extensions.llm import OpenAIProvider
@@ -120,8 +123,9 @@ def submit_and_die(side, vendor):
     return task_id
 
 
+@beside_0_7_and_the_previous_release
 @pytest.mark.parametrize("order", [("old", "new", "old", "new"), ("new", "old", "new")], ids="-".join)
-def test_a_chat_with_calls_goes_back_and_forth(old, new, vendor, address, tmp_path, order):
+def test_a_chat_with_calls_goes_back_and_forth(release, old, new, vendor, address, tmp_path, order):
     turns = []  # each question, with the side that has answered it
     for number, name in enumerate(order):
         questions = [f"Oslo {number}", f"Rome {number}"]
@@ -135,9 +139,11 @@ def test_a_chat_with_calls_goes_back_and_forth(old, new, vendor, address, tmp_pa
         earlier = questions[:number]
         assert texts_of(body, "user") == [*earlier, question]
         assert [text for text in texts_of(body, "assistant") if text] == [f"Booked {asked}" for asked in earlier]
+        with_calls = earlier
         # 0.7 skips the stored calls and drops them, so only the second of two turns of the present release sees any.
-        sees_calls = name == "new" and question.startswith("Rome")
-        assert texts_of(body, "tool") == ([f"Ticket for {earlier[-1]}"] if sees_calls else [])
+        if release == RELEASE_0_7:
+            with_calls = earlier[-1:] if name == "new" and question.startswith("Rome") else []
+        assert texts_of(body, "tool") == [f"Ticket for {asked}" for asked in with_calls]
 
     vendor.requests.clear()
     assert verdicts_by_title(new) == dict.fromkeys(questions, "same")
@@ -149,6 +155,7 @@ def test_a_chat_with_calls_goes_back_and_forth(old, new, vendor, address, tmp_pa
     assert "Ticket for" not in str(stored(address, ""))
 
 
+@beside_0_7
 def test_0_7_leaves_a_task_alone_that_has_gone_on_after_two_refused_replies(old, new, vendor, tmp_path):
     def wait_until_left_alone(task_id):
         deadline = time.monotonic() + PATIENCE_SEC  # the killed worker has a lease and a heartbeat for a while
@@ -180,6 +187,20 @@ def test_0_7_leaves_a_task_alone_that_has_gone_on_after_two_refused_replies(old,
     assert closed_ids_by_the_doctor(new) == []
 
 
+@beside_the_previous_release
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_a_task_is_taken_over_after_two_refused_replies(old, new, vendor, tmp_path, first):
+    first, second = (old, new) if first == "old" else (new, old)
+    vendor.refused_replies = 2
+    task_id = submit_and_die(first, vendor)
+    assert closed_ids_by_the_doctor(new) == [task_id]
+
+    second.start_worker()
+    assert result_of(second, "desk", task_id) == "Booked Rome"
+    assert (len(vendor.requests), bookings(tmp_path)) == (4, [("Rome", first.name)])
+
+
+@beside_0_7_and_the_previous_release
 @pytest.mark.parametrize(("first", "refused_replies"), [("old", 1), ("old", 3), ("new", 1)])
 def test_a_task_is_taken_over_after_one_refused_reply(old, new, vendor, tmp_path, first, refused_replies):
     first, second = (old, new) if first == "old" else (new, old)
@@ -193,18 +214,23 @@ def test_a_task_is_taken_over_after_one_refused_reply(old, new, vendor, tmp_path
     assert (len(vendor.requests), bookings(tmp_path)) == (refused_replies + 2, [("Rome", second.name)])
 
 
-def test_0_7_replays_a_reply_that_was_asked_for_again_with_a_higher_limit(old, new, vendor, tmp_path):
+@pytest.mark.parametrize(
+    ("release", "first"), [(RELEASE_0_7, "new"), (PREVIOUS_RELEASE, "new"), (PREVIOUS_RELEASE, "old")]
+)
+def test_a_reply_that_was_asked_for_again_with_a_higher_limit_is_replayed(old, new, vendor, tmp_path, first):
+    first, second = (old, new) if first == "old" else (new, old)
     vendor.is_wordy = True
-    task_id = submit_and_die(new, vendor)
+    task_id = submit_and_die(first, vendor)
     first_limit, second_limit = map(limit_of, vendor.requests)
     assert first_limit < second_limit == RAISED_LIMIT
     assert closed_ids_by_the_doctor(new) == []
 
-    old.start_worker()
-    assert result_of(old, "desk", task_id).startswith("Booked")
-    assert (len(vendor.requests), bookings(tmp_path)) == (3, [(LONG_TEXT, "new")])
+    second.start_worker()
+    assert result_of(second, "desk", task_id).startswith("Booked")
+    assert (len(vendor.requests), bookings(tmp_path)) == (3, [(LONG_TEXT, first.name)])
 
 
+@beside_0_7
 def test_the_present_release_raises_the_limit_of_a_task_that_0_7_has_seen_cut_off(old, new, vendor, tmp_path):
     vendor.is_wordy = True
     vendor.is_time_to_kill = has_replied
@@ -213,3 +239,16 @@ def test_the_present_release_raises_the_limit_of_a_task_that_0_7_has_seen_cut_of
     new.start_worker()
     assert result_of(new, "desk", task_id).startswith("Booked")
     assert bookings(tmp_path) == [(LONG_TEXT, "new")]
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_each_release_raises_the_limit_of_a_task_that_the_other_has_seen_cut_off(old, new, vendor, tmp_path, first):
+    first, second = (old, new) if first == "old" else (new, old)
+    vendor.is_wordy = True
+    vendor.is_time_to_kill = lambda body: limit_of(body) == RAISED_LIMIT
+    task_id = submit_and_die(first, vendor)
+
+    second.start_worker()
+    assert result_of(second, "desk", task_id).startswith("Booked")
+    assert bookings(tmp_path) == [(LONG_TEXT, second.name)]

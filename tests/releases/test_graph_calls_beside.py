@@ -1,10 +1,17 @@
-"""Each release resumes a node whose `@task` calls take objects, although only the present one tells those apart."""
+"""Each release resumes a node whose `@task` calls take objects, although 0.7 does not tell those apart."""
 
 import json
 
 import pytest
 
-from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, output_of, stored
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_0_7,
+    beside_0_7_and_the_previous_release,
+    beside_the_previous_release,
+    output_of,
+    stored,
+)
 
 pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite"])]
 
@@ -64,7 +71,7 @@ def finish(side, rounds):
     return json.loads(output_of(side.run("-c", AUDIT, rounds, "finish")).splitlines()[-1])
 
 
-@beside_the_previous_release
+@beside_0_7_and_the_previous_release
 @pytest.mark.parametrize("first", ["old", "new"])
 def test_each_release_resumes_the_calls_of_the_other(old, new, address, first):
     first, second = (old, new) if first == "old" else (new, old)
@@ -76,8 +83,17 @@ def test_each_release_resumes_the_calls_of_the_other(old, new, address, first):
     output_of(old.converge("store", "check"))
 
 
-@beside_the_previous_release
-def test_the_second_digests_outlast_a_run_of_the_previous_release(old, new):
+@beside_0_7
+def test_the_second_digests_outlast_a_run_of_0_7(old, new):
     pause(new, "ab,")
     pause(old, "ab,")
     assert finish(new, "ba,") == {"a": "a by new", "b": "b by new"}
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_each_release_tells_the_calls_of_the_other_apart_in_another_order(old, new, first):
+    first, second = (old, new) if first == "old" else (new, old)
+    pause(first, "ab,")
+    pause(second, "ba,")
+    assert finish(second, "ba,") == {name: f"{name} by {first.name}" for name in "ab"}

@@ -7,10 +7,13 @@ import pytest
 
 from tests.releases.clerks import keyed_effects_in, submit_and_die
 from tests.releases.deployment import PATIENCE_SEC
+from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_7
 from tests.releases.side_by_side import (
     SIDE_BY_SIDE,
     beside_0_6,
     beside_0_6_and_the_previous_release,
+    beside_0_7,
+    beside_0_7_and_the_previous_release,
     beside_the_previous_release,
     output_of,
     result_of,
@@ -116,7 +119,7 @@ def novelist_model(messages):
         die_once("in the summary")
         if has_hero and (FOLDER / "after no summary").exists():
             (FOLDER / "has strayed").touch()
-            remark = "One more look." if SIDE == "new" else ""  # 0.7 would take it for the summary
+            remark = "One more look." if IS_SINCE_0_8 else ""  # 0.7 would take it for the summary
             return Reply(remark, (ToolCall("0", "source", {"number": 0}),))
         is_first = "chapter 0." in str(messages)
         note_effect("first summary" if is_first else "summary")
@@ -134,6 +137,7 @@ def novelist_model(messages):
 def auditor_model(messages):
     if "Write a summary" in messages[-1].content:
         die_once("in the summary")
+        note_effect("summary")
         return "All is well."
     ids = [call.id for message in messages for call in message.tool_calls]
     number = int(ids[-1]) + 1 if ids else 0
@@ -259,7 +263,7 @@ def test_a_long_task_goes_to_an_earlier_release_and_back_without_repeating_a_cal
     output_of(old.converge("store", "check"))
 
 
-@beside_the_previous_release
+@beside_0_7_and_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite"])
 @pytest.mark.parametrize("first", ["old", "new"])
 @pytest.mark.parametrize("place", ["in the summary", "after the summary", "after no summary"])
@@ -276,9 +280,9 @@ def test_a_summary_of_one_release_serves_the_other(old, new, clerks, tmp_path, f
     output_of(first.converge("task", task_id))
 
 
-@beside_the_previous_release
+@beside_0_7
 @pytest.mark.parametrize("kind", ["sqlite"])
-def test_the_previous_release_clears_results_in_place_of_a_summary_that_has_begun(old, new, clerks, tmp_path):
+def test_0_7_clears_results_in_place_of_a_summary_that_has_begun(old, new, clerks, tmp_path):
     task_id = submit_and_die(new, "auditor", tmp_path, "in the summary")
     (tmp_path / "round 30").touch()
     old.start_worker()
@@ -289,8 +293,22 @@ def test_the_previous_release_clears_results_in_place_of_a_summary_that_has_begu
 
 @beside_the_previous_release
 @pytest.mark.parametrize("kind", ["sqlite"])
-def test_the_previous_release_does_not_send_a_rejected_file_again(old, new, clerks, tmp_path):
-    task_id = submit_and_die(new, "archivist", tmp_path, "after the rejection")
-    old.start_worker()
-    assert result_of(old, "archivist", task_id) == "Done."
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_each_release_writes_a_summary_of_results_that_the_other_has_begun(old, new, clerks, tmp_path, first):
+    first, second = (old, new) if first == "old" else (new, old)
+    task_id = submit_and_die(first, "auditor", tmp_path, "in the summary")
+    second.start_worker()
+    assert result_of(second, "auditor", task_id) == "Done."
+    assert {(what, side) for what, _, side in keyed_effects_in(tmp_path)} == {("summary", second.name)}
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+@pytest.mark.parametrize(
+    ("release", "first"), [(RELEASE_0_7, "new"), (PREVIOUS_RELEASE, "new"), (PREVIOUS_RELEASE, "old")]
+)
+def test_the_other_release_does_not_send_a_rejected_file_again(old, new, clerks, tmp_path, first):
+    first, second = (old, new) if first == "old" else (new, old)
+    task_id = submit_and_die(first, "archivist", tmp_path, "after the rejection")
+    second.start_worker()
+    assert result_of(second, "archivist", task_id) == "Done."
     assert [what for what, _, _ in keyed_effects_in(tmp_path)] == ["scan"]

@@ -6,7 +6,14 @@ import time
 import pytest
 
 from tests.releases.deployment import PATIENCE_SEC
-from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_6, beside_the_previous_release, output_of, stored
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_0_6,
+    beside_0_7,
+    beside_the_previous_release,
+    output_of,
+    stored,
+)
 
 pytestmark = SIDE_BY_SIDE
 
@@ -111,9 +118,9 @@ def test_each_release_takes_the_answer_to_a_call_of_the_other(old, new, address,
     check_and_erase(old, address)
 
 
-@beside_the_previous_release
+@beside_0_7
 @pytest.mark.parametrize("kind", ["sqlite"])
-def test_a_worker_of_the_previous_release_records_an_answer_beside_a_new_message(old, new):
+def test_a_worker_of_0_7_records_an_answer_beside_a_new_message(old, new):
     for side in (old, new):
         side.add_to_program(DESK)
     _, answer = leave_a_call_waiting(new)
@@ -123,4 +130,23 @@ def test_a_worker_of_the_previous_release_records_an_answer_beside_a_new_message
     assert request(new, message, earlier=[answer])[0] == 200
     assert '"output":"XXL"' in request(old)[1]
     old.end_worker()
+    output_of(old.converge("store", "check"))
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("kind", ["sqlite"])
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_each_release_records_an_answer_beside_a_new_message_and_does_not_go_on_with_it(old, new, first):
+    for side in (old, new):
+        side.add_to_program(DESK)
+    first, second = (old, new) if first == "old" else (new, old)
+    _, answer = leave_a_call_waiting(first)
+
+    second.start_worker()
+    message = {"id": "m2", "role": "user", "parts": [{"type": "text", "text": "In blue."}]}
+    assert request(first, message, earlier=[answer])[0] == 200
+    _, thread = request(second)
+    assert '"output":"XXL"' in thread
+    assert f"{second.name} got" not in thread
+    second.end_worker()
     output_of(old.converge("store", "check"))

@@ -1,11 +1,14 @@
-"""0.7 obeys the rank of an interrupted task and the period of a retry, which the present release has stored."""
+"""0.7 and the previous release obey the rank of an interrupted task, and the period of a retry."""
 
 import json
 
 import pytest
 
+from tests.releases.recorded import PREVIOUS_RELEASE, RELEASE_0_7
 from tests.releases.side_by_side import (
     SIDE_BY_SIDE,
+    beside_0_7,
+    beside_0_7_and_the_previous_release,
     beside_the_previous_release,
     lines_of,
     output_of,
@@ -13,11 +16,7 @@ from tests.releases.side_by_side import (
     wait_for_lines,
 )
 
-pytestmark = [
-    *SIDE_BY_SIDE,
-    beside_the_previous_release,
-    pytest.mark.parametrize("kind", ["sqlite", "postgres"]),
-]
+pytestmark = [*SIDE_BY_SIDE, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
 
 SHIPPING = """
 import asyncio
@@ -73,42 +72,49 @@ except TaskFailed as failed:
 
 
 @pytest.mark.parametrize("function", ["plain", "limited"])
-def test_0_7_goes_on_with_the_interrupted_task_first(old, new, address, tmp_path, function):
+@pytest.mark.parametrize(
+    ("release", "first"), [(RELEASE_0_7, "new"), (PREVIOUS_RELEASE, "new"), (PREVIOUS_RELEASE, "old")]
+)
+def test_the_other_release_goes_on_with_the_interrupted_task_first(old, new, address, tmp_path, function, first):
     for side in (old, new):
         side.add_to_program(SHIPPING)
-    new.start_worker()
-    output_of(new.run("-c", f"from jobs import *\n{function}.submit('first')"))
+    first, second = (old, new) if first == "old" else (new, old)
+    first.start_worker()
+    output_of(first.run("-c", f"from jobs import *\n{function}.submit('first')"))
     wait_for_lines(tmp_path / "dispatched", 1)
-    output_of(old.run("-c", f"from jobs import *\nfor order in 'abc': {function}.submit(order)"))
-    new.end_worker()
+    output_of(second.run("-c", f"from jobs import *\nfor order in 'abc': {function}.submit(order)"))
+    first.end_worker()
     orders = [task for task in stored(address, "task:").values() if "order" in task.get("inputs", ())]
     ranks = {task["inputs"]["order"]: task["_lane"][1] for task in orders}
     assert all(ranks["first"] < ranks[order] for order in "abc")
 
-    output_of(old.converge("store", "check"))
-    findings = [finding for finding in json.loads(old.converge("doctor", "--json").stdout) if finding["status"] != "ok"]
+    output_of(second.converge("store", "check"))
+    findings = [
+        finding for finding in json.loads(second.converge("doctor", "--json").stdout) if finding["status"] != "ok"
+    ]
     assert all("is running" in finding["text"] for finding in findings), "only the lack of a worker is amiss"
-    assert "first" in output_of(old.converge("tasks", "--waiting"))
+    assert "first" in output_of(second.converge("tasks", "--waiting"))
     (tmp_path / "may-go-on").touch()
-    old.start_worker()
+    second.start_worker()
     wait_for_lines(tmp_path / "dispatched", 5)
     assert lines_of(tmp_path / "dispatched") == ["first", "first", "a", "b", "c"]
-    old.end_worker()
-    output_of(new.converge("store", "check"))
+    second.end_worker()
+    output_of(first.converge("store", "check"))
 
 
-def retry_what_was_declined_yesterday(agent, first, second, new):
-    """Have a task declined under the worker of `first`, retry it with `new`, and return its answer under `second`."""
+def retry_what_was_declined_yesterday(agent, first, second, operator):
+    """Have a task declined under `first`, and retried by `operator`. Return its answer under `second`."""
     first.start_worker()
     task_id = output_of(first.run("-c", DECLINE_YESTERDAY.format(agent=agent))).split()[-1]
     first.end_worker()
-    assert "warning" not in output_of(new.converge("retry", task_id))
+    assert "warning" not in output_of(operator.converge("retry", task_id))
     second.start_worker()
     return output_of(second.run("-c", f"from jobs import *\nprint({agent}.handle('{task_id}~2').result(60))"))
 
 
+@beside_0_7_and_the_previous_release
 @pytest.mark.parametrize("second", ["old", "new"])
-def test_a_task_that_0_7_has_declined_goes_on_under_either_release(old, new, tmp_path, second):
+def test_a_task_that_an_older_release_has_declined_goes_on_under_either_release(old, new, tmp_path, second):
     for side in (old, new):
         side.add_to_program(PAYING)
     answer = retry_what_was_declined_yesterday("cashier", old, {"old": old, "new": new}[second], new)
@@ -116,6 +122,7 @@ def test_a_task_that_0_7_has_declined_goes_on_under_either_release(old, new, tmp
     output_of(old.converge("store", "check"))
 
 
+@beside_0_7
 @pytest.mark.parametrize("is_upgrade", [True, False])
 def test_a_specialist_that_0_7_leaves_in_the_old_period_repeats_no_effect(old, new, tmp_path, is_upgrade):
     for side in (old, new):
@@ -123,3 +130,13 @@ def test_a_specialist_that_0_7_leaves_in_the_old_period_repeats_no_effect(old, n
     first, second = (old, new) if is_upgrade else (new, old)
     answer = retry_what_was_declined_yesterday("front", first, second, new)
     assert ("cashier has failed" in answer, lines_of(tmp_path / "settled")) == (True, ["0", "1"])
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_a_specialist_goes_on_in_the_present_period_under_the_other_release(old, new, tmp_path, first):
+    for side in (old, new):
+        side.add_to_program(PAYING)
+    first, second = (old, new) if first == "old" else (new, old)
+    answer = retry_what_was_declined_yesterday("front", first, second, first)
+    assert ("All paid." in answer, lines_of(tmp_path / "settled")) == (True, ["0", "1", "2"])

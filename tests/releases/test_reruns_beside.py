@@ -1,4 +1,4 @@
-"""Workers of 0.7 and of the present release share the runs of a callee whose caller runs again.
+"""Workers of two releases share the runs of a callee whose caller runs again.
 
 The callers, the callees and the judge are those of tests/matrix.
 """
@@ -24,9 +24,16 @@ from tests.matrix.machine import PATIENCE_SEC
 from tests.matrix.shop.settings import USER, Settings
 from tests.matrix.shop.world import Place, Trap
 from tests.matrix.vendor import DEFAULT_MODEL
-from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, closed_ids_by_the_doctor, stored
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_0_7,
+    beside_0_7_and_the_previous_release,
+    beside_the_previous_release,
+    closed_ids_by_the_doctor,
+    stored,
+)
 
-pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
+pytestmark = SIDE_BY_SIDE
 on_sqlite = pytest.mark.parametrize("kind", ["sqlite"])
 
 ADDED_AGENTS = ["llm", "pydantic", "sdk", "graph"]
@@ -81,6 +88,7 @@ def deploy_between(deployment, first_python, second_python, set_trap):
     return deployment.finish()
 
 
+@beside_0_7
 @pytest.mark.parametrize(("set_trap", "kind"), [(hold_inside, "sqlite"), (hold_after, "postgres")])
 def test_a_rerun_keeps_the_keys_of_a_run_that_0_7_has_made(old_python, address, tmp_path, set_trap):
     batch = Batch("deploy_in", cells_of(["task", "step", "llm_tool"], ["workflow", "saga", *ADDED_AGENTS]))
@@ -95,6 +103,7 @@ def test_a_rerun_keeps_the_keys_of_a_run_that_0_7_has_made(old_python, address, 
     assert_as_expected(batch, unwarned)
 
 
+@beside_0_7
 @on_sqlite
 def test_a_rerun_on_0_7_is_no_worse_than_if_0_7_had_made_the_first_run(old_python, address, tmp_path):
     def verdicts_after(first_python, folder, store):
@@ -114,8 +123,23 @@ def test_a_rerun_on_0_7_is_no_worse_than_if_0_7_had_made_the_first_run(old_pytho
         assert verdict in (Verdict.RIGHT, verdict_alone), f"{facts.cell} {verdict.value}\n{facts.describe()}"
 
 
+@beside_the_previous_release
+@pytest.mark.parametrize("is_upgrade", [True, False])
+@pytest.mark.parametrize(("set_trap", "kind"), [(hold_inside, "sqlite"), (hold_after, "postgres")])
+def test_a_rerun_keeps_the_keys_of_a_run_of_the_other_release(old_python, address, tmp_path, set_trap, is_upgrade):
+    pythons = (old_python, sys.executable) if is_upgrade else (sys.executable, old_python)
+    batch = Batch("deploy_in", cells_of(["task", "step", "llm_tool"], ["workflow", "saga", *ADDED_AGENTS]))
+    with Deployment(tmp_path, address, batch.cells, Settings()) as deployment:
+        all_facts = deploy_between(deployment, *pythons, set_trap)
+        deployment.machines[0].run("-c", SHOW_EACH_TASK)
+
+    for facts in all_facts:
+        assert [note["machine"] for note in facts.noted("start")] == ["first", "second"], facts.describe()
+    assert_as_expected(batch, all_facts)
+
+
 class Rollback:
-    """The callers stay on a worker of the present release. The callees have workers of their own: `new`, then `old`."""
+    """The callers stay on a worker of the present release. The callees have workers of their own: `new` and `old`."""
 
     def __init__(self, deployment, old_python):
         self.deployment = deployment
@@ -126,15 +150,15 @@ class Rollback:
     def start_callees(self, machine):
         machine.start_worker(*(f"--only=pay_{cell.callee_name}" for cell in self.deployment.cells))
 
-    def stop_new_in_held_calls(self):
-        """Start the cells, and return the id of each one's open callee, by the name of its kind."""
+    def stop_in_held_calls(self, machine):
+        """Start the cells, with the callees on `machine`. Return the id of each open callee, by its kind."""
         self._callers.start_worker("--only=by_task")
-        self.start_callees(self.new)
+        self.start_callees(machine)
         self.deployment.start_cells(self._callers)
         all_facts = self.deployment.wait_until("the held calls", lambda facts: facts.is_held and is_alone(facts))
         for facts in all_facts:
             assert facts.is_held, f"{facts.cell} has ended before its trap\n{facts.describe()}"
-        self.new.end_worker(signal.SIGTERM)
+        machine.end_worker(signal.SIGTERM)
         return {facts.cell.callee_name: open_callees(facts)[0].id for facts in all_facts}
 
 
@@ -174,6 +198,7 @@ OTHER_KEYS = {
 }
 
 
+@beside_0_7
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 @pytest.mark.parametrize("case", OTHER_KEYS)
 def test_0_7_leaves_a_callee_alone_that_has_used_other_keys_than_it_would(old_python, address, tmp_path, case):
@@ -185,7 +210,7 @@ def test_0_7_leaves_a_callee_alone_that_has_used_other_keys_than_it_would(old_py
         for cell in cells_of(["task"], callees):
             set_trap(deployment.world, cell)
             hold_second_payment_of_a(deployment.world, cell)
-        open_ids = rollback.stop_new_in_held_calls()
+        open_ids = rollback.stop_in_held_calls(rollback.new)
         closed_ids = [open_ids[callee] for callee in callees]
         assert sorted(closed_ids_by_the_doctor(rollback.new)) == sorted(closed_ids), open_ids
 
@@ -209,14 +234,41 @@ def test_0_7_leaves_a_callee_alone_that_has_used_other_keys_than_it_would(old_py
         assert {request["machine"] for request in facts.requests} == {"new"}, facts.describe()
 
 
+@beside_the_previous_release
 @on_sqlite
-def test_0_7_finishes_a_rerun_that_has_only_the_usual_keys(old_python, address, tmp_path):
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize("case", OTHER_KEYS)
+def test_each_release_finishes_a_callee_that_has_used_other_keys(old_python, address, tmp_path, case, first):
+    set_trap, callees = OTHER_KEYS[case]
+    with rollback_of(callees, old_python, address, tmp_path) as rollback:
+        deployment = rollback.deployment
+        machines = {"old": rollback.old, "new": rollback.new}
+        second = "new" if first == "old" else "old"
+        for cell in deployment.cells:
+            set_trap(deployment.world, cell)
+            hold_second_payment_of_a(deployment.world, cell)
+        open_ids = rollback.stop_in_held_calls(machines[first])
+        assert sorted(closed_ids_by_the_doctor(rollback.new)) == sorted(open_ids.values())
+
+        rollback.start_callees(machines[second])
+        all_facts = deployment.finish()
+
+    assert_as_expected(Batch("error_after", deployment.cells), all_facts)
+    for facts in all_facts:
+        _first, interrupted, finished = payments_of(facts, "A")
+        assert finished["key"] == interrupted["key"], facts.describe()
+        assert (interrupted["machine"], finished["machine"]) == (first, second), facts.describe()
+
+
+@beside_0_7_and_the_previous_release
+@on_sqlite
+def test_an_older_release_finishes_a_rerun_that_has_only_the_usual_keys(old_python, address, tmp_path):
     with rollback_of(["workflow", "saga", "llm", "graph"], old_python, address, tmp_path, model="same") as rollback:
         deployment = rollback.deployment
         for cell in deployment.cells:
             raise_after(deployment.world, cell)
             hold_second_payment_of_a(deployment.world, cell)
-        open_ids = rollback.stop_new_in_held_calls()
+        open_ids = rollback.stop_in_held_calls(rollback.new)
         assert closed_ids_by_the_doctor(rollback.new) == [], open_ids
 
         rollback.start_callees(rollback.old)
@@ -230,11 +282,12 @@ def test_0_7_finishes_a_rerun_that_has_only_the_usual_keys(old_python, address, 
 ERASURES = {"retention": ("-c", EXPIRE), "forget": ("-m", "converge.cli", "forget", "--user", USER, "--yes")}
 
 
+@beside_0_7_and_the_previous_release
 @on_sqlite
 @pytest.mark.parametrize("erasure", ERASURES)
-def test_0_7_erases_all_that_reruns_have_stored(old_python, address, tmp_path, erasure):
+def test_an_older_release_erases_all_that_reruns_have_stored(old_python, address, tmp_path, erasure):
     def records_left_by(python, folder, store):
-        """Run the cells under `python`, and let 0.7 erase them. Return the records, and the ids of the erased tasks."""
+        """Run the cells under `python`, and erase them with `old_python`. Return the records, and the erased ids."""
         folder.mkdir()
         with Deployment(folder, store, cells, Settings(retries=1)) as deployment:
             machine = deployment.add_machine("worker", python)

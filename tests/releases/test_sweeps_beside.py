@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 
 from converge.application import named_store
-from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, stored
+from tests.releases.side_by_side import SIDE_BY_SIDE, beside_0_7_and_the_previous_release, stored
 
-pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release]
+pytestmark = [*SIDE_BY_SIDE, beside_0_7_and_the_previous_release]
 
 USERS = 120  # more than a page
 SHOP = f"""

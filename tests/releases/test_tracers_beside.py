@@ -3,9 +3,15 @@
 import pytest
 
 from tests.releases.recorded import ROOT
-from tests.releases.side_by_side import SIDE_BY_SIDE, beside_the_previous_release, lines_of, output_of, wait_for_lines
+from tests.releases.side_by_side import (
+    SIDE_BY_SIDE,
+    beside_0_7_and_the_previous_release,
+    lines_of,
+    output_of,
+    wait_for_lines,
+)
 
-pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
+pytestmark = [*SIDE_BY_SIDE, beside_0_7_and_the_previous_release, pytest.mark.parametrize("kind", ["sqlite"])]
 
 OWN_PACKAGE = """
 import asyncio
