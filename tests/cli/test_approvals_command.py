@@ -64,6 +64,15 @@ def test_who_answers_late_or_about_nothing_is_told_in_one_line(converge: Converg
     assert "at most 1024" in converge("approvals", "deny", asked, "--reason", "x" * 2_000, *STORE).err
 
 
+def test_the_id_of_a_task_is_refused_with_that_of_its_request(converge: Converge, tmp_path: Path) -> None:
+    with SQLiteStore(tmp_path / "run.db") as store:
+        TaskManager(store).submit(Task(id="order-4"))
+        asked = Approvals(store).ask("a" * 64, InvokeTool("wire", {}), about="wire", task_id="order-4")
+    told = converge("approvals", "approve", "order-4", *STORE)
+    assert (told.code, told.err) == (1, f"Error: order-4 is a task; name its request instead: {asked[:8]}\n")
+    assert converge("approvals", "list", *STORE).out.startswith(asked)
+
+
 @pytest.mark.parametrize("command", ["approve", "deny", "show"])
 def test_an_empty_id_does_not_match_the_only_approval(converge: Converge, asked: str, command: str) -> None:
     told = converge("approvals", command, "", *STORE)

@@ -85,7 +85,7 @@ def test_init_says_how_to_run_the_tests(converge, options):
 @pytest.mark.parametrize("options", [[], ["--chat"]])
 def test_init_says_how_to_get_pytest_if_it_is_missing(converge, monkeypatch, options):
     monkeypatch.setitem(sys.modules, "pytest", None)
-    assert converge("init", *options).out.endswith("  pip install pytest\n  pytest\n")
+    assert converge("init", *options).out.endswith("  pip install pytest\n  python -m pytest\n")
 
 
 @pytest.mark.parametrize("options", [[], ["--chat"]])

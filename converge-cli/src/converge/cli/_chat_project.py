@@ -34,7 +34,7 @@ desk = app.add(
     LLMAgent,
     MODEL or stand_in,
     "You serve the customers of a shop. Answer briefly.",
-    tools=[refund, cancel_order],
+    tools=[refund, cancel_order],  # list a new tool in `MAY` of web.py too, or its calls are refused
     concurrency=50,  # chats at a time, in each worker
 )
 '''

@@ -79,7 +79,7 @@ def shorten_ids(text: str) -> str:
     return _ID.sub(r"\1", text)
 
 
-# What agent frameworks and Celery call our options. Their spelling would suggest nothing, or a wrong option.
+# What agent frameworks and Celery call our options and commands. Their spelling would suggest nothing, or a wrong word.
 _SYNONYMS = {
     "instructions": "system_prompt",
     "instruction": "system_prompt",
@@ -89,6 +89,8 @@ _SYNONYMS = {
     "time_limit": "timeout",
     "soft_time_limit": "timeout",
     "countdown": "delay",
+    "worker": "run",
+    "status": "top",
 }
 
 
