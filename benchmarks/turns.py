@@ -106,7 +106,7 @@ def install_previous_release() -> None:
 def serve_vendor() -> Iterator[None]:
     """Run the vendor of `chat`, whose URL the servers find in their environment."""
     from converge.testing.llm import Answer
-    from tests.llm.providers.strict_vendors import OpenAIChat  # the previous release lacks what it imports
+    from tests.llm.providers.strict_vendors import OpenAIChat  # here, because the measured servers do not need it
 
     with OpenAIChat(lambda _prompt: Answer(ANSWER)) as vendor:
         os.environ["VENDOR_URL"] = vendor.root + vendor.path
