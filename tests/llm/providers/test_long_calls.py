@@ -19,7 +19,10 @@ from converge.extensions.llm import (
 )
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.llm import Answer
+from tests.llm.providers import calling
 from tests.llm.providers.calling import HELLO, KINDS, answer_of, asking, raw, text_of, virtual
+
+slow = calling.slow  # a fixture
 
 
 @pytest.mark.parametrize(("vendor", "options"), [*((name, {}) for name in KINDS), ("openai", {"api": "responses"})])
