@@ -82,7 +82,7 @@ def in_start_hook(setup):
 
 
 @pytest.fixture
-def run(tmp_path):
+def run(converge, tmp_path):
     """Run the program until `tasks` have ended, one after the other, and return all that it has printed."""
 
     def run(setup, *options, tasks=("coroutine", "plain", "broken"), body=TASKS, toml=None):
@@ -95,8 +95,7 @@ def run(tmp_path):
             worker = subprocess.Popen([*CONVERGE, "run", target, *options], cwd=tmp_path, stdout=output, stderr=output)
         try:
             for name in tasks:
-                submit = [*CONVERGE, "submit", name, "--wait", "--store", "sqlite:jobs.db"]
-                subprocess.run(submit, cwd=tmp_path, capture_output=True, timeout=60, check=False)
+                converge("submit", name, "--wait", "--store", "sqlite:jobs.db")
         finally:
             worker.terminate()
             worker.wait(60)

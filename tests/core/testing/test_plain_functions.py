@@ -53,10 +53,10 @@ def follow() -> list[int]:
 
 
 @app.task(concurrency=4)
-def nap(hours: int) -> bool:
+def nap(times: int) -> bool:
     async def naps():
-        for _ in range(hours):
-            await asyncio.gather(asyncio.sleep(3600), asyncio.to_thread(time.sleep, 60))
+        for _ in range(times):
+            await asyncio.gather(asyncio.sleep(300), asyncio.to_thread(time.sleep, 60))
         return await asyncio.to_thread(asyncio._get_running_loop) is None
 
     return run(naps())
@@ -90,7 +90,7 @@ async def test_the_sleeps_of_asyncio_run_are_virtual_and_delay_no_other_task(con
     began = time.time()
     async with app:
         assert await asyncio.gather(*(nap.submit(3) for _ in range(4))) == [True] * 4
-    assert time.time() - began == pytest.approx(3 * 3600, abs=5)
+    assert time.time() - began == pytest.approx(3 * 300, abs=5)
 
 
 async def test_the_coroutine_of_a_plain_function_emits_publishes_and_awaits_a_task(converge_sandbox):
