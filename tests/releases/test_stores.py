@@ -698,10 +698,11 @@ async def test_a_model_gets_the_call_of_an_earlier_turn(upgrade):
 
 
 @since(0, 8)
-def test_a_history_with_a_rank_expires_30_days_after_its_last_use(store):
+def test_a_history_with_a_rank_expires_30_days_after_its_last_use(written, store):
     histories = store.get_many(store.list("agent-session:"))
     (key,) = [key for key, history in histories.items() if "Seat 14C" in repr(history)]
-    assert store._ranks_of([key])[key] / 1000 == pytest.approx(WRITTEN_AT, abs=600)
+    if written.table["use"] != "file":  # the file store keeps no ranks beside its values
+        assert store._ranks_of([key])[key] / 1000 == pytest.approx(WRITTEN_AT, abs=600)
     for days, is_kept in ((29, True), (31, False)):
         with clock_set_to(WRITTEN_AT + days * DAY):
             sweep(store)
