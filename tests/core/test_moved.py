@@ -25,7 +25,7 @@ def test_each_class_is_written_and_found_under_its_released_path(released):
     for name, kind in vars(module).items():
         if isinstance(kind, type) and kind.__module__ == module.__name__:
             assert _name_of(kind) == f"{released}:{name}"
-            assert ExactForm()._class_by_name(f"{released}:{name}") is kind
+            assert ExactForm().class_by_name(f"{released}:{name}") is kind
             assert pickle.loads(f"c{released}\n{name}\n.".encode()) is kind
             if issubclass(kind, Exception):
                 assert types_of(kind.__new__(kind))[0] == f"{released}.{name}"

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from converge.app._client import Client
     from converge.app._handle import Handle
     from converge.app._typed_function import TypedFunction
+    from converge.core._typed_values import ValueType
+    from converge.core._values.plain_only import Source
     from converge.core.plain import Plain
     from converge.core.task import Task
 
@@ -36,12 +38,24 @@ class OtherTasks(Protocol):
     async def wait(self, client: Client, task: Task, summarize: Callable[[Task], Plain]) -> Plain: ...
 
 
+class StoredValues(Protocol):
+    """How the durable body gets stored values. `converge._features.durable.stored_values` implements it."""
+
+    def restore(self, kind: ValueType, data: Plain, source: Source = ...) -> object: ...
+    def argument(self, kind: ValueType, data: Plain, name: str, what: str) -> object: ...
+    def wait_for_code(self, why: str) -> None: ...
+
+
 class Replay(Protocol):
     """What an app asks of the durable body that calls it. `converge._features.durable.client_calls` implements it."""
 
     @property
     def others(self) -> OtherTasks:
         """Records what the body does with a handle, other than awaiting its own subtask."""
+
+    @property
+    def values(self) -> StoredValues:
+        """Restores the arguments of the body, and the results that it gets."""
 
     @property
     def is_recording(self) -> bool:
@@ -114,6 +128,20 @@ def recording_replay() -> Replay | None:
     """Return the replay of the calling body, unless the caller is a thread, or runs because the attempt ends."""
     replay = current_replay.get()
     return replay if replay is not None and replay.is_recording else None
+
+
+def restore_value(kind: ValueType, data: Plain, source: Source) -> Any:  # noqa: ANN401  # what `kind` says
+    """Return a stored value. In the body of a durable task, its new fields get the same defaults in each replay."""
+    replay = current_replay.get()
+    if replay is None or not replay.is_recording:
+        return kind.restore(data, source)
+    return replay.values.restore(kind, data, source)
+
+
+def wait_for_code(why: str) -> None:
+    """In the body of a workflow, end the attempt as one that does not fit, because of a value. Elsewhere return."""
+    if (replay := recording_replay()) is not None:
+        replay.values.wait_for_code(why)
 
 
 def is_dry_run() -> bool:

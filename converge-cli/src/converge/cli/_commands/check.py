@@ -38,7 +38,7 @@ def check(
     as_json: bool,
     store: str | None,
 ) -> None:
-    """Name the open workflows and stored schedules that would not fit PROGRAM after its deploy.
+    """Name the open tasks and stored schedules that would not fit PROGRAM after its deploy.
 
     PROGRAM is as for `converge run`. The code of its workflows runs, but no step does, and the store is only read.
 
@@ -69,24 +69,39 @@ def check(
 
 
 async def _collect_misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
-    """Return how many workflows were checked, and the workflows and schedules that do not fit."""
+    """Return how many workflows were checked, and the tasks and schedules that do not fit."""
     count = 0
     misfits = []
     async for verdict in verdicts:
-        if "schedule" not in verdict:
+        if _is_of_workflow(verdict):
             count += 1
         if verdict["misfit"] is not None:
             misfits.append(verdict)
     return count, misfits
 
 
-def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
-    workflows = [misfit for misfit in misfits if "schedule" not in misfit]
-    schedules = [misfit for misfit in misfits if "schedule" in misfit]
-    for misfit in workflows:
+def _is_of_workflow(verdict: dict[str, Any]) -> bool:
+    return "schedule" not in verdict and "function" not in verdict
+
+
+def _print_tasks(misfits: list[dict[str, Any]]) -> None:
+    for misfit in misfits:
         click.echo(printable(f"{shorten_ids(misfit['id'])} {misfit['title']}: {misfit['misfit']}"))
+
+
+def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
+    workflows = [misfit for misfit in misfits if _is_of_workflow(misfit)]
+    tasks = [misfit for misfit in misfits if "function" in misfit]
+    schedules = [misfit for misfit in misfits if "schedule" in misfit]
+    _print_tasks(workflows)
     verb = "does" if len(workflows) == 1 else "do"
     click.echo(f"{len(workflows):,} of {counted(count, 'open workflow')} {verb} not fit this code")
+    if tasks:
+        _print_tasks(tasks)
+        click.echo(
+            f"{counted(len(tasks), 'other open task')} would fail with this code; "
+            "let the code take the stored arguments, or deploy it later"
+        )
     if schedules:
         for misfit in schedules:
             click.echo(printable(f"{misfit['title']}: {misfit['misfit']}"))

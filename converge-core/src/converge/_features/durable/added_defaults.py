@@ -7,13 +7,13 @@ of the values that are at their default.
 
 from __future__ import annotations
 
-import dataclasses
 from collections import defaultdict
 from contextlib import suppress
 from itertools import chain, combinations, islice, product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._exact_form import plain_inputs
+from converge.core._values.fields import fields_of, is_model, is_record
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -120,34 +120,20 @@ def _copy_without_fields(
 
 def _fields_of(value: Any) -> dict[str, _TypedValue]:  # noqa: ANN401  # a model of any library
     """Return the value of each field of a model by the keys that it may have, and whether that is its default."""
-    kind = type(value)
+    kind: type = type(value)
     found: dict[str, _TypedValue] = {}
-
-    def add(name: str, default: object, is_made: bool, *aliases: str | None) -> None:
-        """Add a field. If it `is_made` by the model, as by a default factory, any value counts as its default."""
-        own = getattr(value, name, None)
-        is_default = is_made or _is_equal(own, default)
-        for key in (name, *aliases):
-            if key:
-                found[key] = _TypedValue(own, is_default)
-
-    if hasattr(kind, "__pydantic_fields_set__"):
-        for name, info in kind.model_fields.items():
-            is_unset = not info.is_required() and (name not in value.model_fields_set or info.default_factory)
-            add(name, info.default, bool(is_unset), info.alias, info.serialization_alias)
-        for name in kind.model_computed_fields:
-            add(name, None, True)
-    elif dataclasses.is_dataclass(value):
-        for field in dataclasses.fields(value):
-            add(field.name, field.default, field.default_factory is not dataclasses.MISSING)
-    elif hasattr(kind, "__struct_fields__"):
-        from msgspec import NODEFAULT, structs
-
-        for info in structs.fields(value):
-            add(info.name, info.default, info.default_factory is not NODEFAULT, info.encode_name)
-    else:
-        for attribute in getattr(kind, "__attrs_attrs__", ()):
-            add(attribute.name, attribute.default, hasattr(attribute.default, "factory"), attribute.alias)
+    if not is_record(kind):
+        return found
+    for field in fields_of(kind).values():
+        own = getattr(value, field.name, None)
+        is_unset = is_model(kind) and field.has_default and field.name not in value.model_fields_set
+        # Any value of a field with a default factory counts as its default.
+        is_default = is_unset or field.factory is not None or _is_equal(own, field.default)
+        for key in field.keys:
+            found.setdefault(key, _TypedValue(own, is_default))
+        found[field.name] = _TypedValue(own, is_default)
+    for name in getattr(kind, "model_computed_fields", ()):
+        found[name] = _TypedValue(getattr(value, name, None), is_default=True)
     return found
 
 

@@ -52,13 +52,17 @@ class DryRunVerdict(NamedTuple):
 async def try_code(
     attempt: Attempt, log: JournalLog, project: Project, work: Callable[[Task], object] | None
 ) -> DryRunVerdict:
-    """Find out whether the code of `attempt` fits the journal. Without `work`, only its compensations have to exist."""
+    """Find out whether the code of `attempt` fits the journal. Without `work`, only its compensations have to."""
     for compensation in owed(log):
         if compensation.name not in attempt.agent._steps:
             mismatch = JournalMismatch(
                 f"this code has no step {compensation.name}, which the task keeps as a compensation"
             )
             return DryRunVerdict(mismatch, {})
+        if "cleans_up" in attempt.task.constraints:  # a task that completes never reads these values
+            offered = compensation.arguments | {"result": compensation.result}
+            if reasons := attempt.agent._steps[compensation.name]._unfit_objects(offered):
+                return DryRunVerdict(JournalMismatch(f"the compensation {'; '.join(reasons)}"), {})
     if work is None:
         return DryRunVerdict(None, {})
 

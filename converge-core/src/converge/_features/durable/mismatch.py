@@ -45,6 +45,10 @@ class JournalMismatch(Exception):
         )
 
 
+class ValueMismatch(JournalMismatch):
+    """A stored value cannot be restored. Other code may have stored it, even if this code has run the task last."""
+
+
 def _call_text(kind: str, name: str) -> str:
     """Return how an error names a call: a wait or a restart as it is written in the code, and any other by its name."""
     return _CALL_TEXTS.get(kind, "{}").format(name)

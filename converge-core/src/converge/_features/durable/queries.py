@@ -24,7 +24,6 @@ from converge.app._endings import Restart, Retry, reason_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
 from converge.app._typed_function import TypedFunction
-from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
 from converge.core.text import shorten_error
 
@@ -81,8 +80,10 @@ async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction,
     received = OpenQuestion(name, question["key"])
     replay.answers.unanswered[wait.entry_key] = received
     try:
-        call = _bound_call(typed, question)
+        call = _bound_call(typed, question, partial(_restore_argument, replay, wait))
     except TypeError as error:
+        if replay.entries[wait.entry_key].get("reply") == "answered":
+            replay.values.wait_for_code(f"the stored question {name!r} does not fit: {error}")
         send(Reply(status="invalid", value=_storable_text(f"invalid arguments for {name!r}: {error}")))
         return False
     try:
@@ -114,7 +115,15 @@ async def _answer(journal: Journal, wait: Call, name: str, typed: TypedFunction,
     return is_accepted
 
 
-def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object]:
+def _restore_argument(replay: Replay, wait: Call, kind: ValueType, data: Plain, place: str) -> object:
+    """Return one argument of the question that `wait` has received. `place` is its name or index."""
+    is_first_read = "reply" not in replay.entries[wait.entry_key]
+    return replay.values.given(kind, data, f"{wait.entry_key} {place}", "json", is_first_read=is_first_read)
+
+
+def _bound_call(
+    typed: TypedFunction, question: Question, restore: Callable[[ValueType, Plain, str], Any]
+) -> Callable[[], object]:
     """Return the function with the arguments of a question. Raises `TypeError` if they do not fit."""
     given = question["arguments"]
     digits = question["digits"] or {}  # the exact decimals that the floats in the arguments have lost
@@ -123,7 +132,7 @@ def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object
         """Convert an argument to the type of its parameter. `place` is its name or index in the question."""
         kind = typed._type_of(parameter, {})
         try:
-            return kind.from_plain(kind.with_digits(data, digits.get(place)))
+            return restore(kind, kind.with_digits(data, digits.get(place)), place)
         except TypeError as error:
             raise TypeError(f"{parameter}: {error}") from None
 
@@ -135,8 +144,9 @@ def _bound_call(typed: TypedFunction, question: Question) -> Callable[[], object
     named = enumerate(zip(typed._positional, given, strict=False))
     arguments = [restored(name, data, str(place)) for place, (name, data) in named]
     if typed._rest is not None:  # the name of its `*args`
-        rest = [plain_part(data) for data in given[len(arguments) :]]
-        arguments += typed._type_of(typed._rest, {}).from_plain(rest)
+        rest = enumerate(given[len(arguments) :], len(arguments))
+        item_type = typed.type_of_further_argument()
+        arguments += [restore(item_type, data, str(place)) for place, data in rest]
     return partial(typed.function, *arguments)
 
 

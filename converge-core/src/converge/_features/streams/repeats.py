@@ -16,6 +16,7 @@ from converge._features.streams.events import SENDER, append_event, read_events
 from converge._features.streams.questions import question_in
 from converge.core._digits import DIGITS, split_digits
 from converge.core._lineage import digest, journal_id
+from converge.core._values.marks import split_marks
 from converge.core.tools import current_call
 from converge.runtime._work.job import current_job
 
@@ -76,7 +77,9 @@ class ParentEvents:
         """Remove the oldest event with this value from `earlier`, and return it; None if there is none."""
         if not earlier:
             return None
-        equal = earlier.get(_content_of(name, *split_digits(value, f"the event {name!r:.80}")))
+        value, digits = split_digits(value, f"the event {name!r:.80}")
+        unmarked, _ = split_marks(value)  # as events are stored
+        equal = earlier.get(_content_of(name, unmarked, digits))
         return equal.popleft() if equal else None
 
 

@@ -1,0 +1,123 @@
+"""Choosing today's class for an object that was sent."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple
+
+from converge.core._exact_form import find_class, subclasses_of
+from converge.core._values.fields import fields_of, is_named_tuple, is_record
+from converge.core._values.hints import class_of, is_any
+from converge.core._values.notices import Unfit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core._exact_form import ExactForm
+    from converge.core._values.hints import Hint
+    from converge.core._values.sent import SentObject
+    from converge.core._values.spare import Spare
+
+
+class Relation(Enum):
+    """How today's class relates to the one that was sent.
+
+    The sender may be another program with classes of its own. So only the validators of the `SAME` class are known to
+    have accepted the value.
+    """
+
+    SAME = auto()
+    MOVED = auto()
+    """It has the name of the sent class, in another module."""
+    RENAMED = auto()
+    """The sent class is gone, and no other one can be meant."""
+    REPLACED = auto()
+    """The sent class is still there, but the hint does not allow it."""
+
+
+class Choice(NamedTuple):
+    """Today's class for an object."""
+
+    kind: type
+    relation: Relation
+
+
+class ClassChooser:
+    """Chooses the classes for the objects of one value. `spare` is its exact form, if the value did not need one."""
+
+    def __init__(self, exact: ExactForm, spare: Spare | None) -> None:
+        self._exact = exact
+        self._spare = spare
+
+    def choose(self, sent: SentObject, options: list[Hint], accepts: Callable[[type], bool]) -> Choice:
+        """Return the class for an object that stands where the hint allows `options`.
+
+        `accepts` says whether the validation of a class takes the object. Raises `Unfit` rather than guess, and
+        `TypeError` if the hint names no class, so that the object can only arrive as its plain form.
+        """
+        named = [kind for kind in dict.fromkeys(map(class_of, options)) if _has_instances_with_fields(kind)]
+        allows_any = any(map(is_any, options))
+        family = [*dict.fromkeys([*named, *(child for kind in named for child in subclasses_of(kind))])]
+        own = self._find_own_class(sent, None if allows_any else family)
+        if own is not None and (allows_any or own in family):
+            return Choice(own, Relation.SAME)
+        if not named:
+            raise TypeError(f"it was stored as {sent.class_name}, which its type no longer names")
+
+        namesakes = [kind for kind in family if kind.__qualname__ == sent.class_name]
+        if len(namesakes) == 1:
+            return Choice(namesakes[0], Relation.MOVED if own is None else Relation.REPLACED)
+        successor = self._find_successor(sent, named, accepts, is_gone=own is None)
+        if own is not None:
+            return Choice(successor, Relation.REPLACED)
+        # A subclass that adds no field, such as `Rejected(Verdict)`, may be the one that was renamed.
+        twins = [kind for kind in family if kind not in named and fields_of(kind).keys() == sent.fields.keys()]
+        if twins:
+            raise _ambiguous(sent, [successor, *twins])
+        return Choice(successor, Relation.RENAMED)
+
+    def _find_own_class(self, sent: SentObject, family: list[type] | None) -> type | None:
+        """Return the very class of `sent`. Without a `family` to look in, this searches all loaded classes."""
+        with suppress(LookupError):
+            kind = self._exact.class_by_name(sent.name) if family is None else find_class(sent.name, family)
+            return kind if _has_instances_with_fields(kind) else None
+        return None
+
+    def _find_successor(
+        self, sent: SentObject, named: list[type], accepts: Callable[[type], bool], *, is_gone: bool
+    ) -> type:
+        """Return the one class among `named` that can have taken the place of the class of `sent`."""
+        former_members = () if self._spare is None else self._spare.members
+        if sent.class_name in former_members:  # none of its former siblings is its successor
+            named = [kind for kind in named if kind.__qualname__ not in former_members]
+        able = [kind for kind in named if _has_all_fields(kind, sent)]
+        # If the value needed its exact form, it may be of a subclass that this process has not imported.
+        may_drop_fields = self._spare is not None or not is_gone
+        if not able and may_drop_fields:
+            able = named
+        if len(able) > 1:
+            able = [kind for kind in able if accepts(kind)]
+
+        if len(able) > 1:
+            raise _ambiguous(sent, able)
+        if able:
+            return able[0]
+        if is_gone:
+            raise Unfit(f"the class {sent.name.replace(':', '.')} is not loaded in this process; import it there")
+        raise TypeError(f"it was stored as {sent.class_name}, which its type no longer allows")
+
+
+def _has_instances_with_fields(kind: object) -> bool:
+    return isinstance(kind, type) and (is_record(kind) or is_named_tuple(kind))
+
+
+def _has_all_fields(kind: type, sent: SentObject) -> bool:
+    keys = {key for field in fields_of(kind).values() for key in field.keys}
+    takes_any_key = getattr(kind, "model_config", {}).get("extra") == "allow"
+    return takes_any_key or sent.fields.keys() <= keys
+
+
+def _ambiguous(sent: SentObject, classes: list[type]) -> Unfit:
+    names = " or ".join(kind.__qualname__ for kind in classes)
+    return Unfit(f"a stored {sent.class_name} could be {names}; keep the old name, as in `{sent.class_name} = …`")

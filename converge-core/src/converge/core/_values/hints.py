@@ -1,0 +1,240 @@
+"""Taking type hints apart, and testing a value against one. Nothing here runs a validator of the user's."""
+
+from __future__ import annotations
+
+import typing
+from collections import deque
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import date, datetime
+from functools import lru_cache, partial
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+
+from converge.core._values.fields import (
+    FIELDS_SET,
+    AttrsValidator,
+    Field,
+    fields_of,
+    has_fields,
+    is_named_tuple,
+    is_typed_dict,
+    with_metadata,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+Hint: TypeAlias = Any
+
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+_BOUNDS = (
+    *("gt", "ge", "lt", "le", "multiple_of", "max_digits", "decimal_places", "allow_inf_nan"),
+    *("min_length", "max_length", "pattern"),
+)
+_LIBRARIES_WITH_BOUNDS = ("annotated_types", "msgspec", "pydantic")
+# These classes of pydantic only stand for a check. A value has the class on the right.
+_CHECKS_OF_PYDANTIC: Final[dict[str, type]] = {
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
+    **dict.fromkeys(("PastDate", "FutureDate"), date),
+    **dict.fromkeys(("Json", "ImportString", "IPvAnyAddress", "IPvAnyInterface", "IPvAnyNetwork"), object),
+    "EmailStr": str,
+}
+
+
+def class_of(hint: Hint) -> Any:  # noqa: ANN401  # a class, or a special form such as `Literal`
+    """Return `list` for `list[int]`, and so on."""
+    origin: object = typing.get_origin(hint)
+    return origin or hint
+
+
+def inner_hint(hint: Hint) -> Hint:
+    """Return what a wrapper such as `Annotated`, a `NewType` or a `type` statement stands for, and else `hint`."""
+    if typing.get_args(hint) and class_of(hint) in (Annotated, typing.Final, typing.Required, typing.NotRequired):
+        return typing.get_args(hint)[0]
+    return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None) or hint
+
+
+def options_of(hint: Hint) -> list[Hint]:
+    """Return the members of a union, or else the hint alone, without wrappers."""
+    if (inner := inner_hint(hint)) is not hint:
+        return options_of(inner)
+    if class_of(hint) in (typing.Union, UnionType):
+        return [option for member in typing.get_args(hint) for option in options_of(member)]
+    return [NoneType if hint is None else hint]
+
+
+def is_any(option: Hint) -> bool:
+    """Return whether a hint says nothing about the class of a value."""
+    return option is Any or option is object or isinstance(option, typing.TypeVar)
+
+
+def item_options(options: Iterable[Hint], key: object) -> list[Hint]:
+    """Return the options for the item at `key` of a container that is one of `options`."""
+    found = []
+    for option in options:
+        kind = class_of(option)
+        args = typing.get_args(option)
+        if has_fields(kind):
+            field = _field_at(kind, key)
+            found += options_of(Any if field is None else field.hint)
+        elif is_any(option):
+            found.append(Any)
+        elif not isinstance(kind, type) or not issubclass(kind, Collection) or issubclass(kind, str | bytes):
+            continue
+        elif kind is tuple and args and args[-1] is not ...:
+            found += options_of(dict(enumerate(args)).get(typing.cast("int", key), Any))
+        else:
+            position = 1 if issubclass(kind, Mapping) else 0
+            found += options_of((*args, Any, Any)[position])
+    return found
+
+
+def _field_at(kind: type, key: object) -> Field | None:
+    fields = fields_of(kind)
+    by_key: dict[Any, Field] = dict(enumerate(fields.values())) if is_named_tuple(kind) else fields
+    return by_key.get(key)
+
+
+def hints_within(hint: Hint, seen: set[int] | None = None) -> Iterator[Hint]:
+    """Yield `hint` and all the hints that it is made of, also those in the fields of its classes."""
+    seen = set() if seen is None else seen
+    yield hint
+    kind = class_of(hint)
+    inner = inner_hint(hint)
+    may_contain_itself = has_fields(kind) or hasattr(hint, "__value__")
+    if inner is not hint:
+        parts = [inner]
+    elif kind is typing.Literal:  # its arguments are values
+        parts = []
+    else:
+        parts = [*typing.get_args(hint)]
+    if may_contain_itself and id(kind) in seen:
+        parts = [] if inner is not hint else parts
+    elif may_contain_itself:
+        seen.add(id(kind))
+        parts += [field.hint for field in fields_of(kind).values()]
+    for part in parts:
+        yield from hints_within(part, seen)
+
+
+def fits(value: object, hint: Hint, *, int_is_float: bool = True) -> bool:
+    """Return whether `value` has the type and keeps the bounds that `hint` declares. In doubt, it does.
+
+    This does not look into the fields of a dataclass or a model. With `int_is_float`, an int fits a float.
+    """
+    if type(value) is hint and not is_named_tuple(hint):
+        return True
+    fits_part = partial(fits, int_is_float=int_is_float)
+    if (inner := inner_hint(hint)) is not hint:
+        return fits_part(value, inner) and _keeps_bounds(value, getattr(hint, "__metadata__", ()))
+
+    kind = NoneType if hint is None else class_of(hint)
+    args = typing.get_args(hint)
+    if kind in (typing.Union, UnionType):
+        return any(fits_part(value, member) for member in args)
+    if kind is typing.Literal:
+        return any(type(value) is type(allowed) and value == allowed for allowed in args)
+    if is_any(kind) or not isinstance(kind, type) or getattr(kind, "_is_protocol", False):
+        return True
+    if kind is float and type(value) is int:
+        return int_is_float
+    if not _is_instance(value, kind):
+        return False
+    return all(fits_part(part, part_hint) for part, part_hint in _parts_with_hints(value, kind, args))
+
+
+def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
+    if is_typed_dict(kind):
+        return isinstance(value, dict) and kind.__required_keys__ <= value.keys()
+    if kind.__module__.startswith("pydantic."):
+        kind = _CHECKS_OF_PYDANTIC.get(kind.__name__, kind)
+    return isinstance(value, kind)
+
+
+def _parts_with_hints(value: Any, kind: type, args: tuple[Hint, ...]) -> list[tuple[object, Hint]]:  # noqa: ANN401  # any value
+    """Return the keys and the items of a container that is a `kind`, each with its hint."""
+    if is_typed_dict(kind):
+        return [(value[name], field.hint) for name, field in fields_of(kind).items() if name in value]
+    if is_named_tuple(kind):
+        return [(getattr(value, name), field.hint) for name, field in fields_of(kind).items()]
+    if not args or has_fields(kind):
+        return []
+    if isinstance(value, Mapping):
+        item_hint = (*args, Any)[1]
+        return [(key, args[0]) for key in value] + [(item, item_hint) for item in value.values()]
+    if kind is tuple and args[-1] is not ...:
+        # No value has the type None, so a tuple of another length does not fit.
+        return [*zip(value, args, strict=True)] if len(value) == len(args) else [(value, None)]
+    return [(item, args[0]) for item in value] if isinstance(value, COLLECTIONS) else []
+
+
+def field_fits(value: object, field: Field, *, int_is_float: bool = True) -> bool:
+    """Like `fits`. A field's own default fits too, as in `seats: int = None`."""
+    return value is field.default or fits(value, field.hint, int_is_float=int_is_float)
+
+
+def all_fields_fit(kind: type, state: Mapping[str, object]) -> bool:
+    """Return whether the fields in the `state` of an instance fit what its class declares."""
+    int_is_float = FIELDS_SET not in state  # pydantic converts an int itself
+    for name, field in fields_of(kind).items():
+        if name in state and not field_fits(state[name], field, int_is_float=int_is_float):
+            return False
+    return True
+
+
+def _keeps_bounds(value: object, metadata: Iterable[Any]) -> bool:
+    """Return whether `value` keeps the bounds among the `metadata` of a hint, such as `Field(le=1000)`."""
+    for item in metadata:
+        library = type(item).__module__.partition(".")[0]
+        if isinstance(item, AttrsValidator) and item.is_bound:
+            if not _passes(partial(item.check, None, item.attribute), value):
+                return False
+        elif library in _LIBRARIES_WITH_BOUNDS and value is not None:
+            nested = getattr(item, "metadata", ())  # a `Field` has its bounds there
+            if not _keeps_own_bounds(value, item, library) or not _keeps_bounds(value, nested):
+                return False
+    return True
+
+
+def _keeps_own_bounds(value: object, item: object, library: str) -> bool:
+    bounds = [(name, limit) for name in _BOUNDS if (limit := getattr(item, name, None)) is not None]
+    if not bounds:
+        return True
+    if isinstance(value, (*COLLECTIONS, Mapping)):  # only its length counts
+        value = [None] * len(value)
+    kind: type = type(value)
+    check = _check_of_bounds(kind, tuple(bounds), is_for_msgspec=library == "msgspec")
+    return check is None or _passes(check, value)
+
+
+@lru_cache
+def _check_of_bounds(
+    kind: type, bounds: tuple[tuple[str, Any], ...], *, is_for_msgspec: bool
+) -> Callable[[object], object] | None:
+    """Return a function that raises for a value beyond `bounds`, or None if they mean nothing for this class.
+
+    The library does the test, because each has its own rounding and its own regular expressions.
+    """
+    if has_fields(kind):  # the test would run its validators
+        return None
+    with suppress(Exception):
+        if is_for_msgspec:
+            import msgspec
+
+            hint = with_metadata(kind, [msgspec.Meta(**dict(bounds))])
+            msgspec.inspect.type_info(hint)  # raises now for a bound that does not apply
+            return partial(msgspec.convert, type=hint)
+        import pydantic
+
+        hint = with_metadata(kind, [pydantic.Field(**dict(bounds))])
+        return pydantic.TypeAdapter[object](hint).validate_python
+    return None
+
+
+def _passes(check: Callable[[object], object], value: object) -> bool:
+    try:
+        check(value)
+    except (TypeError, ValueError):
+        return False
+    return True

@@ -1,0 +1,67 @@
+"""The mark in an exact form that says "the fields of this object had their types and kept their bounds when sent".
+
+With the mark, a field that does not fit its hint today was retyped by a deploy. Without it, the field may always have
+held another type than it declares, which works and has to go on working.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+from converge.core._exact_form import EXACT, TYPED, exact_part
+from converge.core.plain import repack, unpack_own
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from converge.core._exact_form import Node
+    from converge.core.plain import Plain
+
+
+def split_marks(data: Plain) -> tuple[Plain, list[int]]:
+    """Return `data` as release 0.8 stores it, and the numbers of the objects in its exact forms that had the mark."""
+    marked = []
+    numbers = count()
+
+    def unmark(content: Node) -> None:
+        number = next(numbers)
+        if content == TYPED:
+            marked.append(number)
+
+    has_exact_form = EXACT.encode() in repack(data)  # far quicker than a walk through large JSON
+    return (_with_new_marks(data, unmark) if has_exact_form else data), marked
+
+
+def with_marks(data: Plain, marked: Collection[int]) -> Plain:
+    """Undo `split_marks`."""
+    numbers = count()
+    wanted = set(marked)
+    return _with_new_marks(data, lambda _: TYPED if next(numbers) in wanted else None) if wanted else data
+
+
+def _with_new_marks(data: Any, mark: Callable[[Node], Node]) -> Any:  # noqa: ANN401  # plain data
+    """Return a copy of `data` in which `mark` has replaced the mark, or the None, of each object."""
+    if (packed := exact_part(data)) is not None:
+        node = unpack_own(packed)
+        _replace_marks(node, mark)
+        return data | {EXACT: repack(node)}
+    if isinstance(data, dict):
+        return {key: _with_new_marks(item, mark) for key, item in data.items()}
+    if isinstance(data, list):
+        return [_with_new_marks(item, mark) for item in data]
+    return data
+
+
+def _replace_marks(node: Node, mark: Callable[[Node], Node]) -> None:
+    match node:
+        case ["object", _, content, _, dict(state)]:
+            if content in (None, TYPED):
+                node[2] = mark(content)
+            parts = [content, *state.values()]
+        case list(parts):
+            pass
+        case _:
+            return
+    for part in parts:
+        _replace_marks(part, mark)

@@ -1,0 +1,119 @@
+"""Putting a value together from its exact form and from today's validation of its plain form.
+
+`Merger` walks through both side by side. It has `classes` choose the class of each object, and `changed_object` its
+fields.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from converge.core._values.changed_object import ChangedObject, SentParts
+from converge.core._values.classes import ClassChooser
+from converge.core._values.containers import counterpart, is_container, with_items
+from converge.core._values.fields import MISSING, fields_of, has_fields, is_named_tuple
+from converge.core._values.hints import class_of, is_any, item_options, options_of
+from converge.core._values.notices import warn_of_other_class
+from converge.core._values.sent import SentObject, SentReader
+from converge.core._values.validation import NOT_VALIDATED, validate_alone
+
+if TYPE_CHECKING:
+    from converge.core._exact_form import ExactForm, Node
+    from converge.core._values.hints import Hint
+    from converge.core._values.notices import KeepDefault
+    from converge.core._values.spare import Spare
+    from converge.core._values.validation import Validated
+
+_BUILTIN_COLLECTIONS = (list, tuple, set, frozenset)
+
+
+class Merger:
+    """Restores one value. `spare` is its exact form, if the value did not need one."""
+
+    def __init__(self, exact: ExactForm, spare: Spare | None, keep: KeepDefault | None) -> None:
+        self._exact = exact
+        self._is_spare = spare is not None
+        self._classes = ClassChooser(exact, spare)
+        self._keep = keep
+        self.repeated: list[str] = []
+        """The fields, as `Class.field`, that validation has changed a second time, and that were put back."""
+
+    def restore(self, node: Node, hint: Hint, validated: Validated) -> object:
+        """Return the value of `node`, which may not fit `hint` as a whole.
+
+        Raises `Unfit` for an object that its own class cannot take any more, and `TypeError` or `LookupError` for
+        another part that cannot be restored.
+        """
+        sent = SentReader(self._exact, lambda: validated.once).read(node)
+        return self._merge(sent, options_of(hint), validated)
+
+    def _merge(self, sent: object, options: list[Hint], validated: Validated) -> object:
+        if isinstance(sent, SentObject):
+            return self._merge_object(sent, options, validated)
+        if not is_container(sent):
+            return sent
+
+        def merge_item(key: object, item: object) -> object:
+            if not isinstance(item, SentObject) and not is_container(item):
+                return item
+            part = validated.part(partial(counterpart, container=sent, key=key))
+            return self._merge(item, item_options(options, key), part)
+
+        return _as_declared_collection(with_items(sent, merge_item), options)
+
+    def _merge_object(self, sent: SentObject, options: list[Hint], validated: Validated) -> object:
+        validated_class = type(validated.once)
+        if any(map(is_any, options)) and has_fields(validated_class):  # the field of a generic class
+            options = [*options, validated_class]
+        choice = self._classes.choose(sent, options, partial(self._accepts, sent))
+        kind = choice.kind
+        if validated_class is not kind or _has_shifted_fields(kind, sent):
+            validated = NOT_VALIDATED
+
+        changed = ChangedObject(sent, choice, self._restore_parts(sent, kind, validated), validated, self._exact)
+        value = changed.restore(self._keep, is_spare=self._is_spare)
+        self.repeated += [f"{kind.__qualname__}.{name}" for name in changed.repeated]
+        if kind.__qualname__ != sent.class_name:
+            warn_of_other_class(sent.class_name, kind)
+        return value
+
+    def _restore_parts(self, sent: SentObject, kind: type, validated: Validated) -> SentParts:
+        """Restore the fields and attributes of `sent`, each with the same part of `validated`."""
+        fields = fields_of(kind)
+        by_key = {key: field for field in fields.values() for key in field.keys}
+        parts = SentParts()
+        for name, node in (sent.attributes | sent.private | sent.fields).items():
+            field = (fields.get(name) or by_key.get(name)) if name in sent.fields else None
+            today_name = name if field is None else field.name
+            part = validated.part(partial(_attribute, name=today_name))
+            try:
+                parts.values[name] = self.restore(node, Any if field is None else field.hint, part)
+            except (TypeError, LookupError) as error:  # validation may still supply this part
+                parts.errors[name] = error
+        return parts
+
+    def _accepts(self, sent: SentObject, kind: type) -> bool:
+        """Return whether the validation of `kind` takes the fields of `sent`."""
+        # A merger of its own keeps no default for a class that is only tried.
+        parts = Merger(self._exact, None, None)._restore_parts(sent, kind, NOT_VALIDATED)
+        fields = {name: value for name, value in parts.values.items() if name in sent.fields}
+        return validate_alone(kind, fields) is not MISSING
+
+
+def _attribute(value: object, name: str) -> object:
+    return getattr(value, name, MISSING)
+
+
+def _has_shifted_fields(kind: type, sent: SentObject) -> bool:
+    """Return whether the plain form is a list, whose items today's class would give to other fields."""
+    is_array = is_named_tuple(kind) or getattr(getattr(kind, "__struct_config__", None), "array_like", False)
+    pairs = zip(sent.fields, fields_of(kind), strict=False)
+    return is_array and any(old != new for old, new in pairs)
+
+
+def _as_declared_collection(container: Any, options: list[Hint]) -> object:  # noqa: ANN401  # a container
+    """Return a list as a tuple, and so on, if the hint has changed in that way and validation has to do no more."""
+    declared = [kind for kind in map(class_of, options) if kind is not type(None)]
+    is_converted = len(declared) == 1 and declared[0] in (list, tuple) and type(container) in _BUILTIN_COLLECTIONS[:2]
+    return declared[0](container) if is_converted else container

@@ -1,0 +1,160 @@
+"""A value that has no exact form is what validation makes of its plain form. This tells where the two differ."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+
+from converge.core._exact_form import set_attribute
+from converge.core._plain_form import encode
+from converge.core._values.containers import with_items
+from converge.core._values.fields import CACHED_CLASSES, Field, fields_of, has_fields, is_record, is_typed_dict
+from converge.core._values.hints import class_of, hints_within
+from converge.core._values.notices import keep_new_defaults, warn_of_dropped_fields, warn_of_migration
+from converge.core._values.spare import runs_code
+from converge.core.plain import repack, same
+
+if TYPE_CHECKING:
+    from converge.core._values.hints import Hint
+    from converge.core._values.notices import KeepDefault
+    from converge.core.plain import Plain
+
+Source: TypeAlias = Literal["python", "json", "either"]
+"""Where plain data is from: `ValueType.to_plain`, or outside. The arguments of a task may be from either."""
+
+
+class _Layout(NamedTuple):
+    """The `keys` in the plain form of a class, and its fields that may hold `nested` objects."""
+
+    keys: frozenset[str]
+    nested: tuple[Field, ...]
+    runs_code: bool
+
+
+@lru_cache(CACHED_CLASSES)
+def _layout_of(kind: type) -> _Layout:
+    fields = fields_of(kind).values()
+    keys = frozenset(field.keys[0] for field in fields)
+    nested = tuple(field for field in fields if holds_classes(field.hint))
+    return _Layout(keys, nested, runs_code(kind))
+
+
+def holds_classes(hint: Hint) -> bool:
+    """Return whether a value of this type may have a part with fields."""
+    return any(has_fields(class_of(part)) for part in hints_within(hint))
+
+
+class Review:
+    """Warns of the fields that validation has dropped or changed, and has `keep` settle the defaults of new ones."""
+
+    def __init__(self, hint: Hint, source: Source, keep: KeepDefault | None) -> None:
+        self._hint = hint
+        self._source = source
+        self._keep = keep
+
+    def of(self, value: Any, data: Any) -> Any:  # noqa: ANN401  # any value, and its plain form
+        """Return `value`, which was validated from `data`. Its objects are changed in place."""
+        kind: type = type(value)
+        if getattr(kind, "__pydantic_root_model__", False):
+            set_attribute(value, "root", self.of(value.root, data))
+        elif type(data) is dict:
+            if is_record(kind):
+                self._review_object(value, data)
+            elif isinstance(value, dict):
+                self._review_dict(value, data)
+        elif type(data) is list and isinstance(value, set | frozenset):
+            return self._review_set(value, data)
+        elif type(data) is list and hasattr(value, "__len__") and len(value) >= len(data):
+            for item, item_data in zip(value, data, strict=False):
+                self.of(item, item_data)
+        return value
+
+    def _review_object(self, value: object, data: dict[str, Plain]) -> None:
+        kind: type = type(value)
+        layout = _layout_of(kind)
+        may_be_migrated = layout.runs_code and self._source == "python"
+        if may_be_migrated or data.keys() != layout.keys:
+            self._review_fields(value, data, layout)
+        for field in layout.nested:
+            for key in field.keys:
+                if key in data:
+                    part = getattr(value, field.name, None)
+                    if (reviewed := self.of(part, data[key])) is not part:
+                        set_attribute(value, field.name, reviewed)
+                    break
+
+    def _review_fields(self, value: object, data: dict[str, Plain], layout: _Layout) -> None:
+        kind: type = type(value)
+        fields = fields_of(kind).values()
+        new_fields = [field for field in fields if data.keys().isdisjoint(field.keys)]
+        values = {field.name: getattr(value, field.name) for field in new_fields if hasattr(value, field.name)}
+        for name, first in keep_new_defaults(new_fields, values, partial(repack, data), self._keep).items():
+            set_attribute(value, name, first)
+
+        # JSON may have more than its reader wants, and its validators are there to change it.
+        may_be_json = self._source != "python"
+        has_rule_for_extras = getattr(kind, "model_config", {}).get("extra") is not None
+        if self._source == "json" or (may_be_json and (layout.runs_code or has_rule_for_extras)):
+            return
+        unknown_keys = data.keys() - {key for field in fields for key in field.keys}
+        if unknown_keys or layout.runs_code:
+            with suppress(TypeError):  # JSON may validate to a value that cannot be stored
+                self._warn_of_differences(value, data, unknown_keys, layout)
+
+    def _warn_of_differences(self, value: object, data: dict[str, Plain], unknown: set[str], layout: _Layout) -> None:
+        kind: type = type(value)
+        arrived = encode(value)
+        if not isinstance(arrived, dict):  # it has a serializer of its own
+            return
+        # A validator may have moved the value of a renamed field.
+        added = [item for key, item in arrived.items() if key not in data]
+        dropped = [key for key in unknown - arrived.keys() if data[key] not in added]
+        warn_of_dropped_fields(kind.__qualname__, dropped)
+
+        if layout.runs_code:
+            changed_keys = {key for key in data.keys() & arrived.keys() if data[key] != arrived[key]}
+            flat = [field for field in fields_of(kind).values() if field not in layout.nested]
+            warn_of_migration(kind, [field.name for field in flat if not changed_keys.isdisjoint(field.keys)])
+
+    def _review_dict(self, value: dict[Any, object], data: dict[str, Plain]) -> None:
+        if len(value) == len(data):
+            # The plain form has text for each key, so the items of other keys are found by their position.
+            for key, by_position in zip([*value], data.values(), strict=True):
+                value[key] = self.of(value[key], data.get(key, by_position))
+            return
+        for key in value.keys() & data.keys():
+            value[key] = self.of(value[key], data[key])
+        if self._source != "json":
+            self._warn_of_dropped_keys(value, data)
+
+    def _warn_of_dropped_keys(self, value: dict[Any, object], data: dict[str, Plain]) -> None:
+        """Warn of the keys that a TypedDict has not taken. A dict does not say which TypedDict it is."""
+        classes = [class_of(part) for part in hints_within(self._hint)]
+        for kind in classes:
+            if isinstance(kind, type) and is_typed_dict(kind) and value.keys() <= fields_of(kind).keys():
+                warn_of_dropped_fields(kind.__qualname__, data.keys() - value.keys())
+                return
+
+    def _review_set(self, value: set[object] | frozenset[object], data: list[Any]) -> object:
+        """Return a new set, since a kept default changes the hash of its object."""
+        if not data or not all(type(item) is dict for item in data):
+            return value
+        keys = [*data[0]]
+
+        def review_member(_index: int, member: object) -> object:
+            arrived: Any = encode(member)
+            stored_part = {key: arrived[key] for key in keys if key in arrived}
+            # A set has no order to pair its members by, so a member stands in for the data that it has taken.
+            return self.of(member, data[0] | stored_part)
+
+        classes: set[type] = {type(member) for member in value}
+        has_same_fields = all(_layout_of(kind).keys == {*keys} for kind in classes)
+        return value if has_same_fields else with_items(value, review_member)
+
+
+def is_unchanged(value: object, data: Plain) -> bool:
+    """Return whether `data` is the plain form of `value`."""
+    with suppress(TypeError):
+        return same(encode(value), data)
+    return False

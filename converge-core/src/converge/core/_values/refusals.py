@@ -1,0 +1,91 @@
+"""Finding the class and the field for which validation refuses plain data. Its own errors only have a path."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from converge.core._plain_form import decode, for_msgspec
+from converge.core._values.fields import Field, fields_of, has_fields, is_named_tuple, is_typed_dict
+from converge.core._values.hints import class_of, item_options, options_of
+from converge.core.plain import copied
+
+if TYPE_CHECKING:
+    from converge.core._values.hints import Hint
+    from converge.core.plain import Plain
+
+_MAX_NAMES = 5
+
+
+def refusal_text(error: Exception, data: Plain, hint: Hint) -> str:
+    """Return the text of the `error` from validating `data`, after the fields that it is about, as `Class.field`."""
+    text = str(error) if isinstance(error, TypeError) else f"{type(error).__name__}: {error}"
+    names = list(dict.fromkeys(_refused_names(data, options_of(hint))))
+    return f"{', '.join(names[:_MAX_NAMES])}: {text}" if names else text
+
+
+def _refused_names(data: Plain, options: list[Hint]) -> list[str]:
+    """Return the innermost fields that refuse their part of `data`. Return none if a class in `options` takes it."""
+    classes = [option for option in options if has_fields(class_of(option))]
+    if any(_accepts(option, data) for option in classes):
+        return []
+    names = [name for option in classes for name in _refused_in_class(data, class_of(option))]
+    containers = [option for option in options if option not in classes]
+    if containers and isinstance(data, dict | list):
+        items = data.items() if isinstance(data, dict) else enumerate(data)
+        for key, item in items:
+            names += _refused_names(item, item_options(containers, key))
+    return names
+
+
+def _refused_in_class(data: Plain, kind: type) -> list[str]:
+    fields = fields_of(kind)
+    if is_named_tuple(kind) and isinstance(data, list):
+        data = dict(zip(fields, data, strict=False))
+    if not isinstance(data, dict):  # the field that holds it is to blame
+        return []
+
+    refused = _refused_by_pydantic(data, kind) if hasattr(kind, "__pydantic_validator__") else _refused(data, kind)
+    names = []
+    for field in refused:
+        given = [data[key] for key in field.keys if key in data]
+        inner = _refused_names(given[0], options_of(field.hint)) if given else []
+        names += inner or [f"{kind.__qualname__}.{field.name}"]
+    return names or [kind.__qualname__]  # a validator of the whole class has refused
+
+
+def _refused_by_pydantic(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # pydantic is optional
+    from pydantic import ValidationError
+
+    try:
+        kind.__pydantic_validator__.validate_python(copied(data))
+    except ValidationError as error:
+        keys = [str(detail["loc"][0]) for detail in error.errors() if detail["loc"]]
+    except Exception:  # noqa: BLE001  # a validator may refuse in any way
+        return []
+    else:
+        return []
+    by_key = {key: field for field in fields_of(kind).values() for key in field.keys}
+    # A key without a field is one that `extra="forbid"` refuses.
+    return [by_key.get(key) or Field(key[:60], Any, ()) for key in dict.fromkeys(keys)]
+
+
+def _refused(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # a class
+    """Return the fields that msgspec misses or refuses."""
+    refused = []
+    for field in fields_of(kind).values():
+        is_required = field.name in kind.__required_keys__ if is_typed_dict(kind) else not field.has_default
+        if field.keys[0] not in data:
+            is_refused = is_required
+        else:
+            is_refused = not _accepts(field.hint, data[field.keys[0]])
+        if is_refused:
+            refused.append(field)
+    return refused
+
+
+def _accepts(hint: Hint, data: Plain) -> bool:
+    try:
+        decode(copied(data), for_msgspec(hint))
+    except Exception:  # noqa: BLE001  # as above
+        return False
+    return True

@@ -1,0 +1,58 @@
+"""The objects of an exact form as they were sent, before today's classes are asked."""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+from converge.core._exact_form import TYPED, Node, NodeReader
+from converge.core._values.fields import EXTRA, FIELDS_SET, PRIVATE
+from converge.core._values.rows import ROW_STATE
+
+
+@frozen(eq=False)
+class SentObject:
+    """An instance of a data class or of a named tuple. Its parts are still nodes."""
+
+    node: Node
+    name: str
+    """The name of its class, as `module:qualname`."""
+    fields: dict[str, Node]
+    """The declared fields, and the extra ones of a pydantic model."""
+    unset: frozenset[str]
+    private: dict[str, Node]
+    """The private attributes of a pydantic model."""
+    attributes: dict[str, Node]
+    """The attributes that are no fields."""
+    is_typed: bool
+    """Whether it has the mark of `marks`."""
+
+    @property
+    def class_name(self) -> str:
+        """The name of its class, without the module."""
+        return self.name.partition(":")[2]
+
+
+class SentReader(NodeReader):
+    """Restores a node, with a `SentObject` in place of each outermost object that has fields."""
+
+    def read_object(self, name: str, content: Node, fields: list[str], state: dict[str, Node]) -> object:
+        """Return a `SentObject`, or an instance of a subclass of a builtin."""
+        node = ["object", name, content, fields, state]
+        is_typed = content == TYPED
+        if content is not None and not is_typed:
+            is_named_tuple = bool(fields) and content[0] == "tuple"
+            if not is_named_tuple:
+                return super().read_object(name, content, fields, state)
+            state = dict(zip(fields, content[1], strict=True))
+
+        sent_fields = {field: state[field] for field in fields if field in state} | _items_of(state.get(EXTRA))
+        unset = sent_fields.keys() - state[FIELDS_SET][1] if FIELDS_SET in state else ()
+        of_libraries = (EXTRA, FIELDS_SET, PRIVATE, ROW_STATE)
+        attributes = {key: part for key, part in state.items() if key not in (*fields, *of_libraries)}
+        private = _items_of(state.get(PRIVATE))
+        return SentObject(node, name, sent_fields, frozenset(unset), private, attributes, is_typed)
+
+
+def _items_of(node: Node) -> dict[str, Node]:
+    """Return the nodes in the node of a dict by their keys, or none for None."""
+    return {} if node is None else dict(node[1])
