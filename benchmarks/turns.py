@@ -114,9 +114,9 @@ def serve_vendor() -> Iterator[None]:
 
 
 @contextmanager
-def start_server(arguments: list[str], *, is_previous: bool) -> Iterator[subprocess.Popen[str]]:
-    """Run `serve_sessions` of one release, in a folder of its own."""
-    command = [sys.executable, __file__, *arguments]
+def start_server(arguments: list[str], *, is_previous: bool, script: str = __file__) -> Iterator[subprocess.Popen[str]]:
+    """Run `script` with one release, in a folder of its own."""
+    command = [sys.executable, script, *arguments]
     with tempfile.TemporaryDirectory() as folder:
         environment = os.environ | {
             "CONVERGE_RUN__STATE": folder,
@@ -136,14 +136,19 @@ def read_line(server: subprocess.Popen[str]) -> str:
     raise RuntimeError(f"a server has ended with {server.wait()}; its error is above")
 
 
+def check_release(server: subprocess.Popen[str], *, is_previous: bool) -> None:
+    """Read the first line of a server, which says where Converge is. Raises `RuntimeError` for the wrong release."""
+    location = Path(read_line(server).strip())
+    if location.is_relative_to(RELEASE_FOLDER) != is_previous:
+        raise RuntimeError(f"a server has imported the wrong release: {location}")
+
+
 def measure_pair(arguments: list[str], sessions: int) -> tuple[float, float, float]:
     """Return the medians of two new processes: the ms of a turn now, those in the previous release, and the ratio."""
     with start_server(arguments, is_previous=False) as present, start_server(arguments, is_previous=True) as previous:
         taken: dict[subprocess.Popen[str], list[float]] = {present: [], previous: []}
         for server in taken:
-            location = Path(read_line(server).strip())
-            if location.is_relative_to(RELEASE_FOLDER) != (server is previous):
-                raise RuntimeError(f"a server has imported the wrong release: {location}")
+            check_release(server, is_previous=server is previous)
         for number in range(sessions):
             for server in (present, previous) if number % 2 else (previous, present):
                 print(f"session {number}", file=server.stdin, flush=True)
