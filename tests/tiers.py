@@ -159,6 +159,7 @@ MAIN_PATHS = {
         "core/app/test_app.py::test_run_returns_the_result_of_a_call_that_was_submitted_before",
         "core/app/test_app.py::test_a_failure_has_the_type_and_the_text_of_what_was_raised",
         "core/app/test_app.py::test_plain_functions_run_in_processes_that_import_their_module_once",
+        "core/app/test_changed_classes.py::test_a_value_that_does_not_fit_is_refused_by_name",
         "docs/test_warnings.py::test_a_task_that_runs_again_pays_once_with_its_key",
     ],
     "schedules": [
@@ -209,6 +210,7 @@ MAIN_PATHS = {
         "core/features/durable/test_durable_deploys.py::test_changed_is_false_where_old_code_has_passed",
         "core/features/durable/test_workflow_fit.py::test_a_misfit_runs_nothing_says_why_and_ends_after_a_rollback[renamed]",
         "core/features/durable/test_workflow_fit.py::test_a_harmless_edit_fits[ahead of the task]",
+        "core/features/durable/test_workflow_values.py::test_a_value_is_not_validated_again_after_a_deploy",
         "core/features/durable/test_workflow_fit.py::test_a_fix_with_changed_fits_the_tasks_from_before_and_after_the_bad_deploy",
         "core/features/durable/test_workflow_fit.py::test_retry_changed_accepts_the_new_code_under_the_same_id",
     ],

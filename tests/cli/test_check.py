@@ -143,7 +143,9 @@ def test_several_processes_give_the_same_report(waiting, tmp_path):
     store = f"sqlite:{tmp_path}/many.db"
     assert waiting("store", "copy", f"sqlite:{waiting.folder}/jobs.db", store).returncode == 0
     with SQLiteStore(tmp_path / "many.db") as opened:
-        TaskManager(opened).submit_many([Task(required_capabilities=["book"]) for _ in range(2_000)])
+        TaskManager(opened).submit_many(
+            [Task(None, "book", {"trip": "bern"}, required_capabilities=["book"]) for _ in range(2_000)]
+        )
     one, two = (waiting("check", "renamed.py", "--store", store, "--processes", count).stdout for count in "12")
     assert one == two
     assert two.endswith("called book_hotel\n1 of 2,003 open workflows does not fit this code\n")
@@ -155,6 +157,46 @@ def test_a_workflow_without_its_function_does_not_fit_unless_only_others_are_che
     assert waiting("check", "without.py", "--only", "cart").returncode == 0
     wrong = waiting("check", "jobs.py", "--only", "boook")
     assert (wrong.returncode, "Did you mean 'book'?" in wrong.stderr) == (2, True)
+
+
+PAYOUTS = """
+from dataclasses import dataclass
+from converge.app import App
+
+app = App()
+
+@dataclass
+class Payout:
+    euros: int
+    # added
+
+@app.task
+def pay(first: Payout, second: Payout | None = None) -> None: ...
+
+@app.workflow
+async def plan(payout: Payout) -> None: ...
+"""
+
+
+def test_it_names_each_argument_that_does_not_fit_in_tasks_that_have_not_begun(tmp_path):
+    project = Project(tmp_path, f"sqlite:{tmp_path}/jobs.db")
+    (tmp_path / "old.py").write_text(PAYOUTS)
+    (tmp_path / "new.py").write_text(PAYOUTS.replace("# added", "currency: str"))
+    submit = "from old import *; pay.submit(Payout(1), Payout(2)); plan.submit(Payout(3))"
+    subprocess.run([sys.executable, "-c", submit], cwd=tmp_path, env=project.env, check=True)
+    with SQLiteStore(tmp_path / "jobs.db") as store:
+        TaskManager(store).submit(Task(required_capabilities=["of_another_program"]))
+
+    same, changed = project("check", "old.py"), project("check", "new.py")
+    assert (same.returncode, same.stdout) == (0, "0 of 1 open workflow do not fit this code\n")
+    workflow, workflows, task, tasks = changed.stdout.splitlines()
+    assert "plan(): the argument 'payout' does not fit: Payout.currency: " in workflow
+    assert task.count("does not fit: Payout.currency: ") == 2
+    assert (changed.returncode, workflows) == (1, "1 of 1 open workflow does not fit this code")
+    assert tasks.startswith("1 other open task would fail with this code; ")
+
+    report = json.loads(project("check", "new.py", "--only", "pay", "--json").stdout)
+    assert (report["checked"], [misfit["function"] for misfit in report["misfits"]]) == (0, ["pay"])
 
 
 def test_a_store_that_is_missing_or_in_memory_does_not_pass(waiting):

@@ -28,8 +28,8 @@ from converge.core._values.fields import (
 from converge.core._values.hints import field_fits
 from converge.core._values.notices import Unfit
 from converge.core._values.rows import ROW_STATE, is_row
-from converge.core._values.spare import runs_code
-from converge.core._values.validation import Validated, validate_again_alone, validate_alone
+from converge.core._values.spare import checks_whole_objects
+from converge.core._values.validation import Validated, validate_again_alone, validate_alone, why_refused
 from converge.core.plain import repack, same
 
 if TYPE_CHECKING:
@@ -73,9 +73,11 @@ class ChangedObject:
         """The fields that validation has changed, and would change again."""
 
     def restore(self, keep: KeepDefault | None, *, is_spare: bool) -> object:
-        """Return the object. Raises `Unfit`, or `TypeError` if its class is not the one that was sent."""
+        """Return the object. Raises `Unfit`, or a plain `TypeError` if its class is a replaced one."""
         if self._once is MISSING and self._relation is not Relation.SAME:
-            raise TypeError(f"{self._kind.__qualname__} refuses the stored {self._sent.class_name}")
+            # The reader of a replaced class may have asked for the wrong type, which no other code would cure.
+            error = TypeError if self._relation is Relation.REPLACED else Unfit
+            raise error(why_refused(self._kind, self._sent_fields))
         kept = [name for name in self._fields if self._can_keep(name, is_spare=is_spare)]
         migrated = self._find_migrations(kept)
 
@@ -144,10 +146,14 @@ class ChangedObject:
 
         What the plain form cannot say is no change: a time zone, a subclass, or what a serializer leaves out.
         """
-        if name not in self._made or self._is_same(sent, self._made[name]) or not self._has_read(name):
+        is_equal = name not in self._made or self._is_same(sent, self._made[name])
+        if is_equal or not self._has_read(name):
             return False
         with suppress(Exception):  # a serializer may fail in any way
-            return not same(encode(_assemble(self._kind, self._made | {name: sent})), encode(self._once))
+            with_sent = encode(_assemble(self._kind, self._made | {name: sent}))
+            with_made = encode(self._once)
+            # 3 equals 3.0, and NaN is the same as NaN.
+            return with_sent != with_made and not same(with_sent, with_made)
         return True
 
     def _find_migrations(self, kept: list[str]) -> set[str]:
@@ -189,7 +195,7 @@ class ChangedObject:
         """Return whether a field was sent, and still fits what the class declares."""
         if name not in self._sent_fields:
             return False
-        # pydantic converts an int for a float, and a value with such an int has more than a spare.
+        # A spare and a pydantic model are the outcome of a validation, which converts an int for a float.
         int_is_float = not is_spare and not is_model(self._kind)
         return field_fits(self._sent_fields[name], self._fields[name], int_is_float=int_is_float)
 
@@ -345,15 +351,17 @@ class ChangedObject:
             flat = [name for name in self.repeated if not _holds_objects(state[name])]
             notices.warn_of_repeats(kind, [name for name in flat if not self._fields[name].is_computed])
         new_names = state.keys() - self._sent.fields.keys()
-        if self._once is MISSING and runs_code(kind):
+        if self._once is MISSING and checks_whole_objects(kind):
             notices.warn_of_skipped_validators(kind, new_names)
 
         if not is_model(kind) or kind.model_config.get("extra") != "allow":
             # A validator may have moved the value of a renamed field.
             moved = [state[name] for name in new_names if not self._is_same(state[name], self._fields[name].default)]
-            undeclared = self._undeclared_fields()
-            dropped = [name for name in undeclared if not any(self._is_same(undeclared[name], new) for new in moved)]
+            dropped = [name for name, value in self._undeclared_fields().items() if not self._is_among(value, moved)]
             notices.warn_of_dropped_fields(kind.__qualname__, dropped)
+
+    def _is_among(self, value: object, others: list[object]) -> bool:
+        return any(self._is_same(value, other) for other in others)
 
 
 def _attributes_of(value: Any) -> dict[str, Any]:  # noqa: ANN401  # an object with fields

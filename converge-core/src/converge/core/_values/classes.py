@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge.core._exact_form import find_class, subclasses_of
-from converge.core._values.fields import fields_of, is_named_tuple, is_record
+from converge.core._values.fields import fields_of, is_object_class
 from converge.core._values.hints import class_of, is_any
 from converge.core._values.notices import Unfit
 
@@ -50,13 +50,13 @@ class ClassChooser:
         self._exact = exact
         self._spare = spare
 
-    def choose(self, sent: SentObject, options: list[Hint], accepts: Callable[[type], bool]) -> Choice:
+    def choose(self, sent: SentObject, options: list[Hint], fits: Callable[[type], bool]) -> Choice:
         """Return the class for an object that stands where the hint allows `options`.
 
-        `accepts` says whether the validation of a class takes the object. Raises `Unfit` rather than guess, and
+        `fits` says whether the object has the fields and types of a class. Raises `Unfit` rather than guess, and
         `TypeError` if the hint names no class, so that the object can only arrive as its plain form.
         """
-        named = [kind for kind in dict.fromkeys(map(class_of, options)) if _has_instances_with_fields(kind)]
+        named = [kind for kind in dict.fromkeys(map(class_of, options)) if is_object_class(kind)]
         allows_any = any(map(is_any, options))
         family = [*dict.fromkeys([*named, *(child for kind in named for child in subclasses_of(kind))])]
         own = self._find_own_class(sent, None if allows_any else family)
@@ -68,11 +68,12 @@ class ClassChooser:
         namesakes = [kind for kind in family if kind.__qualname__ == sent.class_name]
         if len(namesakes) == 1:
             return Choice(namesakes[0], Relation.MOVED if own is None else Relation.REPLACED)
-        successor = self._find_successor(sent, named, accepts, is_gone=own is None)
+        successor = self._find_successor(sent, named, fits, is_gone=own is None)
         if own is not None:
             return Choice(successor, Relation.REPLACED)
         # A subclass that adds no field, such as `Rejected(Verdict)`, may be the one that was renamed.
-        twins = [kind for kind in family if kind not in named and fields_of(kind).keys() == sent.fields.keys()]
+        subclasses = [kind for kind in family if kind not in named]
+        twins = [kind for kind in subclasses if fields_of(kind).keys() == sent.fields.keys()]
         if twins:
             raise _ambiguous(sent, [successor, *twins])
         return Choice(successor, Relation.RENAMED)
@@ -81,35 +82,29 @@ class ClassChooser:
         """Return the very class of `sent`. Without a `family` to look in, this searches all loaded classes."""
         with suppress(LookupError):
             kind = self._exact.class_by_name(sent.name) if family is None else find_class(sent.name, family)
-            return kind if _has_instances_with_fields(kind) else None
+            return kind if is_object_class(kind) else None
         return None
 
     def _find_successor(
-        self, sent: SentObject, named: list[type], accepts: Callable[[type], bool], *, is_gone: bool
+        self, sent: SentObject, named: list[type], fits: Callable[[type], bool], *, is_gone: bool
     ) -> type:
         """Return the one class among `named` that can have taken the place of the class of `sent`."""
         former_members = () if self._spare is None else self._spare.members
         if sent.class_name in former_members:  # none of its former siblings is its successor
             named = [kind for kind in named if kind.__qualname__ not in former_members]
+            if not named:
+                raise Unfit(f"it was stored as {sent.class_name}, which its union no longer has")
+
         able = [kind for kind in named if _has_all_fields(kind, sent)]
         # If the value needed its exact form, it may be of a subclass that this process has not imported.
-        may_drop_fields = self._spare is not None or not is_gone
-        if not able and may_drop_fields:
-            able = named
-        if len(able) > 1:
-            able = [kind for kind in able if accepts(kind)]
-
+        if not able and is_gone and self._spare is None:
+            raise Unfit(f"the class {sent.name.replace(':', '.')} is not loaded in this process; import it there")
+        able = able or named
+        if len(able) > 1:  # as members with a `Literal` are told apart
+            able = [kind for kind in able if fits(kind)] or able
         if len(able) > 1:
             raise _ambiguous(sent, able)
-        if able:
-            return able[0]
-        if is_gone:
-            raise Unfit(f"the class {sent.name.replace(':', '.')} is not loaded in this process; import it there")
-        raise TypeError(f"it was stored as {sent.class_name}, which its type no longer allows")
-
-
-def _has_instances_with_fields(kind: object) -> bool:
-    return isinstance(kind, type) and (is_record(kind) or is_named_tuple(kind))
+        return able[0]
 
 
 def _has_all_fields(kind: type, sent: SentObject) -> bool:

@@ -12,6 +12,8 @@ from converge.core._values.hints import COLLECTIONS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+_ORDERED = (list, tuple, deque)
+
 
 def is_container(value: object) -> bool:
     """Return whether `with_items` takes `value`. A named tuple counts as an object with fields."""
@@ -42,7 +44,6 @@ def counterpart(other: object, container: Any, key: Any) -> object:  # noqa: ANN
     """Return the item of `other` that stands where `container` has `key`, or `MISSING` if there is no telling."""
     if isinstance(container, dict):
         return other.get(key, MISSING) if isinstance(other, dict) else MISSING
-    is_ordered = not isinstance(container, set | frozenset)
-    if is_ordered and isinstance(other, list | tuple | deque) and len(other) == len(container):
-        return other[key]
-    return MISSING
+    if not isinstance(container, _ORDERED) or not isinstance(other, _ORDERED):
+        return MISSING
+    return other[key] if len(other) == len(container) else MISSING

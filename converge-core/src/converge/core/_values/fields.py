@@ -86,14 +86,30 @@ def is_named_tuple(kind: type) -> bool:
     return issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
-def is_typed_dict(kind: type) -> bool:
+def is_stored_as_list(kind: type) -> bool:
+    """Return whether the plain form of this class is a list, so that only their order tells its fields apart."""
+    config = getattr(kind, "__struct_config__", None)
+    return is_named_tuple(kind) or getattr(config, "array_like", False)
+
+
+def is_typed_dict(kind: object) -> bool:
     """Return whether this is a TypedDict, also one of `typing_extensions`."""
     return hasattr(kind, "__required_keys__")
 
 
+def is_object_class(kind: object) -> bool:
+    """Return whether the instances of this class have fields: a record or a named tuple, but no TypedDict."""
+    return isinstance(kind, type) and (is_record(kind) or is_named_tuple(kind))
+
+
 def has_fields(kind: object) -> bool:
     """Return whether this is a class that `fields_of` knows."""
-    return isinstance(kind, type) and (is_record(kind) or is_named_tuple(kind) or is_typed_dict(kind))
+    return is_object_class(kind) or (isinstance(kind, type) and is_typed_dict(kind))
+
+
+def is_required(kind: Any, field: Field) -> bool:  # noqa: ANN401  # a class
+    """Return whether the plain form of this class has to have this field."""
+    return field.name in kind.__required_keys__ if is_typed_dict(kind) else not field.has_default
 
 
 @lru_cache(CACHED_CLASSES)

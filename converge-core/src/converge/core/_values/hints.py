@@ -80,7 +80,7 @@ def item_options(options: Iterable[Hint], key: object) -> list[Hint]:
             found += options_of(Any if field is None else field.hint)
         elif is_any(option):
             found.append(Any)
-        elif not isinstance(kind, type) or not issubclass(kind, Collection) or issubclass(kind, str | bytes):
+        elif not _has_items(kind):
             continue
         elif kind is tuple and args and args[-1] is not ...:
             found += options_of(dict(enumerate(args)).get(typing.cast("int", key), Any))
@@ -88,6 +88,12 @@ def item_options(options: Iterable[Hint], key: object) -> list[Hint]:
             position = 1 if issubclass(kind, Mapping) else 0
             found += options_of((*args, Any, Any)[position])
     return found
+
+
+def _has_items(kind: object) -> bool:
+    if not isinstance(kind, type) or issubclass(kind, str | bytes):
+        return False
+    return issubclass(kind, Collection)
 
 
 def _field_at(kind: type, key: object) -> Field | None:
@@ -134,7 +140,7 @@ def fits(value: object, hint: Hint, *, int_is_float: bool = True) -> bool:
     if kind in (typing.Union, UnionType):
         return any(fits_part(value, member) for member in args)
     if kind is typing.Literal:
-        return any(type(value) is type(allowed) and value == allowed for allowed in args)
+        return value in [allowed for allowed in args if type(allowed) is type(value)]
     if is_any(kind) or not isinstance(kind, type) or getattr(kind, "_is_protocol", False):
         return True
     if kind is float and type(value) is int:
@@ -198,7 +204,7 @@ def _keeps_bounds(value: object, metadata: Iterable[Any]) -> bool:
 
 
 def _keeps_own_bounds(value: object, item: object, library: str) -> bool:
-    bounds = [(name, limit) for name in _BOUNDS if (limit := getattr(item, name, None)) is not None]
+    bounds = [(name, getattr(item, name)) for name in _BOUNDS if getattr(item, name, None) is not None]
     if not bounds:
         return True
     if isinstance(value, (*COLLECTIONS, Mapping)):  # only its length counts

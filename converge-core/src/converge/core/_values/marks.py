@@ -35,9 +35,11 @@ def split_marks(data: Plain) -> tuple[Plain, list[int]]:
 
 def with_marks(data: Plain, marked: Collection[int]) -> Plain:
     """Undo `split_marks`."""
+    if not marked:
+        return data
     numbers = count()
     wanted = set(marked)
-    return _with_new_marks(data, lambda _: TYPED if next(numbers) in wanted else None) if wanted else data
+    return _with_new_marks(data, lambda _: TYPED if next(numbers) in wanted else None)
 
 
 def _with_new_marks(data: Any, mark: Callable[[Node], Node]) -> Any:  # noqa: ANN401  # plain data

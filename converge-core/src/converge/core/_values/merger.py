@@ -6,17 +6,18 @@ fields.
 
 from __future__ import annotations
 
+from enum import EnumType
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from converge.core._values.changed_object import ChangedObject, SentParts
 from converge.core._values.classes import ClassChooser
 from converge.core._values.containers import counterpart, is_container, with_items
-from converge.core._values.fields import MISSING, fields_of, has_fields, is_named_tuple
-from converge.core._values.hints import class_of, is_any, item_options, options_of
+from converge.core._values.fields import MISSING, fields_of, has_fields, is_object_class, is_stored_as_list
+from converge.core._values.hints import all_fields_fit, class_of, hints_within, is_any, item_options, options_of
 from converge.core._values.notices import warn_of_other_class
 from converge.core._values.sent import SentObject, SentReader
-from converge.core._values.validation import NOT_VALIDATED, validate_alone
+from converge.core._values.validation import NOT_VALIDATED
 
 if TYPE_CHECKING:
     from converge.core._exact_form import ExactForm, Node
@@ -25,14 +26,13 @@ if TYPE_CHECKING:
     from converge.core._values.spare import Spare
     from converge.core._values.validation import Validated
 
-_BUILTIN_COLLECTIONS = (list, tuple, set, frozenset)
-
 
 class Merger:
-    """Restores one value. `spare` is its exact form, if the value did not need one."""
+    """Restores one value of the type `hint`. `spare` is its exact form, if the value did not need one."""
 
-    def __init__(self, exact: ExactForm, spare: Spare | None, keep: KeepDefault | None) -> None:
+    def __init__(self, exact: ExactForm, hint: Hint, spare: Spare | None, keep: KeepDefault | None) -> None:
         self._exact = exact
+        self._enums = [part for part in hints_within(hint) if isinstance(part, EnumType)]
         self._is_spare = spare is not None
         self._classes = ClassChooser(exact, spare)
         self._keep = keep
@@ -45,7 +45,7 @@ class Merger:
         Raises `Unfit` for an object that its own class cannot take any more, and `TypeError` or `LookupError` for
         another part that cannot be restored.
         """
-        sent = SentReader(self._exact, lambda: validated.once).read(node)
+        sent = SentReader(self._exact, lambda: validated.once, self._enums).read(node)
         return self._merge(sent, options_of(hint), validated)
 
     def _merge(self, sent: object, options: list[Hint], validated: Validated) -> object:
@@ -58,7 +58,10 @@ class Merger:
             if not isinstance(item, SentObject) and not is_container(item):
                 return item
             part = validated.part(partial(counterpart, container=sent, key=key))
-            return self._merge(item, item_options(options, key), part)
+            own_options = item_options(options, key)
+            if isinstance(item, SentObject) and _wants_dict(own_options) and isinstance(part.once, dict):
+                return part.once
+            return self._merge(item, own_options, part)
 
         return _as_declared_collection(with_items(sent, merge_item), options)
 
@@ -66,7 +69,7 @@ class Merger:
         validated_class = type(validated.once)
         if any(map(is_any, options)) and has_fields(validated_class):  # the field of a generic class
             options = [*options, validated_class]
-        choice = self._classes.choose(sent, options, partial(self._accepts, sent))
+        choice = self._classes.choose(sent, options, partial(self._fits, sent))
         kind = choice.kind
         if validated_class is not kind or _has_shifted_fields(kind, sent):
             validated = NOT_VALIDATED
@@ -93,12 +96,21 @@ class Merger:
                 parts.errors[name] = error
         return parts
 
-    def _accepts(self, sent: SentObject, kind: type) -> bool:
-        """Return whether the validation of `kind` takes the fields of `sent`."""
+    def _fits(self, sent: SentObject, kind: type) -> bool:
+        """Return whether `sent` has the fields that `kind` requires, with their types.
+
+        Validators have no say: the right class may refuse only because a file is gone.
+        """
         # A merger of its own keeps no default for a class that is only tried.
-        parts = Merger(self._exact, None, None)._restore_parts(sent, kind, NOT_VALIDATED)
-        fields = {name: value for name, value in parts.values.items() if name in sent.fields}
-        return validate_alone(kind, fields) is not MISSING
+        parts = Merger(self._exact, Any, None, None)._restore_parts(sent, kind, NOT_VALIDATED)
+        required = [field for field in fields_of(kind).values() if not field.has_default]
+        has_required = all(sent.fields.keys() & field.keys for field in required)
+        return has_required and all_fields_fit(kind, parts.values)
+
+
+def _wants_dict(options: list[Hint]) -> bool:
+    """Return whether a hint takes an object only as its plain form."""
+    return not any(is_any(option) or is_object_class(class_of(option)) for option in options)
 
 
 def _attribute(value: object, name: str) -> object:
@@ -107,13 +119,12 @@ def _attribute(value: object, name: str) -> object:
 
 def _has_shifted_fields(kind: type, sent: SentObject) -> bool:
     """Return whether the plain form is a list, whose items today's class would give to other fields."""
-    is_array = is_named_tuple(kind) or getattr(getattr(kind, "__struct_config__", None), "array_like", False)
     pairs = zip(sent.fields, fields_of(kind), strict=False)
-    return is_array and any(old != new for old, new in pairs)
+    return is_stored_as_list(kind) and any(old != new for old, new in pairs)
 
 
 def _as_declared_collection(container: Any, options: list[Hint]) -> object:  # noqa: ANN401  # a container
     """Return a list as a tuple, and so on, if the hint has changed in that way and validation has to do no more."""
     declared = [kind for kind in map(class_of, options) if kind is not type(None)]
-    is_converted = len(declared) == 1 and declared[0] in (list, tuple) and type(container) in _BUILTIN_COLLECTIONS[:2]
+    is_converted = declared in ([list], [tuple]) and type(container) in (list, tuple)
     return declared[0](container) if is_converted else container

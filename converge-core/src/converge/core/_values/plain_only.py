@@ -10,7 +10,7 @@ from converge.core._exact_form import set_attribute
 from converge.core._plain_form import encode
 from converge.core._values.containers import with_items
 from converge.core._values.fields import CACHED_CLASSES, Field, fields_of, has_fields, is_record, is_typed_dict
-from converge.core._values.hints import class_of, hints_within
+from converge.core._values.hints import COLLECTIONS, class_of, hints_within
 from converge.core._values.notices import keep_new_defaults, warn_of_dropped_fields, warn_of_migration
 from converge.core._values.spare import runs_code
 from converge.core.plain import repack, same
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 Source: TypeAlias = Literal["python", "json", "either"]
 """Where plain data is from: `ValueType.to_plain`, or outside. The arguments of a task may be from either."""
 
+_SETS = (set, frozenset)
+
 
 class _Layout(NamedTuple):
     """The `keys` in the plain form of a class, and its fields that may hold `nested` objects."""
@@ -30,14 +32,18 @@ class _Layout(NamedTuple):
     keys: frozenset[str]
     nested: tuple[Field, ...]
     runs_code: bool
+    is_root_model: bool
 
 
 @lru_cache(CACHED_CLASSES)
-def _layout_of(kind: type) -> _Layout:
+def _layout_of(kind: type) -> _Layout | None:
+    """Return the layout of a record, and None for any other class."""
+    if not is_record(kind):
+        return None
     fields = fields_of(kind).values()
     keys = frozenset(field.keys[0] for field in fields)
     nested = tuple(field for field in fields if holds_classes(field.hint))
-    return _Layout(keys, nested, runs_code(kind))
+    return _Layout(keys, nested, runs_code(kind), getattr(kind, "__pydantic_root_model__", False))
 
 
 def holds_classes(hint: Hint) -> bool:
@@ -56,23 +62,29 @@ class Review:
     def of(self, value: Any, data: Any) -> Any:  # noqa: ANN401  # any value, and its plain form
         """Return `value`, which was validated from `data`. Its objects are changed in place."""
         kind: type = type(value)
-        if getattr(kind, "__pydantic_root_model__", False):
-            set_attribute(value, "root", self.of(value.root, data))
-        elif type(data) is dict:
-            if is_record(kind):
-                self._review_object(value, data)
-            elif isinstance(value, dict):
-                self._review_dict(value, data)
-        elif type(data) is list and isinstance(value, set | frozenset):
+        layout = _layout_of(kind)
+        if layout is not None:
+            if layout.is_root_model:
+                set_attribute(value, "root", self.of(value.root, data))
+            elif type(data) is dict:
+                self._review_object(value, data, layout)
+        elif type(data) is dict and isinstance(value, dict):
+            self._review_dict(value, data)
+        elif type(data) is list and isinstance(value, _SETS):
             return self._review_set(value, data)
-        elif type(data) is list and hasattr(value, "__len__") and len(value) >= len(data):
-            for item, item_data in zip(value, data, strict=False):
-                self.of(item, item_data)
+        elif type(data) is list and isinstance(value, COLLECTIONS):
+            return self._review_sequence(value, data)
         return value
 
-    def _review_object(self, value: object, data: dict[str, Plain]) -> None:
-        kind: type = type(value)
-        layout = _layout_of(kind)
+    def _review_sequence(self, value: Any, data: list[Plain]) -> object:  # noqa: ANN401  # a list, a tuple or a deque
+        replaced = {}
+        for index, (item, item_data) in enumerate(zip(value, data, strict=False)):
+            reviewed = self.of(item, item_data)
+            if reviewed is not item:  # it is a set, or holds one
+                replaced[index] = reviewed
+        return with_items(value, replaced.get) if replaced else value
+
+    def _review_object(self, value: object, data: dict[str, Plain], layout: _Layout) -> None:
         may_be_migrated = layout.runs_code and self._source == "python"
         if may_be_migrated or data.keys() != layout.keys:
             self._review_fields(value, data, layout)
@@ -113,7 +125,7 @@ class Review:
         warn_of_dropped_fields(kind.__qualname__, dropped)
 
         if layout.runs_code:
-            changed_keys = {key for key in data.keys() & arrived.keys() if data[key] != arrived[key]}
+            changed_keys = {key for key, item in data.items() if item != arrived.get(key, item)}
             flat = [field for field in fields_of(kind).values() if field not in layout.nested]
             warn_of_migration(kind, [field.name for field in flat if not changed_keys.isdisjoint(field.keys)])
 
@@ -132,13 +144,13 @@ class Review:
         """Warn of the keys that a TypedDict has not taken. A dict does not say which TypedDict it is."""
         classes = [class_of(part) for part in hints_within(self._hint)]
         for kind in classes:
-            if isinstance(kind, type) and is_typed_dict(kind) and value.keys() <= fields_of(kind).keys():
+            if is_typed_dict(kind) and value.keys() <= fields_of(kind).keys():
                 warn_of_dropped_fields(kind.__qualname__, data.keys() - value.keys())
                 return
 
     def _review_set(self, value: set[object] | frozenset[object], data: list[Any]) -> object:
         """Return a new set, since a kept default changes the hash of its object."""
-        if not data or not all(type(item) is dict for item in data):
+        if {*map(type, data)} != {dict}:
             return value
         keys = [*data[0]]
 
@@ -149,7 +161,7 @@ class Review:
             return self.of(member, data[0] | stored_part)
 
         classes: set[type] = {type(member) for member in value}
-        has_same_fields = all(_layout_of(kind).keys == {*keys} for kind in classes)
+        has_same_fields = all(fields_of(kind).keys() == {*keys} for kind in classes)
         return value if has_same_fields else with_items(value, review_member)
 
 

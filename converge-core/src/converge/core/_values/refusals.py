@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from converge.core._plain_form import decode, for_msgspec
-from converge.core._values.fields import Field, fields_of, has_fields, is_named_tuple, is_typed_dict
+from converge.core._values.fields import Field, fields_of, has_fields, is_named_tuple, is_required
 from converge.core._values.hints import class_of, item_options, options_of
 from converge.core.plain import copied
 
@@ -44,7 +44,8 @@ def _refused_in_class(data: Plain, kind: type) -> list[str]:
     if not isinstance(data, dict):  # the field that holds it is to blame
         return []
 
-    refused = _refused_by_pydantic(data, kind) if hasattr(kind, "__pydantic_validator__") else _refused(data, kind)
+    is_of_pydantic = hasattr(kind, "__pydantic_validator__")
+    refused = _refused_by_pydantic(data, kind) if is_of_pydantic else _refused_by_msgspec(data, kind)
     names = []
     for field in refused:
         given = [data[key] for key in field.keys if key in data]
@@ -69,16 +70,12 @@ def _refused_by_pydantic(data: dict[str, Plain], kind: Any) -> list[Field]:  # n
     return [by_key.get(key) or Field(key[:60], Any, ()) for key in dict.fromkeys(keys)]
 
 
-def _refused(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # a class
-    """Return the fields that msgspec misses or refuses."""
+def _refused_by_msgspec(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # a class
     refused = []
     for field in fields_of(kind).values():
-        is_required = field.name in kind.__required_keys__ if is_typed_dict(kind) else not field.has_default
-        if field.keys[0] not in data:
-            is_refused = is_required
-        else:
-            is_refused = not _accepts(field.hint, data[field.keys[0]])
-        if is_refused:
+        key = field.keys[0]
+        is_missing = key not in data and is_required(kind, field) and not field.is_computed
+        if is_missing or (key in data and not _accepts(field.hint, data[key])):
             refused.append(field)
     return refused
 

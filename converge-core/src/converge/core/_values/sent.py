@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
 from attrs import frozen
 
-from converge.core._exact_form import TYPED, Node, NodeReader
+from converge.core._exact_form import TYPED, Node, NodeReader, find_class
 from converge.core._values.fields import EXTRA, FIELDS_SET, PRIVATE
 from converge.core._values.rows import ROW_STATE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from converge.core._exact_form import ExactForm
 
 
 @frozen(eq=False)
@@ -34,6 +42,19 @@ class SentObject:
 
 class SentReader(NodeReader):
     """Restores a node, with a `SentObject` in place of each outermost object that has fields."""
+
+    def __init__(self, exact: ExactForm, validated: Callable[[], object], enums: Collection[type]) -> None:
+        super().__init__(exact, validated)
+        self._enums = enums
+
+    def scalar_class(self, name: str) -> type:
+        """Also find one of the `enums` of the hint, if a deploy has moved it to another module."""
+        namesakes = {kind for kind in self._enums if kind.__qualname__ == name.partition(":")[2]}
+        if len(namesakes) != 1:
+            return super().scalar_class(name)
+        with suppress(LookupError):
+            return find_class(name, namesakes)
+        return namesakes.pop()
 
     def read_object(self, name: str, content: Node, fields: list[str], state: dict[str, Node]) -> object:
         """Return a `SentObject`, or an instance of a subclass of a builtin."""

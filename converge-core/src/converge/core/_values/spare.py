@@ -19,7 +19,7 @@ from converge.core._values.fields import (
     AttrsValidator,
     fields_of,
     has_fields,
-    is_record,
+    is_object_class,
 )
 from converge.core._values.hints import class_of, hints_within, options_of
 from converge.core.plain import repack
@@ -32,7 +32,6 @@ MAX_SPARE_BYTES: Final = 16 * 2**10
 _TAG: Final = "spare"
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 _HOOKS: Final = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__", "__pydantic_custom_init__")
-_VALIDATORS: Final = ("validators", "field_validators", "root_validators", "model_validators")
 
 
 class Spare(NamedTuple):
@@ -55,7 +54,7 @@ class Spare(NamedTuple):
 def may_read_differently(hint: Hint) -> bool:
     """Return whether reading the plain form of a class in `hint` runs code, or chooses among classes."""
     parts = [*hints_within(hint)]
-    if not any(_is_record_hint(part) for part in parts):
+    if not any(_names_class(part) for part in parts):
         return False
     return any(_has_code(part) or _members_of_choice(part) for part in parts)
 
@@ -79,13 +78,21 @@ def is_worth_storing(node: Node, exact: ExactForm) -> bool:
 @lru_cache(CACHED_CLASSES)
 def runs_code(kind: type) -> bool:
     """Return whether validating this class runs code of the class itself, or of the hint of one of its fields."""
-    if any(getattr(kind, hook, None) for hook in _HOOKS):
-        return True
-    decorators = getattr(kind, "__pydantic_decorators__", None)
-    if any(getattr(decorators, name, None) for name in _VALIDATORS):
+    if checks_whole_objects(kind) or _has_validators(kind, "validators", "field_validators"):
         return True
     hints = [field.hint for field in fields_of(kind).values()]
     return any(_is_code(item) for hint in hints for item in getattr(hint, "__metadata__", ()))
+
+
+def checks_whole_objects(kind: type) -> bool:
+    """Return whether this class has code that sees all fields at once, and so may fill one or migrate another."""
+    has_hook = any(getattr(kind, hook, None) for hook in _HOOKS)
+    return has_hook or _has_validators(kind, "root_validators", "model_validators")
+
+
+def _has_validators(kind: type, *groups: str) -> bool:
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    return any(getattr(decorators, group, None) for group in groups)
 
 
 def _has_code(hint: Hint) -> bool:
@@ -107,9 +114,8 @@ def _is_code(metadata: object) -> bool:
     return not is_serializer and (hasattr(metadata, "__get_pydantic_core_schema__") or hasattr(metadata, "func"))
 
 
-def _is_record_hint(hint: Hint) -> bool:
-    kind = class_of(hint)
-    return isinstance(kind, type) and is_record(kind)
+def _names_class(hint: Hint) -> bool:
+    return is_object_class(class_of(hint))
 
 
 def _members_of_choice(hint: Hint) -> list[Any]:
@@ -120,8 +126,8 @@ def _members_of_choice(hint: Hint) -> list[Any]:
     members = []
     for option in options:
         # The classes in `list[Card] | list[Transfer]` have to be told apart too.
-        parts = [option] if _is_record_hint(option) else hints_within(option)
-        members += [class_of(part) for part in parts if _is_record_hint(part)]
+        parts = [option] if _names_class(option) else hints_within(option)
+        members += [class_of(part) for part in parts if _names_class(part)]
     return members
 
 
