@@ -39,7 +39,8 @@ def with_marks(data: Plain, marked: Collection[int]) -> Plain:
         return data
     numbers = count()
     wanted = set(marked)
-    return _with_new_marks(data, lambda _: TYPED if next(numbers) in wanted else None)
+    restored: Plain = _with_new_marks(data, lambda _: TYPED if next(numbers) in wanted else None)
+    return restored
 
 
 def _with_new_marks(data: Any, mark: Callable[[Node], Node]) -> Any:  # noqa: ANN401  # plain data
