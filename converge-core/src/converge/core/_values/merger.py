@@ -110,7 +110,8 @@ class Merger:
 
 def _wants_dict(options: list[Hint]) -> bool:
     """Return whether a hint takes an object only as its plain form."""
-    return not any(is_any(option) or is_object_class(class_of(option)) for option in options)
+    classes = [class_of(option) for option in options]
+    return not any(is_any(kind) or is_object_class(kind) for kind in classes)
 
 
 def _attribute(value: object, name: str) -> object:
