@@ -304,8 +304,6 @@ ARRIVALS = {
           class Hint(msgspec.Struct, omit_defaults=True):
         -     retries: int = 1
         +     retries: int = 5
-              def __post_init__(self):
-                  pass
         """,
         "Hint()",
         "value.retries == 1",
@@ -334,6 +332,79 @@ ARRIVALS = {
         """,
         "(Plan.FREE, Line(amount=1))",
         "(value[0], value[1].amount) == (Plan.FREE, 100)",
+    ),
+    "defaults of other types than their hints": (
+        """
+          class Hint(BaseModel):
+              timeout: float = 300
+              day: date = "2030-01-01"
+              code: str = Field("na", min_length=3)
+        """,
+        "Hint()",
+        "repr(value) == \"Hint(timeout=300, day='2030-01-01', code='na')\"",
+    ),
+    "a field that its class fills, and that the sender has changed since": (
+        """
+          @dataclass
+          class Hint:
+              status: str = ""
+        +     note: str = ""
+              def __post_init__(self):
+                  self.status = "new"
+          def paid():
+              value = Hint()
+              value.status = "paid"
+              return value
+        """,
+        "paid()",
+        "value.status == 'paid'",
+    ),
+    "a default that its validator has never seen": (
+        """
+          class Hint(BaseModel):
+              name: Annotated[str, AfterValidator(str.lower)] = "Unknown"
+        +     note: str = ""
+        """,
+        "Hint()",
+        "(value.name, value.model_fields_set) == ('Unknown', set())",
+    ),
+    "the value of an enum does not hide a new type": (
+        """
+          class Plan(enum.Enum):
+              FREE = "free"
+          class Hint(BaseModel, use_enum_values=True):
+              plan: Plan
+              note: str = ""
+        -     seats: str
+        +     seats: int
+        """,
+        "Hint(plan='free', seats='12')",
+        "(value.plan, value.seats) == ('free', 12)",
+    ),
+    "a validator of attrs that needs its instance": (
+        """
+          def is_later(instance, attribute, end):
+              assert end > instance.start and not is_new
+          @attrs.define
+          class Hint:
+              start: int
+              end: int | None = attrs.field(validator=attrs.validators.optional(is_later))
+        """,
+        "Hint(1, 2)",
+        "value.end == 2",
+    ),
+    "a float for an int, once the file is gone": (
+        """
+          def exists(path):
+              assert not is_new
+              return path
+          class Hint(BaseModel):
+              path: Annotated[str, AfterValidator(exists)]
+        -     euros: int
+        +     euros: float
+        """,
+        "Hint(path='a', euros=3)",
+        "value.euros == 3",
     ),
     "a root model": (
         """
@@ -393,6 +464,11 @@ WARNINGS = {
         """,
         "Hint(to='Ann')",
         "a validator has migrated the stored value of Hint.to",
+    ),
+    "a new alias, without an exact form": (
+        "  class Hint(BaseModel):\n-     page_size: int = 10\n+     page_size: int = Field(10, alias='pageSize')",
+        "Hint(page_size=50)",
+        "Hint.page_size is stored under a key that its alias lacks",
     ),
     "a renamed member of a union": (
         """
@@ -506,6 +582,16 @@ REFUSALS = {
         "Hint(1)",
         "Hint.sku, Hint.unit: Object missing required field",
     ),
+    "an extra field whose class is gone": (
+        """
+        - class Tag(BaseModel):
+        -     name: str
+          class Hint(BaseModel, extra="allow"):
+              count: int = 1
+        """,
+        "Hint(tag=Tag(name='a'))",
+        "Hint.tag: ",
+    ),
     "a member of an enum is gone": (
         """
           class Plan(enum.Enum):
@@ -524,6 +610,22 @@ REFUSALS = {
 @cases(("text", "sent", "reason"), REFUSALS)
 def test_a_value_that_does_not_fit_is_refused_by_name(deploys, text, sent, reason):
     assert reason in deploys.across(text, sent)
+
+
+def test_a_reader_with_a_class_of_its_own_validates_a_value_that_has_a_spare(deploys):
+    text = """
+        - class Order(BaseModel):
+        -     euros: Annotated[int, AfterValidator(abs)]
+        -     day: date
+        - Hint = Order
+        + class View(BaseModel):
+        +     euros: Cents
+        +     day: Any
+        + class LaterView(View): ...
+        + Hint = View | LaterView
+    """
+    value = deploys.across(text, "Order(euros=2, day='2030-01-01')")
+    assert repr(value) == "View(euros=200, day='2030-01-01')"
 
 
 def test_the_old_name_of_a_class_settles_an_ambiguous_union(deploys):
@@ -575,6 +677,13 @@ def test_a_union_works_in_a_field_also_from_json(deploys, header):
     value = deploys.outcome(submitter.submit("job", {"value": {"payment": {"iban": "XX", "fee": fee}}}))
     assert value.payment == deploys.module.Transfer("XX", fee)
     assert "Hint.payment: " in deploys.outcome(submitter.submit("job", {"value": {"payment": 5}}))
+
+
+def test_a_number_that_is_not_finite_never_becomes_none(deploys):
+    submitter = TaskSubmitter(
+        deploys.load("  class Hint(BaseModel):\n      cap: Decimal | None", is_new=False).app.tasks
+    )
+    assert "Hint.cap: " in deploys.outcome(submitter.submit("job", {"value": {"cap": float("nan")}}))
 
 
 def test_a_class_with_a_union_and_a_field_that_cannot_be_stored_is_refused(deploys):

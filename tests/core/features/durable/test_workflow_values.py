@@ -186,6 +186,16 @@ async def test_json_is_validated_once_and_not_in_each_replay(shop):
 
 
 @virtual
+async def test_equal_events_in_json_get_defaults_of_their_own(shop):
+    shop.start(UPLOAD.partition("  ---")[0] + "  ---\n  return [(await receive('upload', Upload)).id for _ in 'ab']")
+    for _ in range(2):
+        send_event(shop.tasks, shop.task_id, "upload", {"euros": 2})
+        await shop.work(10)
+    first, second = await shop.handle
+    assert first != second
+
+
+@virtual
 async def test_an_event_gets_the_new_type_of_a_field_and_its_key_still_holds(shop):
     text = """\
   import datetime

@@ -25,7 +25,7 @@ from converge.core._values.fields import (
     is_named_tuple,
     private_attributes_of,
 )
-from converge.core._values.hints import field_fits
+from converge.core._values.hints import Tolerance, field_fits
 from converge.core._values.notices import Unfit
 from converge.core._values.rows import ROW_STATE, is_row
 from converge.core._values.spare import checks_whole_objects
@@ -51,11 +51,24 @@ class ChangedObject:
     """One sent object, and today's class for it. `validated` is what validation of the whole value has made of it."""
 
     def __init__(
-        self, sent: SentObject, choice: Choice, parts: SentParts, validated: Validated, exact: ExactForm
+        self,
+        sent: SentObject,
+        choice: Choice,
+        parts: SentParts,
+        validated: Validated,
+        exact: ExactForm,
+        *,
+        is_spare: bool,
     ) -> None:
         self._sent = sent
         self._kind: Any = choice.kind
         self._relation = choice.relation
+        self._is_spare = is_spare
+        # The validators of the sent class have left a value with a spare alone. So whatever those of another class
+        # change, they change for the first time.
+        self._is_first_validation = choice.relation is Relation.REPLACED or (
+            is_spare and choice.relation is not Relation.SAME
+        )
         self._fields = fields_of(choice.kind)
         self._parts = parts
         self._is_same = exact.is_same
@@ -72,13 +85,13 @@ class ChangedObject:
         self.repeated: list[str] = []
         """The fields that validation has changed, and would change again."""
 
-    def restore(self, keep: KeepDefault | None, *, is_spare: bool) -> object:
+    def restore(self, keep: KeepDefault | None) -> object:
         """Return the object. Raises `Unfit`, or a plain `TypeError` if its class is a replaced one."""
         if self._once is MISSING and self._relation is not Relation.SAME:
             # The reader of a replaced class may have asked for the wrong type, which no other code would cure.
             error = TypeError if self._relation is Relation.REPLACED else Unfit
             raise error(why_refused(self._kind, self._sent_fields))
-        kept = [name for name in self._fields if self._can_keep(name, is_spare=is_spare)]
+        kept = [name for name in self._fields if self._can_keep(name)]
         migrated = self._find_migrations(kept)
 
         state: dict[str, Any] = {}
@@ -86,7 +99,7 @@ class ChangedObject:
             if name in migrated:
                 state[name] = self._trusted_value(name)
             elif name in kept:
-                state[name] = self._sent_fields[name]
+                state[name] = self._kept_value(name)
             elif name in self._sent.fields:
                 state[name] = self._retyped_value(field)
             else:
@@ -98,7 +111,7 @@ class ChangedObject:
         if self._problems:
             raise Unfit("; ".join(self._problems))
 
-        self._warn(state, migrated, is_spare=is_spare)
+        self._warn(state, migrated)
         state |= notices.keep_new_defaults(new_fields, state, partial(repack, self._sent.node), keep)
         return _assemble(self._kind, state | attributes)
 
@@ -159,18 +172,42 @@ class ChangedObject:
     def _find_migrations(self, kept: list[str]) -> set[str]:
         """Return the fields among `kept` whose validated value wins, and note those whose change is `repeated`."""
         changed = [name for name in kept if self._is_changed(name, self._sent_fields[name])]
-        if self._relation is Relation.REPLACED:  # these validators see the value for the first time
+        if self._is_first_validation:
             return {name for name in changed if self._is_changed_around_objects(name)}
         self.repeated = [name for name in changed if not self._is_stable(name)]
         if self._relation is Relation.RENAMED:
             for name in self.repeated:
                 self._refuse(name, f"a validator would change it, and may have done so in {self._sent.class_name}")
 
-        stable = [name for name in changed if name not in self.repeated]
+        stable = [name for name in changed if name not in self.repeated and not self._is_unseen_default(name)]
         migrated = {name for name in stable if self._is_changed_around_objects(name)}
         # By itself, a computed field has only asked the disk or the clock again.
-        is_only_recomputed = all(self._fields[name].is_computed for name in migrated)
+        is_only_recomputed = all(map(self._is_computed, migrated))
         return set() if is_only_recomputed else migrated
+
+    def _is_unseen_default(self, name: str) -> bool:
+        """Return whether a validator has changed an unset field only because the plain form has its default."""
+        if name not in self._sent.unset:
+            return False
+        sent = self._sent_fields[name]
+        with_unset = validate_alone(self._kind, self._sent_fields)
+        is_changed_by_own_class = not self._is_same(sent, getattr(with_unset, name, sent))
+        return is_changed_by_own_class and self._is_same(sent, getattr(self._without_unset, name, MISSING))
+
+    def _is_computed(self, name: str) -> bool:
+        """Return whether the class fills a field itself, whatever it is given.
+
+        An ordinary field may be filled so too, and the sender may have changed it afterwards. The value then has no
+        spare, since validation did not restore it.
+        """
+        field = self._fields[name]
+        if field.is_computed or self._is_spare:
+            return field.is_computed
+        # Leaving a field out shows nothing if its default was sent, or is the outcome.
+        if field.is_default(self._sent_fields[name]) or field.is_default(self._made[name]):
+            return False
+        others = {other: value for other, value in self._sent_fields.items() if other != name}
+        return self._is_same(self._made[name], getattr(validate_alone(self._kind, others), name, MISSING))
 
     def _is_changed_around_objects(self, name: str) -> bool:
         """Like `_is_changed`, without the objects within the field, each of which has been merged by itself."""
@@ -191,13 +228,20 @@ class ChangedObject:
 
     # -- the fields
 
-    def _can_keep(self, name: str, *, is_spare: bool) -> bool:
+    def _can_keep(self, name: str) -> bool:
         """Return whether a field was sent, and still fits what the class declares."""
         if name not in self._sent_fields:
             return False
-        # A spare and a pydantic model are the outcome of a validation, which converts an int for a float.
-        int_is_float = not is_spare and not is_model(self._kind)
-        return field_fits(self._sent_fields[name], self._fields[name], int_is_float=int_is_float)
+        tolerance = Tolerance.of_class(self._kind)
+        if self._is_spare:  # it is the outcome of a validation, which converts an int for a float
+            tolerance = tolerance._replace(int_is_float=False)
+        return field_fits(self._sent_fields[name], self._fields[name], tolerance)
+
+    def _kept_value(self, name: str) -> object:
+        """Return a field as it was sent. A class that reads the spare of another class gets what it asks for."""
+        sent = self._sent_fields[name]
+        is_for_validation = self._is_spare and self._is_first_validation and not _holds_objects(sent)
+        return self._made[name] if is_for_validation and self._has_read(name) else sent
 
     def _retyped_value(self, field: Field) -> object:
         """Return the value for a field that was sent, and cannot be restored or does not fit its hint."""
@@ -211,10 +255,12 @@ class ChangedObject:
 
         # Validating alone has not seen a part that could not be restored.
         is_validated = self._has_read(name) and not (error and self._is_validated_alone)
-        if is_validated and (self._relation is Relation.REPLACED or self._is_stable(name)):
+        if is_validated and (self._is_first_validation or self._is_stable(name)):
             if error or self._is_converted_by_validator(name):
                 notices.warn_of_migration(self._kind, [name])
             return self._trusted_value(name)
+        if error is None and field_fits(self._sent_fields[name], field):  # an int, for what has become a float
+            return self._sent_fields[name]
         if name in self._sent.unset and field.has_default:
             return self._default_of(field)
 
@@ -224,7 +270,10 @@ class ChangedObject:
             self._refuse(name, str(error))
         else:
             stored_as = type(self._sent_fields[name]).__name__
-            self._refuse(name, f"its stored {stored_as} does not fit the type or the bounds that it has now")
+            reason = f"its stored {stored_as} does not fit the type or the bounds that it has now"
+            if self._once is MISSING:  # perhaps because of another field, whose file is gone
+                reason += f", and validation cannot convert it: {why_refused(self._kind, self._sent_fields)}"
+            self._refuse(name, reason)
         return None
 
     def _may_be_loosely_typed(self, name: str) -> bool:
@@ -315,6 +364,8 @@ class ChangedObject:
             return None
         undeclared = self._undeclared_fields()
         made = self._made.get(EXTRA)
+        for name in undeclared.keys() & self._parts.errors.keys():
+            self._refuse(name, str(self._parts.errors[name]))
         if made is None:
             return undeclared
         return {name: undeclared.get(name, value) for name, value in made.items() if name not in self._sent.unset}
@@ -344,17 +395,20 @@ class ChangedObject:
     def _refuse(self, name: str, reason: str) -> None:
         self._problems.append(f"{self._kind.__qualname__}.{name}: {reason}")
 
-    def _warn(self, state: dict[str, object], migrated: set[str], *, is_spare: bool) -> None:
+    def _warn(self, state: dict[str, object], migrated: set[str]) -> None:
         kind = self._kind
         notices.warn_of_migration(kind, [name for name in migrated if not self._fields[name].is_computed])
-        if is_spare:  # validation left the value alone when it was sent, so the validator that repeats is new
+        if self._is_spare:  # validation left the value alone when it was sent, so the validator that repeats is new
             flat = [name for name in self.repeated if not _holds_objects(state[name])]
             notices.warn_of_repeats(kind, [name for name in flat if not self._fields[name].is_computed])
         new_names = state.keys() - self._sent.fields.keys()
         if self._once is MISSING and checks_whole_objects(kind):
-            notices.warn_of_skipped_validators(kind, new_names)
+            unsent = [name for name in new_names if self._sent.fields.keys().isdisjoint(self._fields[name].keys)]
+            notices.warn_of_skipped_validators(kind, unsent)
 
-        if not is_model(kind) or kind.model_config.get("extra") != "allow":
+        takes_any_field = is_model(kind) and kind.model_config.get("extra") == "allow"
+        # The reader of a replaced class may well want only some of the fields.
+        if not takes_any_field and self._relation is not Relation.REPLACED:
             # A validator may have moved the value of a renamed field.
             moved = [state[name] for name in new_names if not self._is_same(state[name], self._fields[name].default)]
             dropped = [name for name, value in self._undeclared_fields().items() if not self._is_among(value, moved)]

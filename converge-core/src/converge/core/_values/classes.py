@@ -50,10 +50,11 @@ class ClassChooser:
         self._exact = exact
         self._spare = spare
 
-    def choose(self, sent: SentObject, options: list[Hint], fits: Callable[[type], bool]) -> Choice:
+    def choose(self, sent: SentObject, options: list[Hint], fits: Callable[[type], bool], validated: type) -> Choice:
         """Return the class for an object that stands where the hint allows `options`.
 
-        `fits` says whether the object has the fields and types of a class. Raises `Unfit` rather than guess, and
+        `fits` says whether the object has the fields and types of a class, and `validated` is the class that validation
+        has chosen. Raises `Unfit` rather than guess, and
         `TypeError` if the hint names no class, so that the object can only arrive as its plain form.
         """
         named = [kind for kind in dict.fromkeys(map(class_of, options)) if is_object_class(kind)]
@@ -68,6 +69,10 @@ class ClassChooser:
         namesakes = [kind for kind in family if kind.__qualname__ == sent.class_name]
         if len(namesakes) == 1:
             return Choice(namesakes[0], Relation.MOVED if own is None else Relation.REPLACED)
+        # If the sender had no choice among classes, validation makes it, as it does without an exact form.
+        had_no_choice = self._spare is not None and sent.class_name not in self._spare.members
+        if had_no_choice and validated in named:
+            return Choice(validated, Relation.RENAMED if own is None else Relation.REPLACED)
         successor = self._find_successor(sent, named, fits, is_gone=own is None)
         if own is not None:
             return Choice(successor, Relation.REPLACED)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import typing
+from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
@@ -25,6 +26,7 @@ EXTRA: Final = "__pydantic_extra__"
 CACHED_CLASSES: Final = 1_024
 
 _DATA_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", FIELDS_SET)
+_VALIDATORS_WITHIN = ("validator", "member_validator", "key_validator", "value_validator")
 _EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, str, int, float, bytes)
 
 
@@ -53,6 +55,14 @@ class Field(NamedTuple):
         """Whether its factory may return another value each time, as `uuid4` does."""
         return self.factory is not None and self.factory not in _EMPTY_FACTORIES
 
+    def is_default(self, value: object) -> bool:
+        """Return whether `value` equals its constant default, and has the same type."""
+        if type(value) is not type(self.default):
+            return False
+        with suppress(Exception):  # the comparison of arrays, for one, has no truth value
+            return value is self.default or bool(value == self.default)
+        return False
+
     def make_default(self) -> object:
         """Return a default that shares nothing with other instances."""
         return deepcopy(self.default) if self.factory is None else self.factory()
@@ -67,7 +77,16 @@ class AttrsValidator(NamedTuple):
     @property
     def is_bound(self) -> bool:
         """Whether it comes with attrs, as `ge(0)` does, and so is no code of the user's."""
-        return type(self.check).__module__ == "attr.validators"
+        return _is_of_attrs(self.check)
+
+
+def _is_of_attrs(check: object) -> bool:
+    if type(check).__module__ not in ("attr.validators", "attr._make"):
+        return False
+    # A validator such as `optional` holds others.
+    parts = [getattr(check, name, None) for name in _VALIDATORS_WITHIN]
+    inner = [*parts, *getattr(check, "validators", ()), *getattr(check, "_validators", ())]
+    return all(_is_of_attrs(part) for part in inner if part is not None)
 
 
 @lru_cache(CACHED_CLASSES)

@@ -7,16 +7,17 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import date, datetime
+from enum import Enum
 from functools import lru_cache, partial
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
 
 from converge.core._values.fields import (
-    FIELDS_SET,
     AttrsValidator,
     Field,
     fields_of,
     has_fields,
+    is_model,
     is_named_tuple,
     is_typed_dict,
     with_metadata,
@@ -124,14 +125,32 @@ def hints_within(hint: Hint, seen: set[int] | None = None) -> Iterator[Hint]:
         yield from hints_within(part, seen)
 
 
-def fits(value: object, hint: Hint, *, int_is_float: bool = True) -> bool:
+class Tolerance(NamedTuple):
+    """Whether an int fits a float, and whether the value of a member fits its enum."""
+
+    int_is_float: bool = True
+    value_is_member: bool = False
+
+    @classmethod
+    def of_class(cls, kind: type) -> Tolerance:
+        """Return what the fields of this class may hold. pydantic converts an int itself."""
+        if not is_model(kind):
+            return _USUAL
+        config = getattr(kind, "model_config", {})
+        return cls(int_is_float=False, value_is_member=bool(config.get("use_enum_values")))
+
+
+_USUAL: Final = Tolerance()
+
+
+def fits(value: object, hint: Hint, tolerance: Tolerance = _USUAL) -> bool:
     """Return whether `value` has the type and keeps the bounds that `hint` declares. In doubt, it does.
 
-    This does not look into the fields of a dataclass or a model. With `int_is_float`, an int fits a float.
+    This does not look into the fields of a dataclass or a model.
     """
     if type(value) is hint and not is_named_tuple(hint):
         return True
-    fits_part = partial(fits, int_is_float=int_is_float)
+    fits_part = partial(fits, tolerance=tolerance)
     if (inner := inner_hint(hint)) is not hint:
         return fits_part(value, inner) and _keeps_bounds(value, getattr(hint, "__metadata__", ()))
 
@@ -144,7 +163,9 @@ def fits(value: object, hint: Hint, *, int_is_float: bool = True) -> bool:
     if is_any(kind) or not isinstance(kind, type) or getattr(kind, "_is_protocol", False):
         return True
     if kind is float and type(value) is int:
-        return int_is_float
+        return tolerance.int_is_float
+    if tolerance.value_is_member and issubclass(kind, Enum):
+        return isinstance(value, kind) or value in [member.value for member in kind]
     if not _is_instance(value, kind):
         return False
     return all(fits_part(part, part_hint) for part, part_hint in _parts_with_hints(value, kind, args))
@@ -153,6 +174,9 @@ def fits(value: object, hint: Hint, *, int_is_float: bool = True) -> bool:
 def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
     if is_typed_dict(kind):
         return isinstance(value, dict) and kind.__required_keys__ <= value.keys()
+    if isinstance(value, datetime) and kind.__name__ in ("date", "AwareDatetime", "NaiveDatetime"):
+        has_zone = value.tzinfo is not None
+        return kind.__name__ == ("AwareDatetime" if has_zone else "NaiveDatetime")
     if kind.__module__.startswith("pydantic."):
         kind = _CHECKS_OF_PYDANTIC.get(kind.__name__, kind)
     return isinstance(value, kind)
@@ -175,16 +199,16 @@ def _parts_with_hints(value: Any, kind: type, args: tuple[Hint, ...]) -> list[tu
     return [(item, args[0]) for item in value] if isinstance(value, COLLECTIONS) else []
 
 
-def field_fits(value: object, field: Field, *, int_is_float: bool = True) -> bool:
+def field_fits(value: object, field: Field, tolerance: Tolerance = _USUAL) -> bool:
     """Like `fits`. A field's own default fits too, as in `seats: int = None`."""
-    return value is field.default or fits(value, field.hint, int_is_float=int_is_float)
+    return fits(value, field.hint, tolerance) or field.is_default(value)
 
 
 def all_fields_fit(kind: type, state: Mapping[str, object]) -> bool:
     """Return whether the fields in the `state` of an instance fit what its class declares."""
-    int_is_float = FIELDS_SET not in state  # pydantic converts an int itself
+    tolerance = Tolerance.of_class(kind)
     for name, field in fields_of(kind).items():
-        if name in state and not field_fits(state[name], field, int_is_float=int_is_float):
+        if name in state and not field_fits(state[name], field, tolerance):
             return False
     return True
 

@@ -69,13 +69,14 @@ class Merger:
         validated_class = type(validated.once)
         if any(map(is_any, options)) and has_fields(validated_class):  # the field of a generic class
             options = [*options, validated_class]
-        choice = self._classes.choose(sent, options, partial(self._fits, sent))
+        choice = self._classes.choose(sent, options, partial(self._fits, sent), validated_class)
         kind = choice.kind
         if validated_class is not kind or _has_shifted_fields(kind, sent):
             validated = NOT_VALIDATED
 
-        changed = ChangedObject(sent, choice, self._restore_parts(sent, kind, validated), validated, self._exact)
-        value = changed.restore(self._keep, is_spare=self._is_spare)
+        parts = self._restore_parts(sent, kind, validated)
+        changed = ChangedObject(sent, choice, parts, validated, self._exact, is_spare=self._is_spare)
+        value = changed.restore(self._keep)
         self.repeated += [f"{kind.__qualname__}.{name}" for name in changed.repeated]
         if kind.__qualname__ != sent.class_name:
             warn_of_other_class(sent.class_name, kind)

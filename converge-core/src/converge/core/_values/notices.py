@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 KeepDefault: TypeAlias = Callable[[bytes, str, object], object]
 """Takes an object as it is stored, the name of a new field and its value. Returns the value that it got at first."""
 
+WITHOUT_EXACT_FORM = "Its validators ran again, as it has no exact form: it is large, has other attributes, or is old"
+"""Follows the refusal of a value that was valid."""
+
 _MAX_NAMES = 5
 _log = logging.getLogger("converge.values")
 
@@ -38,7 +41,7 @@ def keep_new_defaults(
     kept = {}
     for field in fields:
         # A validator may have computed another new field from the one with the factory.
-        if values[field.name] is not field.default:
+        if not field.is_default(values[field.name]):
             first = keep(packed, field.name, values[field.name])
             if field_fits(first, field):  # a later deploy may have retyped the field
                 kept[field.name] = first
@@ -64,13 +67,22 @@ def warn_of_dropped_fields(class_name: str, names: Collection[str]) -> None:
     """Log that a class does not take these stored fields."""
     if names:
         shown = ", ".join(f"{name!r:.60}" for name in sorted(names)[:_MAX_NAMES])
-        _warn_once(f"{class_name} has no field {shown}, so that value is dropped; give a renamed field an alias")
+        _warn_once(f"{class_name} has no field {shown}, so that value is dropped; if it was renamed, give it an alias")
+
+
+def warn_of_unread_fields(kind: type, names: Iterable[str]) -> None:
+    """Log that validation has not read these fields, since it looks for them under other keys."""
+    for name in sorted(names):
+        _warn_once(f"{kind.__qualname__}.{name} is stored under a key that its alias lacks, so it gets its default")
 
 
 def warn_of_skipped_validators(kind: type, names: Iterable[str]) -> None:
     """Log that new fields have their defaults, although a validator might have filled them or migrated others."""
     for name in sorted(names):
-        _warn_once(f"{kind.__qualname__}.{name} is new, and gets its default: the validators refuse a stored value")
+        _warn_once(
+            f"{kind.__qualname__}.{name} is new, and gets its default in a stored value that the class refuses by now. "
+            "That matters only if a validator should have filled this field, or migrated another"
+        )
 
 
 def warn_of_other_class(sent_name: str, kind: type) -> None:

@@ -9,9 +9,22 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from converge.core._exact_form import set_attribute
 from converge.core._plain_form import encode
 from converge.core._values.containers import with_items
-from converge.core._values.fields import CACHED_CLASSES, Field, fields_of, has_fields, is_record, is_typed_dict
+from converge.core._values.fields import (
+    CACHED_CLASSES,
+    FIELDS_SET,
+    Field,
+    fields_of,
+    has_fields,
+    is_record,
+    is_typed_dict,
+)
 from converge.core._values.hints import COLLECTIONS, class_of, hints_within
-from converge.core._values.notices import keep_new_defaults, warn_of_dropped_fields, warn_of_migration
+from converge.core._values.notices import (
+    keep_new_defaults,
+    warn_of_dropped_fields,
+    warn_of_migration,
+    warn_of_unread_fields,
+)
 from converge.core._values.spare import runs_code
 from converge.core.plain import repack, same
 
@@ -107,6 +120,8 @@ class Review:
         # JSON may have more than its reader wants, and its validators are there to change it.
         may_be_json = self._source != "python"
         has_rule_for_extras = getattr(kind, "model_config", {}).get("extra") is not None
+        if self._source != "json":
+            warn_of_unread_fields(kind, [field.name for field in fields if _is_unread(value, field, data)])
         if self._source == "json" or (may_be_json and (layout.runs_code or has_rule_for_extras)):
             return
         unknown_keys = data.keys() - {key for field in fields for key in field.keys}
@@ -163,6 +178,15 @@ class Review:
         classes: set[type] = {type(member) for member in value}
         has_same_fields = all(fields_of(kind).keys() == {*keys} for kind in classes)
         return value if has_same_fields else with_items(value, review_member)
+
+
+def _is_unread(value: object, field: Field, data: dict[str, Plain]) -> bool:
+    """Return whether `data` has a field only under a key that validation does not read, as after a new alias."""
+    if field.keys[0] in data or data.keys().isdisjoint(field.keys):
+        return False
+    if hasattr(value, "__struct_fields__"):
+        return True
+    return field.name not in getattr(value, FIELDS_SET, [field.name])
 
 
 def is_unchanged(value: object, data: Plain) -> bool:

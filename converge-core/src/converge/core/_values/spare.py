@@ -99,7 +99,9 @@ def _has_code(hint: Hint) -> bool:
     """Return whether a hint runs code, apart from the hints that it is made of."""
     kind = class_of(hint)
     if has_fields(kind):
-        return runs_code(kind)
+        # The plain form of such a Struct lacks the defaults, which a deploy may change.
+        omits_defaults = getattr(getattr(kind, "__struct_config__", None), "omit_defaults", False)
+        return omits_defaults or runs_code(kind)
     if hasattr(hint, "__metadata__"):
         return any(_is_code(item) for item in hint.__metadata__)
     # Such a class checks more than a type, as `FutureDate` does. A URL is the same on every day.

@@ -7,7 +7,15 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._plain_form import decode, encode, for_msgspec
-from converge.core._values.fields import FIELDS_SET, MISSING, Field, fields_of, is_object_class, is_stored_as_list
+from converge.core._values.fields import (
+    FIELDS_SET,
+    MISSING,
+    Field,
+    fields_of,
+    is_model,
+    is_object_class,
+    is_stored_as_list,
+)
 from converge.core._values.refusals import refusal_text
 from converge.core._values.rows import is_row
 from converge.core.plain import copied
@@ -95,6 +103,9 @@ def validate_again_alone(once: object) -> object:
     kind: type = type(once)
     if not is_object_class(kind):
         return MISSING
-    # The default of an unset field may be invalid, as in `seats: int = None`.
-    names = getattr(once, FIELDS_SET, fields_of(kind))
-    return validate_alone(kind, {name: getattr(once, name) for name in names if hasattr(once, name)})
+    values = {name: getattr(once, name) for name in fields_of(kind) if hasattr(once, name)}
+    twice = validate_alone(kind, values)
+    if twice is MISSING and is_model(kind):  # the default of an unset field may be invalid, as in `seats: int = None`
+        set_names = getattr(once, FIELDS_SET)
+        twice = validate_alone(kind, {name: value for name, value in values.items() if name in set_names})
+    return twice
