@@ -54,10 +54,12 @@ def forms_without_defaults(
 ) -> Iterator[dict[str, Plain]]:
     """Like `earlier_forms`, for any `values` and their `plain` form."""
     droppable: dict[_Field, None] = {}
-    _copy_without_fields(plain, values, defaults, dropped=(), found=droppable)
+    # Each of up to 2,000 forms goes through the same objects, which `values` keeps alive.
+    fields_by_id: dict[int, dict[str, _TypedValue]] = {}
+    _copy_without_fields(plain, values, defaults, fields_by_id, dropped=(), found=droppable)
     for choice in _field_sets_to_drop(list(droppable)):
         if dropped := set(choice):
-            yield _copy_without_fields(plain, values, defaults, dropped, found={})
+            yield _copy_without_fields(plain, values, defaults, fields_by_id, dropped, found={})
 
 
 def _field_sets_to_drop(droppable: list[_Field]) -> Iterator[Iterable[_Field]]:
@@ -84,6 +86,7 @@ def _copy_without_fields(
     plain: dict[str, Plain],
     values: Mapping[str, object],
     defaults: Mapping[str, object],
+    fields_by_id: dict[int, dict[str, _TypedValue]],
     dropped: Collection[_Field],
     found: dict[_Field, None],
 ) -> dict[str, Plain]:
@@ -109,7 +112,9 @@ def _copy_without_fields(
         if isinstance(value, dict) and len(data) == len(value):
             pairs = zip(data.items(), value.values(), strict=True)  # by position too, as a plain key may differ
             return {key: walk(item, value.get(key, by_position)) for (key, item), by_position in pairs}
-        return drop_fields(data, type(value), _fields_of(value))
+        if id(value) not in fields_by_id:
+            fields_by_id[id(value)] = _fields_of(value)
+        return drop_fields(data, type(value), fields_by_id[id(value)])
 
     parameters = {}
     for name, value in values.items():

@@ -176,7 +176,8 @@ def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
         return isinstance(value, dict) and kind.__required_keys__ <= value.keys()
     if isinstance(value, datetime) and kind.__name__ in ("date", "AwareDatetime", "NaiveDatetime"):
         has_zone = value.tzinfo is not None
-        return kind.__name__ == ("AwareDatetime" if has_zone else "NaiveDatetime")
+        name: str = kind.__name__
+        return name == ("AwareDatetime" if has_zone else "NaiveDatetime")
     if kind.__module__.startswith("pydantic."):
         kind = _CHECKS_OF_PYDANTIC.get(kind.__name__, kind)
     return isinstance(value, kind)
