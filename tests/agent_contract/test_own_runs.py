@@ -155,3 +155,24 @@ def test_a_plain_function_in_a_process_is_charged_and_a_late_import_is_reported(
     assert first == "spent"
     assert "used up" in second
     assert done.stderr.count("pydantic_ai was imported after a task began") == 1
+
+
+@pytest.mark.parametrize("way", ["directly", "guarded client"])
+async def test_refusals_that_the_task_catches_are_logged_once_for_each_task(ask, way, caplog):
+    app = App("memory")
+    prices = Budget(input_price=1, output_price=0) if way == "guarded client" else None
+
+    @app.task(budget={"requests": 1}, concurrency=1)
+    async def research() -> int:
+        await ask(vendor.url, prices=prices)
+        calls = [ask(vendor.url, prices=prices) for _ in range(3)]
+        return sum(isinstance(result, Exception) for result in await asyncio.gather(*calls, return_exceptions=True))
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(BILLED, BILLED)
+        async with app.workers():
+            handles = research.submit(), research.submit()
+            assert await asyncio.gather(*handles) == [3, 3]
+    expected = "a model call of research was refused: the budget of task {} is used up (requests = 1)"
+    lines = [line for line in caplog.messages if "was refused" in line]
+    assert sorted(lines) == sorted(expected.format(handle.id) for handle in handles)
