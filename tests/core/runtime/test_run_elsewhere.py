@@ -241,3 +241,24 @@ registry.register(answer)
 print(asyncio.run(InThreads("a", tool_registry=registry).execute([InvokeTool("answer")]))[0].value)
 """)
     assert subprocess.check_output([sys.executable, "main.py"], cwd=tmp_path, text=True).split() == ["loaded", "42"]
+
+
+@pytest.mark.parametrize(("timeout", "warned_of"), [(None, ["pay", "repeat"]), (60, [])])
+async def test_the_log_warns_once_of_each_tool_that_a_missing_timeout_keeps_in_the_worker(timeout, warned_of, caplog):
+    async def run(_job, _call):
+        return "elsewhere"
+
+    calls = ["pay", {"euros": 1}], ["pay", {"euros": 2}], ["repeat", {"times": 1}], ["needs_its_worker", {"what": "a"}]
+    outcomes = await outcomes_of(run, *calls, settings={"tool_timeout_sec": timeout})
+    in_worker = ["paid", "paid", "x"] if timeout is None else ["elsewhere"] * 3
+    assert [value for _, value, _ in outcomes] == [*in_worker, "elsewhere"]
+    lines = [line for line in caplog.messages if "it has no timeout; give it one" in line]
+    assert [line.split("'")[1] for line in lines] == warned_of
+
+
+async def test_without_a_plugin_a_tool_without_a_timeout_gets_no_warning(caplog):
+    app = App("memory", executor={"use": "standard", "tool_timeout_sec": None})
+    caller = app.add("caller", Caller)
+    async with app.workers():
+        assert await caller.submit("Go.", calls=[["pay", {"euros": 1}]]) == [["done", "paid", False]]
+    assert "has no timeout" not in caplog.text

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from converge.core.tools import Isolation, Tool
 
 NEEDS_UNIX: Final = "the tool {name!r} needs a process that can be killed, which requires Unix"
+_KEPT_FROM_PLUGIN: Final = "the tool %r runs in the worker, and not where the executor runs tools: %s"
 _log = logging.getLogger("converge.runtime.executor")
 
 
@@ -37,12 +38,23 @@ class Placement:
     `runs_elsewhere` says that a plugin takes the place of the child processes.
     """
 
-    __slots__ = ("_isolation", "_references", "_runs_elsewhere")
+    __slots__ = ("_isolation", "_references", "_runs_elsewhere", "_untimed_tools")
 
     def __init__(self, isolation: Isolation, *, runs_elsewhere: bool) -> None:
         self._isolation = isolation
         self._runs_elsewhere = runs_elsewhere
         self._references: dict[str, tuple[Tool, ToolReference | ToolNotImportable]] = {}
+        self._untimed_tools: set[str] = set()  # the names of which the log has warned
+
+    def choose_for_call(self, name: str, tool: Tool, timeout: float | None) -> InWorker | ToolReference:
+        """Like `choose`, for a call that is about to run. Warns once if a missing timeout keeps it from a plugin."""
+        place = self.choose(name, tool, timeout)
+        # The user of a plugin may count on its sandbox, and does not expect a timeout to decide where a tool runs.
+        is_kept_from_plugin = self._runs_elsewhere and place is _HAS_NO_TIMEOUT
+        if is_kept_from_plugin and name not in self._untimed_tools:
+            self._untimed_tools.add(name)
+            _log.warning(_KEPT_FROM_PLUGIN, name, _HAS_NO_TIMEOUT.reason)
+        return place
 
     def choose(self, name: str, tool: Tool, timeout: float | None) -> InWorker | ToolReference:
         """Return how another process finds the tool, or else its place here.
