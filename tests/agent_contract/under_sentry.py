@@ -200,7 +200,7 @@ async def main(agents, clerk, vendors):
 
 if __name__ == "__main__":
     os.environ["MAIN_PID"] = str(os.getpid())
-    sentry_sdk.init(transport=ToList(), integrations=[LoggingIntegration(event_level=logging.ERROR)])
+    sentry_sdk.init(transport=ToList(), integrations=[LoggingIntegration(level=None, event_level=logging.ERROR)])
     with ExitStack() as stack:
         vendors = {name: stack.enter_context(LoopbackVendor(name)) for name in ("openai", "anthropic")}
         agents = add_agents(vendors["openai"].url, vendors["anthropic"].url)

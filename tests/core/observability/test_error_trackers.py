@@ -73,9 +73,9 @@ def test_an_exception_that_causes_itself_and_has_no_text_is_copied():
 
 @pytest.fixture
 def track(tmp_path):
-    def track(*scenarios, init="import"):
+    def track(*scenarios, init="import", program=PROGRAM):
         environment = os.environ | {"INIT": init, "HIDDEN": HIDDEN}
-        command = [sys.executable, PROGRAM, *scenarios]
+        command = [sys.executable, program, *scenarios]
         (tmp_path / "events").touch()
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
@@ -145,3 +145,19 @@ def test_for_plain_tasks_the_hook_that_sets_up_sentry_also_runs_where_they_are_r
     (event,) = track("give_up", init="hook")
     assert exceptions_of(event) == [("GiveUp", "closed", "give_up")]
     assert len((tmp_path / "loaded").read_text().split()) == 1  # the later hook has run only for the task
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("init", ["import", "main"])
+def test_sentry_gets_no_local_variables_from_our_loggers_or_from_tasks_with_hidden_inputs(track, init):
+    events = track(init=init, program=PROGRAM.with_name("tracked_variables.py"))
+    assert HIDDEN not in json.dumps(events)
+    assert [(event["logentry"]["message"], '"vars"' in json.dumps(event)) for event in events] == [
+        ("before any task", False),
+        ("in the worker", False),
+        ("with a stack", False),
+        ("in a process", False),
+        *[("in a subtask", False)] * 3,
+        ("%s failed: %s", False),
+        ("without hidden inputs", True),
+    ]

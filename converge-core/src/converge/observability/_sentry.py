@@ -6,6 +6,7 @@ object in a context variable. A copied context has the same object, so all tasks
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import deque
 from contextlib import contextmanager
@@ -19,12 +20,15 @@ from converge.observability._error_copy import ErrorCopy, rebuild_error
 from converge.observability.logging import _jsonable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
+    from logging import LogRecord
+
+    _Event = dict[str, object]
 
 SENTRY: Final = "sentry_sdk"
 """The way of a task tests `SENTRY in sys.modules`, which costs no call."""
 # The other fields of an event hold ids and tags, which masking a short value would damage.
-_FIELDS_WITH_TEXTS: Final = ("breadcrumbs", "exception", "extra", "logentry", "message", "threads")
+_FIELDS_WITH_TEXTS: Final = ("breadcrumbs", "exception", "extra", "logentry", "message", "stacktrace", "threads")
 
 
 class ScopeCopy(TypedDict):
@@ -50,36 +54,72 @@ def scope_of(error: BaseException) -> object:
 
 
 @contextmanager
-def own_scope(earlier: object = None, *, user: str | None = None) -> Iterator[object]:
+def own_scope(earlier: object = None, *, user: str | None = None, drops_variables: bool = False) -> Iterator[object]:
     """Run the block in the `earlier` scope of a task, or in a new one with the program's tags and the task's `user`.
 
-    Yields that scope, or None without Sentry.
+    Yields that scope, or None without Sentry. If a new scope `drops_variables`, its events have no local variables.
+    That is for the process of a plain task or tool, which has no `hidden_now`.
     """
     sdk = _sdk()
     if sdk is None:
         yield None
-    elif earlier is not None:
+        return
+    mask_events()
+    if earlier is not None:
         with sdk.scope.use_isolation_scope(earlier):
             yield earlier
     else:
-        _mask_all_events()
         with sdk.isolation_scope() as scope:
             scope.set_user(None if user is None else {"id": user})
             scope.clear_breadcrumbs()  # they are log lines about other tasks
+            if drops_variables:
+                scope.add_event_processor(_drop_variables)
             yield scope
 
 
+def mask_events() -> None:
+    """Keep hidden inputs and Converge's local variables out of Sentry's events, if the program has imported Sentry.
+
+    Safe to repeat. A program may import Sentry at any time, so this is called wherever work begins.
+    """
+    if _sdk() is not None:
+        _add_event_processor()
+
+
 @cache
-def _mask_all_events() -> None:
-    """Keep hidden inputs out of the events that Sentry's own integrations send from within a task."""
+def _add_event_processor() -> None:
     _sdk().scope.add_global_event_processor(_mask_event)
 
 
-def _mask_event(event: dict[str, object], _hint: object) -> dict[str, object]:
+def _mask_event(event: _Event, hint: Mapping[str, Any]) -> _Event:
     hidden = hidden_now.get()
-    if not hidden:
-        return event
-    return event | {field: _without(hidden, event[field]) for field in _FIELDS_WITH_TEXTS if field in event}
+    if hidden:
+        return _copy_without_secrets(event, hidden)
+    if _is_logged_by_converge(hint.get("log_record")):
+        return _drop_variables(event, hint)
+    return event
+
+
+def _is_logged_by_converge(record: LogRecord | None) -> bool:
+    """Return whether the stack of a line is Converge's. Its variables hold the inputs of any task and any user."""
+    if record is None:
+        return False
+    # A worker logs the lines of its plain tasks and tools again, for a Sentry that only the worker has set up.
+    is_passed_on = record.process not in (None, os.getpid())
+    return is_passed_on or record.name.partition(".")[0] == "converge"
+
+
+def _drop_variables(event: _Event, _hint: object) -> _Event:
+    return _copy_without_secrets(event, HiddenValues())
+
+
+def _copy_without_secrets(event: _Event, hidden: HiddenValues) -> _Event:
+    """Return a copy of `event` without local variables, and with masked texts."""
+    masked = event | {field: _without(hidden, event[field]) for field in _FIELDS_WITH_TEXTS if field in event}
+    # After all processors have run, Sentry gives an event without a stack the present one, with its variables.
+    if "exception" not in event and event.get("type") != "transaction":
+        masked.setdefault("threads", {"values": []})
+    return masked
 
 
 def _without(hidden: HiddenValues, part: object) -> object:

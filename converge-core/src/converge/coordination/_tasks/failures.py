@@ -20,7 +20,7 @@ from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import FAILURES, unreported_key
 from converge.core._task_text import shorten_ids
 from converge.observability._error_copy import ErrorCopy, copy_error, rebuild_error
-from converge.observability._sentry import own_scope, scope_of
+from converge.observability._sentry import mask_events, own_scope, scope_of
 from converge.observability.logging import log_with_details
 
 if TYPE_CHECKING:
@@ -85,6 +85,8 @@ class FailureReporter:
         self._explanations: dict[str, _Explanation] = {}
         self._scopes: dict[str, object] = {}  # Sentry's, of the attempts that run here, by task id
         self._seen = 0  # the cache's `failures_seen` when the lane was last emptied
+        # Each process that reads tasks has one of these, and may log an error before it has run any task.
+        mask_events()
 
     @contextmanager
     def tracking(self, task_id: str, user: str | None) -> Iterator[None]:
