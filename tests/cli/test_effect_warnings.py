@@ -1,17 +1,21 @@
-"""Warnings that an effect may be doubled or lost: the log, its limits, the store and `converge task`."""
+"""Warnings that an effect may be doubled or lost: the log, its limits, the store, `converge task` and needs."""
 
 import json
 
 import pytest
 
 from converge.app import App
+from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView, unreadable_records
 from converge.runtime._work.job import Job
 
 TEXT = "pay runs again, so an effect may be doubled"
+KEY = "effect-warnings:recent"
+DAY = 86_400
 
 
 class Clock:
@@ -123,3 +127,83 @@ def test_a_deleted_task_or_a_store_that_is_down_leaves_only_the_log(store, tasks
     tasks._effect_warnings.add("open", "pay", TEXT)
     assert lines(caplog) == [f"task deleted: {TEXT}", f"task open: {TEXT}"]
     assert store.list("memo:") == []
+
+
+def effects(store, clock):
+    return {need.id: need.task_ids for need in StoreView(store, clock=clock).needs() if need.kind == "effect"}
+
+
+async def test_a_function_with_warnings_is_one_need_until_its_tasks_are_forgotten(converge, store):
+    app = App(store=store)
+
+    @app.task
+    async def pay(card: str) -> None:
+        Job.current().warn_of_effects("pay", TEXT)
+
+    async with app.workers():
+        await (first := pay.options(user="ann@example.org").submit("4111-2222"))
+        await (second := pay.submit("5500-0000"))
+
+    (need,) = json.loads(converge("alerts", "--json").out)
+    assert (need["kind"], need["id"], need["task_ids"]) == ("effect", "pay", [second.id, first.id])
+    assert need["text"] in converge("top", "--once").out
+    assert need["text"] in converge("doctor").out
+    assert f"`converge task {second.id}`" in converge("alerts").out
+    counts = {sample.labels: sample.value for sample in StoreView(store).samples() if sample.name == "converge_needs"}
+    assert counts[("kind", "effect"),] == 1
+    assert [text for text in ("ann@", "4111-2222", TEXT) if text in repr(store.get(KEY))] == []
+    assert converge("store", "check").code == 0
+
+    converge("forget", second.id)
+    assert f"`converge task {first.id}`" in converge("alerts").out
+    converge("forget", first.id)
+    TaskManager(store).submit(Task(first.id))
+    assert "effect" not in converge("alerts").out
+
+
+def test_a_need_lasts_for_a_day_and_then_retention_deletes_its_record(store, tasks, clock):
+    def sweep_after(seconds):
+        for _ in range(seconds // 21_600):  # a longer jump of the clock would pause retention
+            clock.now += 21_600
+            while sweeper.step():
+                pass
+
+    sweeper = Sweeper(store, tasks=tasks, clock=clock)
+    tasks._effect_warnings.add(tasks.submit(Task("a")), "pay", TEXT)
+    sweep_after(DAY // 2)
+    tasks._effect_warnings.add(None, "subscriber", TEXT)
+    assert effects(store, clock) == {"pay": ("a",), "subscriber": ()}
+
+    sweep_after(DAY // 2)
+    assert effects(store, clock) == {"subscriber": ()}
+    assert "pay" not in repr(store.get(KEY))
+    sweep_after(DAY // 2)
+    assert effects(store, clock) == {}
+    assert store.get(KEY) is None
+
+
+def test_the_record_of_needs_is_bounded_and_a_flood_writes_it_rarely(store, tasks, clock):
+    ids = tasks.submit_many(Task(f"pay-{number:02}") for number in range(20))
+    for task_id in ids[:5]:
+        tasks._effect_warnings.add(task_id, "pay", TEXT)
+    written = store.versions_of([KEY])
+    for task_id in ids[5:19]:
+        tasks._effect_warnings.add(task_id, "pay", TEXT)
+    assert store.versions_of([KEY]) == written
+
+    clock.now += 61  # the log still leaves this one out
+    tasks._effect_warnings.add(ids[19], "pay", TEXT)
+    assert effects(store, clock) == {"pay": (ids[19], *reversed(ids[1:5]))}
+
+    for number in range(101):
+        tasks._effect_warnings.add(None, f"function-{number}", TEXT)
+    assert [*effects(store, clock)] == [f"function-{number}" for number in range(1, 101)]
+
+
+@pytest.mark.parametrize("damaged", ["text", [{"function": "pay"}], {"pay": 1}])
+def test_a_damaged_record_of_needs_is_reported_and_then_replaced(store, tasks, clock, damaged):
+    store.put(KEY, damaged)
+    assert effects(store, clock) == {}
+    assert [error.key for error in unreadable_records(store)] == [KEY]
+    tasks._effect_warnings.add(None, "pay", TEXT)
+    assert effects(store, clock) == {"pay": ()}

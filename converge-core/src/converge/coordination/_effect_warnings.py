@@ -1,7 +1,8 @@
 """Warnings that an effect may be doubled or lost. They go to the log, and to the store for `converge task`.
 
 Code that finds such a case calls `Job.warn_of_effects`. A warning is attached to the task that was running, and to each
-ancestor of that task, because users look at the task that they have submitted.
+ancestor of that task, because users look at the task that they have submitted. Its function is also listed in
+`_recent_warnings.py`, which makes it a need.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, TypedDict, cast
 
 from converge.coordination._attachments import attachment_key, delete_attachments, update_attachment
+from converge.coordination._recent_warnings import add_recent_warning
 from converge.core._lineage import parent_of
 
 if TYPE_CHECKING:
@@ -60,30 +62,32 @@ class EffectWarnings:
     def add(self, task_id: str | None, function: str, text: str) -> None:
         """Store and log a warning, unless this piece of work has had it before. It blocks, and raises nothing.
 
-        Without a task, as for an `@app.agent` function, the warning is only logged.
+        Without a task, as for an `@app.agent` function, only the log has the text.
         """
-        if task_id is None:
-            self._log_within_limit(None, function, text)
-            return
-        warning = EffectWarning(task_id=task_id, text=text, at=self._clock.time())
         try:
-            is_new = self._store(warning)
+            is_new = self._store(task_id, function, text)
         except Exception as error:  # noqa: BLE001  # a warning must not fail its task
-            _log.info("could not store a warning of task %s: %s", task_id, error)
+            _log.info("could not store a warning of %s: %s", function, error)
             is_new = True
         if is_new:
             self._log_within_limit(task_id, function, text)
 
-    def _store(self, warning: EffectWarning) -> bool:
-        """Attach `warning` to its task and to the ancestors. Return False if the task has it already."""
-        found = self._tasks.read(warning["task_id"])
+    def _store(self, task_id: str | None, function: str, text: str) -> bool:
+        """Make the warning a need, and attach it to its task and the ancestors. Return False if the task has it."""
+        now = self._clock.time()
+        if task_id is None:
+            add_recent_warning(self._tasks.store, function, None, now)
+            return True
+        found = self._tasks.read(task_id)
         if found is None:  # it was cancelled and forgotten while its code still runs
             return True
         record, _version = found
+        warning = EffectWarning(task_id=task_id, text=text, at=now)
         if not self._attach(record, _OWN, warning):
             return False
         for ancestor in self._ancestors_of(record):
             self._attach(ancestor, _OF_SUBTASKS, warning)
+        add_recent_warning(self._tasks.store, function, record, now)
         return True
 
     def _attach(self, record: TaskRecord, name: str, warning: EffectWarning) -> bool:

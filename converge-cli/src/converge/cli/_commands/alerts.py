@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import asdict
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +12,9 @@ from converge.application import find_config
 from converge.cli._env_file import env_file_option
 from converge.cli._options import is_listing, json_option, open_view, store_option
 from converge.cli._output import fail, print_json_list, print_rows, printable
+
+if TYPE_CHECKING:
+    from converge.inspection import Need
 
 
 @click.group(invoke_without_command=True)
@@ -24,8 +28,15 @@ def alerts(as_json: bool, store: str | None) -> None:
         needs = view.needs()
     if as_json:
         print_json_list(map(asdict, needs))
-    elif not print_rows(("kind", "need"), ((need.kind, need.text) for need in needs)):
+    elif not print_rows(("kind", "need"), ((need.kind, _with_next_step(need)) for need in needs)):
         click.echo("Nothing needs you.", err=True)
+
+
+def _with_next_step(need: Need) -> str:
+    """A notice has a link. Here, no other command would find the task with a warning, which has often completed."""
+    if need.kind == "effect" and need.task_ids:
+        return f"{need.text} See `converge task {need.task_ids[0]}`."
+    return need.text
 
 
 @alerts.command("test")

@@ -60,7 +60,7 @@ class DeliveryState:
         if self.latest is None:
             is_due = need.kind not in _CAUSED_BY_DEPLOYS or now >= seen_at + settle_sec
         else:
-            is_due = _has_new_failures(need, self.latest) and now >= self.decided_at + _TELL_AGAIN_SEC
+            is_due = _has_happened_again(need, self.latest) and now >= self.decided_at + _TELL_AGAIN_SEC
         return seen._with_notice(replace(need, since=need.since or seen_at), now) if is_due else seen
 
     def after_sending(self, *, has_arrived: bool) -> DeliveryState:
@@ -75,6 +75,6 @@ class DeliveryState:
         return replace(self, latest=notice if need.is_open else None, decided_at=now, unsent=unsent)
 
 
-def _has_new_failures(need: Need, state: Need) -> bool:
-    """Failed tasks are kept for weeks, and their need would hide new ones. Retention may keep its count level."""
-    return need.kind == "failed" and (need.since or 0.0) > (state.since or 0.0)
+def _has_happened_again(need: Need, state: Need) -> bool:
+    """The need of a failure or an effect outlasts its cause, and would hide new ones. Its count may stay level."""
+    return need.kind in ("failed", "effect") and (need.since or 0.0) > (state.since or 0.0)

@@ -62,7 +62,7 @@ async def warning_of_rerun(topic: str) -> AsyncIterator[None]:
         delivery.published.add(topic)
         if topic in delivery.published_before:
             text = _WARNING.format(function=delivery.subscriber, topic=topic)
-            job.warn_of_effects(delivery.subscriber, text)  # without a task, it only logs
+            job.warn_of_effects(delivery.subscriber, text)
 
 
 class _PublishedFlag:
