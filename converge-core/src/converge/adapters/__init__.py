@@ -3,14 +3,16 @@
 - `AgentTraits` and `ToolTraits` say what an agent and its tools are.
 - `AgentSteps` records the loop of an agent, and `ToolUse` applies all rules to one call of a tool.
 - `Rights` says which tools a model may be offered.
+- `adapter_state` is where the hooks of an adapter keep what they learn during a task, a step or a tool.
 
-`converge.extensions.llm.adapters` adds the history of a session, and the tools of a request.
+`converge.extensions.llm.adapters` adds the history and the kept fields of a session, and the tools of a request.
 """
 
+from converge.adapters._state import adapter_state
 from converge.adapters._steps import AgentSteps
 from converge.adapters._tool_use import ToolUse
 from converge.core._agent_traits import AgentTraits
 from converge.core._grants.rights import Rights
 from converge.core._tool_traits import ToolTraits
 
-__all__ = ["AgentSteps", "AgentTraits", "Rights", "ToolTraits", "ToolUse"]
+__all__ = ["AgentSteps", "AgentTraits", "Rights", "ToolTraits", "ToolUse", "adapter_state"]
