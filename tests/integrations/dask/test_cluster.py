@@ -55,6 +55,10 @@ def clients_are(count):
     return f"sum(name.startswith('Client-converge-') for name in dask_scheduler.clients) == {count}"
 
 
+def jobs_are(*names):
+    return f"sorted(key.partition('-')[0] for key in dask_scheduler.tasks) == {sorted(names)}"
+
+
 class TestDaskExecutor(ExecutorContract):
     @pytest.fixture
     def make(self, cluster):
@@ -161,6 +165,20 @@ async def test_an_error_arrives_whole_and_stays_out_of_the_logs_of_dask(cluster)
     assert "a secret" not in cluster.logs()
 
 
+async def test_a_job_has_no_bytecode_which_would_crash_another_python_and_shows_no_argument(cluster, tmp_path):
+    job = "next(task.run_spec for key, task in dask_scheduler.tasks.items() if task.state == 'processing')"
+    async with caller(cluster.address) as call, cluster.client() as client:
+        running = asyncio.create_task(call("record", folder=str(tmp_path), waits=True))
+        await until(lambda: tools.runs(tmp_path))
+        pickled = await ask_scheduler(client, f"__import__('cloudpickle').dumps({job})")
+        shown = await ask_scheduler(client, f"repr({job})")
+        tools.open_gate(tmp_path)
+        assert (await running).value == "recorded"
+    assert str(tmp_path).encode() in pickled
+    assert b"CodeType" not in pickled
+    assert str(tmp_path) not in shown
+
+
 async def test_a_module_that_the_dask_workers_lack_is_named(cluster, tmp_path, monkeypatch):
     (tmp_path / "only_here.py").write_text("from converge.app import tool\n\n@tool\ndef local() -> None: ...")
     monkeypatch.syspath_prepend(tmp_path)
@@ -202,19 +220,21 @@ async def test_a_queued_job_never_starts_after_its_call_has_ended(cluster, tmp_p
         await until(lambda: tools.runs(tmp_path))
         if end == "timeout":
             assert "timed out" in (await call("record_in_a_second", folder=str(queued_folder))).error
+            await until_scheduler_has(cluster, jobs_are("record", "placeholder"))
         else:
             async with caller(cluster.address, resources={"record": {"GPU": 1}}) as other_call:
                 queued = asyncio.create_task(other_call("record", folder=str(queued_folder)))
-                await until_scheduler_has(cluster, "len(dask_scheduler.tasks) == 2")
+                await until_scheduler_has(cluster, jobs_are("record", "record"))
                 if end == "cancel":
                     queued.cancel()
-                    await until_scheduler_has(cluster, "len(dask_scheduler.tasks) == 1")
+                    await until_scheduler_has(cluster, jobs_are("record", "placeholder"))
             await asyncio.wait({queued})
             assert queued.cancelled() or queued.result().may_be_done
-        await until_scheduler_has(cluster, "len(dask_scheduler.tasks) == 1")
+            await until_scheduler_has(cluster, jobs_are("record"))
         tools.open_gate(tmp_path)
         assert (await holder).value == "recorded"
         assert (await call("record", folder=str(tmp_path))).value == "recorded"  # it would be behind the queued job
+        await until_scheduler_has(cluster, jobs_are())
     assert tools.runs(queued_folder) == []
 
 

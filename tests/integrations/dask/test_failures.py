@@ -11,7 +11,7 @@ import trustme
 from converge.app import App
 from tests.integrations.dask import tools
 from tests.integrations.dask.clerk import add_clerk, request_for, results_in
-from tests.integrations.dask.cluster import Cluster, caller, until
+from tests.integrations.dask.cluster import PATIENCE_SEC, Cluster, caller, until
 
 PROGRAM = """
 from converge.app import App
@@ -83,6 +83,42 @@ async def test_the_job_of_a_killed_dask_worker_runs_again_with_the_same_key(clus
     first, second = tools.runs(tmp_path)
     assert first.once_key == second.once_key
     assert first.process_id != second.process_id
+
+
+async def test_calls_avoid_a_dask_worker_with_a_stopped_job_and_its_death_leaves_no_job(cluster, tmp_path, caplog):
+    async def until_jobs_are(*names):
+        list_jobs = eval("lambda dask_scheduler: [key.partition('-')[0] for key in dask_scheduler.tasks]", {})
+        async with cluster.client() as client, asyncio.timeout(PATIENCE_SEC):
+            while await client.run_on_scheduler(list_jobs) != [*names]:  # noqa: ASYNC110  # Dask has no event for it
+                await asyncio.sleep(0.02)
+
+    scheduler = cluster.start_scheduler()
+    workers = {cluster.start_worker("--resources", "GPU=1").pid for _ in range(2)}
+    await cluster.wait_for_workers(2)
+    async with caller(cluster.address, resources={"record": {"GPU": 1}, "process_id": {"GPU": 1}}) as call:
+
+        async def stop_running_call(folder):
+            folder.mkdir()
+            running = asyncio.create_task(call("record", folder=str(folder), waits=True))
+            await until(lambda: tools.runs(folder))
+            if folder.name == "frozen":
+                scheduler.send_signal(signal.SIGSTOP)
+            running.cancel()
+            await asyncio.wait({running})
+            return tools.runs(folder)[0].process_id
+
+        busy = await stop_running_call(tmp_path / "stopped")
+        assert {(await call("process_id")).value for _ in range(4)} == workers - {busy}
+        await until_jobs_are("placeholder")
+        os.kill(busy, signal.SIGKILL)
+        await until_jobs_are()
+
+        await stop_running_call(tmp_path / "frozen")
+        await until(lambda: "calls may wait behind it" in caplog.text)
+        scheduler.send_signal(signal.SIGCONT)
+        await until_jobs_are()
+    assert "ignores cancellation" not in caplog.text
+    assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ request, which ends for all of them if one caller is cancelled, so no caller awa
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,6 +17,7 @@ from uuid import uuid4
 from distributed import Client
 
 from converge.core.errors import ToolNotStarted
+from converge.dask._placeholders import Placeholders
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -26,6 +28,8 @@ _ATTEMPT_SEC = 3.0
 """The limit of one attempt to reach the scheduler. In a longer one, Dask's pauses grow until it misses a restart."""
 _RETRY_PAUSE_SEC = 0.1
 _CLOSE_TIMEOUT_SEC = 2.0
+_LOCATE_TIMEOUT_SEC = 1.0
+"""How long the cancellation of a job may wait for the scheduler to say which Dask worker has it."""
 _RELEASE_DELAY_SEC = 0.1
 """How long the release of a future waits for the next job, to travel in the same message.
 
@@ -33,6 +37,7 @@ Dask's client sends at most one batch in 10 ms. A release of its own would hold 
 so nearly double its time (benchmarks/remote_tools.py).
 """
 _T = TypeVar("_T")
+_log = logging.getLogger("converge.dask")
 
 
 class Cluster:
@@ -44,8 +49,10 @@ class Cluster:
     def __init__(self, address: str) -> None:
         self._address = address
         self._client: Client | None = None
+        self._placeholders: Placeholders | None = None  # those of `_client`
         self._probe: asyncio.Task[tuple[Client, int]] | None = None  # the latest, which concurrent calls share
         self._background: set[asyncio.Task[Any]] = set()
+        self._withdrawals: set[asyncio.Task[None]] = set()  # those of `_background` that cancel a job
         self._finished: list[Future[Any]] = []  # not released yet
         self._release_timer: asyncio.TimerHandle | None = None
 
@@ -62,16 +69,19 @@ class Cluster:
         # Dask runs equal keys only once. Its dashboard groups keys by the part before the random one.
         future = client.submit(function, key=f"{tool}-{uuid4().hex}", resources=dict(resources))
         try:
-            return await asyncio.shield(self._start_task(_fetch_result(future)))
+            result = await asyncio.shield(self._start_task(_fetch_result(future)))
         except asyncio.CancelledError:
-            if client.status == "running":  # else the scheduler has dropped all futures of this client
-                await future.cancel()  # type: ignore[no-untyped-call]
+            # The caller does not wait for the scheduler, or it would seem to ignore its cancellation.
+            withdrawal = self._start_task(self._withdraw(client, future, resources))
+            self._withdrawals.add(withdrawal)
+            withdrawal.add_done_callback(self._withdrawals.discard)
             raise
         except Exception as error:
+            self._release_soon(future)
             # Not a `ToolFailed`, so that the call counts as one that may have been done.
             raise RuntimeError(f"the Dask cluster at {self._address} lost the job: {_describe(error)}") from error
-        finally:
-            self._release_soon(future)
+        self._release_soon(future)
+        return result
 
     async def close(self) -> None:
         """Close the client. The scheduler then drops its jobs that have not started."""
@@ -82,12 +92,41 @@ class Cluster:
         if self._background:
             await asyncio.wait(self._background, timeout=_CLOSE_TIMEOUT_SEC)  # they end with their futures
 
+    async def _withdraw(self, client: Client, future: Future[Any], resources: Mapping[str, float]) -> None:
+        """Cancel the job of `future`, and leave a placeholder on the Dask worker that may go on running it."""
+        # This comes first, since the scheduler forgets a cancelled job.
+        address = await self._locate(client, future)
+        # Otherwise the scheduler has dropped all futures of this client.
+        if client is self._client and client.status == "running":
+            await future.cancel()  # type: ignore[no-untyped-call]
+            if address is not None:
+                self._placeholders = self._placeholders or Placeholders(client)
+                self._placeholders.add(address, resources)
+        future.release()  # type: ignore[no-untyped-call]
+
+    async def _locate(self, client: Client, future: Future[Any]) -> str | None:
+        """Return the address of the Dask worker that runs or queues the job of `future`, if that is known."""
+        if client.status != "running":
+            return None
+        try:
+            async with asyncio.timeout(_LOCATE_TIMEOUT_SEC):
+                keys_by_address: dict[str, list[str]] = await client.processing()  # type: ignore[no-untyped-call]
+        except Exception as error:  # noqa: BLE001  # the job has to be cancelled in any case
+            if client is self._client:
+                text = "cannot ask the Dask scheduler at %s where the stopped job %s runs; calls may wait behind it: %r"
+                _log.warning(text, self._address, future.key, error)
+            return None
+        return next((address for address, keys in keys_by_address.items() if future.key in keys), None)
+
     async def _wait_until_ready(self, tool: str, resources: Mapping[str, float], wait_sec: float) -> Client:
         """Return a connected client, once the cluster has a Dask worker with `resources`."""
         unreachable = f"cannot reach the Dask scheduler at {self._address}"
         problem = f"{unreachable}: timed out after {wait_sec:g} s; start it, or correct the executor's address"
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_sec):
+                # The scheduler has to know of their placeholders before it chooses a Dask worker.
+                if self._withdrawals:
+                    await asyncio.wait(self._withdrawals)
                 while True:
                     try:
                         client, worker_count = await self._ask_scheduler()
@@ -132,7 +171,11 @@ class Cluster:
 
     async def _close_client(self) -> None:
         client = self._client
+        placeholders = self._placeholders
         self._client = None
+        self._placeholders = None
+        if placeholders is not None:
+            await placeholders.close()
         if client is None:
             return
         with suppress(TimeoutError):

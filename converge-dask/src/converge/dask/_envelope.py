@@ -7,7 +7,8 @@ say what it lacks. Dask would also log the error of a tool, and replace one that
 from __future__ import annotations
 
 import pickle
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from converge.core.errors import ToolFailed
 
@@ -16,23 +17,29 @@ if TYPE_CHECKING:
 
 Reply: TypeAlias = tuple[Literal["returned", "raised", "not loaded"], bytes]
 
+# Dask would send a function by its name, which needs Converge on the scheduler, or as bytecode, which crashes a Python
+# of another minor version. So this one travels as text. It may use only the standard library.
+_RUN_JOB_SOURCE: Final = """
+import pickle
+
+def run_job(pickled_job):
+    try:
+        job = pickle.loads(pickled_job)
+    except Exception as error:
+        return "not loaded", pickle.dumps(f"{type(error).__name__}: {error}")
+    try:
+        return "returned", pickle.dumps(job())
+    except Exception as error:
+        return "raised", pickle.dumps(error)
+"""
+# `exec` defines the function, and returns None.
+_RUN_JOB_EXPRESSION: Final = "exec(source) or run_job(pickled_job)"
+
 
 def wrap_job(job: Callable[[], object]) -> Callable[[], Reply]:
     """Return a function for `Client.submit`, which runs `job` and returns what `unwrap_reply` takes."""
-    pickled_job = pickle.dumps(job)
-
-    # Dask sends the code of a nested function, not its name. That code may use only the standard library.
-    def run_job() -> Reply:
-        try:
-            loaded_job = pickle.loads(pickled_job)  # noqa: S301  # Dask runs whatever its clients send
-        except Exception as error:  # noqa: BLE001  # an import may raise anything
-            return "not loaded", pickle.dumps(f"{type(error).__name__}: {error}")
-        try:
-            return "returned", pickle.dumps(loaded_job())
-        except Exception as error:  # noqa: BLE001  # `unwrap_reply` raises it
-            return "raised", pickle.dumps(error)
-
-    return run_job
+    variables = {"source": _RUN_JOB_SOURCE, "pickled_job": pickle.dumps(job)}
+    return partial(eval, _RUN_JOB_EXPRESSION, variables)
 
 
 def unwrap_reply(reply: Reply, tool: str) -> object:
