@@ -123,6 +123,45 @@ def submit_and_die(side, vendor):
     return task_id
 
 
+LONG_DESK = '''
+from converge.extensions.llm import OpenAIProvider
+
+os.environ["NO_PROXY"] = "127.0.0.1"
+
+
+@tool
+async def book(text: str) -> str:
+    """Book a trip."""
+    do("desk", text)
+    return f"Ticket for {{text}}. " + "Terms apply. " * 1_500
+
+
+model = OpenAIProvider("none", "gpt-5.4", base_url={url!r})
+desk = app.add("desk", LLMAgent, model, tools=[book], long_tasks=True, max_prompt_bytes=60_000)
+'''
+
+
+@beside_the_previous_release
+@pytest.mark.parametrize("order", [("old", "new"), ("new", "old")], ids="-".join)
+def test_a_long_task_is_taken_over_after_a_turn_that_does_not_fit(old, new, tmp_path, order):
+    first, second = ({"old": old, "new": new}[name] for name in order)
+    with Vendor() as vendor:
+        for side in (old, new):
+            side.add_to_program(LONG_DESK.format(url=f"{vendor.root}/v1"))
+        chat_under(first, "Oslo", "Bern")
+        assert len(texts_of(vendor.requests[2], "tool")) == (1 if first is new else 0)
+        assert verdicts_by_title(new) == {"Oslo": "same", "Bern": "same"}
+
+        first.start_worker()
+        vendor.victim = first.worker
+        submit = "from jobs import *; print(desk.options(user='ann', session='s').submit('Rome').id)"
+        task_id = output_of(first.run("-c", submit)).split()[-1]
+        assert first.worker.wait(PATIENCE_SEC) == -signal.SIGKILL
+        second.start_worker()
+        assert result_of(second, "desk", task_id) == "Booked Rome"
+    assert bookings(tmp_path) == [(city, first.name) for city in ("Oslo", "Bern", "Rome")]
+
+
 @beside_0_7_and_the_previous_release
 @pytest.mark.parametrize("order", [("old", "new", "old", "new"), ("new", "old", "new")], ids="-".join)
 def test_a_chat_with_calls_goes_back_and_forth(release, old, new, vendor, address, tmp_path, order):

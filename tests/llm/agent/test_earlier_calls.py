@@ -227,6 +227,45 @@ async def test_the_oldest_turns_lose_their_calls_several_at_once_and_keep_their_
     assert max(len(json.dumps(prompt.body["messages"])) for prompt in vendor.prompts) < 16_000 * 1.4  # with its JSON
 
 
+LONG = {"max_prompt_bytes": 60_000, "long_tasks": True}  # earlier turns get about 14 kB
+
+
+def logs(count, size):
+    return " ".join(f"read_log({size + number})" for number in range(count))
+
+
+async def test_a_long_task_shortens_a_turn_that_does_not_fit_and_the_session_keeps_it_whole(vendor, store, caplog):
+    await chat(vendor.provider(), store, f"track(1) {logs(6, 3_000)}", "track(2)", "Thanks.", **LONG)
+    order, *shortened, _ = vendor.prompts[-1].calls
+    assert order.result == '{"card":"card-1"}'
+    assert [(log.result[:10], log.result[-8:]) for log in shortened] == [
+        (f"start-{size}", f"end-{size}") for size in range(3_000, 3_006)
+    ]
+    assert all("left out" in log.result for log in shortened)
+    assert len({prompt.calls[1].result for prompt in vendor.prompts[2:]}) == 1  # a change costs the vendor's cache
+    assert caplog.text.count("only a part of the calls and results") == 1
+    assert "left out" not in stored_history(store)
+
+
+async def test_a_long_task_sends_a_turn_that_fits_whole_beside_those_that_do_not(vendor, store):
+    await chat(vendor.provider(), store, logs(2, 4_500), logs(4, 5_000), logs(4, 6_000), "Thanks.", **LONG)
+    is_whole = ["left out" not in call.result for call in vendor.prompts[-1].calls]
+    assert is_whole == [True] * 2 + [False] * 8
+
+
+async def test_a_long_task_drops_the_largest_calls_of_a_turn_if_shorter_results_are_not_enough(store):
+    @tool
+    async def write(order: int, text: str) -> str:
+        """Write a page."""
+        return "written"
+
+    pages = [ToolCall("", "write", {"order": order, "text": "x" * 2_000}) for order in range(2, 12)]
+    answers = iter([Answer("", (ToolCall("", "track", {"order": 1}), *pages)), Answer("Done."), Answer("Welcome.")])
+    with Obeying(lambda _prompt: next(answers)) as vendor:
+        await chat(vendor.provider(), store, "Write.", "Thanks.", tools=[track, write], **LONG)
+    assert vendor.last_orders == [1, 9, 10, 11]
+
+
 async def test_a_known_context_takes_no_rejected_request(vendor, store):
     await chat(vendor.provider(context_tokens=8_000), store, *LOGS)
     assert vendor.last_words[::2] == LOGS

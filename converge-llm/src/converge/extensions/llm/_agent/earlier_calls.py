@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
+from converge.extensions.llm._agent.oversized_turns import shorten_oversized
 from converge.extensions.llm._history.calls import count_to_lose_calls, rounds_of
 from converge.extensions.llm._providers.context import size_of
 from converge.extensions.llm._providers.earlier_calls import AnswerWithCalls
@@ -22,29 +23,42 @@ class EarlierCalls:
     """The calls in the `history` of one talk that were made for its `user`.
 
     `is_forbidden` takes the name of a tool, and says whether the agent's runtime would refuse any call of it.
+    `may_shorten` is False in the backtest of a turn that was sent no shortened turns, since its release had none.
     """
 
-    def __init__(self, history: list[Exchange], user: str | None, is_forbidden: Callable[[str], bool]) -> None:
+    def __init__(
+        self, history: list[Exchange], user: str | None, is_forbidden: Callable[[str], bool], *, may_shorten: bool
+    ) -> None:
         self.rejected_turns = 0
         """How many of the first turns have lost their calls, because the vendor has rejected a request with them."""
         self.has_met_budget = False
         """Whether a request has left out calls for the sake of a budget."""
+        self.has_shortened_last_turn = False
+        """Whether a request has had only a part of the calls and results of the turn before this one."""
+        self._may_shorten = may_shorten
         self._answers = [exchange.answer for exchange in history]
         self._rounds = [rounds_of(exchange, user) for exchange in history]
         self._is_forbidden = is_forbidden
         self._shown: tuple[Offer, dict[int, AnswerWithCalls]] | None = None  # for the latest offer, by turn
+        self._shortened: tuple[int, dict[int, AnswerWithCalls]] | None = None  # of `_shown`, for the latest room
 
-    def added_to(self, messages: Sequence[ChatMessage], offer: Offer) -> tuple[ChatMessage, ...]:
-        """Return the `messages` of a prompt that has the whole history, with the calls of the functions in `offer`."""
+    def added_to(self, messages: Sequence[ChatMessage], offer: Offer, room: int | None) -> tuple[ChatMessage, ...]:
+        """Return the `messages` of a prompt that has the whole history, with the calls of the functions in `offer`.
+
+        With a `room`, each turn whose calls exceed that many bytes is shortened.
+        """
+        answers = self._answers_for(offer)
+        if room is not None and self._may_shorten:
+            answers = answers | self._shorten(answers, room)
         with_calls = [*messages]
         places = _places_of_answers(messages)
-        for turn, answer in self._answers_for(offer).items():
+        for turn, answer in answers.items():
             if turn >= self.rejected_turns:
                 with_calls[places[turn]] = answer
         return tuple(with_calls)
 
     def size_for(self, offer: Offer) -> int:
-        """Return the bytes of all calls that `added_to` would add."""
+        """Return the bytes of all calls that `added_to` would add without a `room`."""
         answers = self._answers_for(offer)
         return sum(answer.rounds_size for turn, answer in answers.items() if turn >= self.rejected_turns)
 
@@ -64,6 +78,13 @@ class EarlierCalls:
             self.rejected_turns = len(self._rounds)
         return True
 
+    def _shorten(self, answers: dict[int, AnswerWithCalls], room: int) -> dict[int, AnswerWithCalls]:
+        if self._shortened is None or self._shortened[0] != room:
+            shortened = shorten_oversized(answers, room)
+            self._shortened = room, shortened
+            self.has_shortened_last_turn |= len(self._rounds) - 1 in shortened
+        return self._shortened[1]
+
     def _answers_for(self, offer: Offer) -> dict[int, AnswerWithCalls]:
         if self._shown is None or self._shown[0] is not offer:
             usable = self._usable_functions(offer)
@@ -73,6 +94,7 @@ class EarlierCalls:
                     size = size_of(messages)
                     answers[turn] = AnswerWithCalls("assistant", self._answers[turn], rounds=messages, rounds_size=size)
             self._shown = offer, answers
+            self._shortened = None
         return self._shown[1]
 
     def _usable_functions(self, offer: Offer) -> dict[str, str | None]:

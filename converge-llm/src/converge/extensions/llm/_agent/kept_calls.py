@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from converge.extensions.llm._agent.memory import Talk
     from converge.extensions.llm.chat import Attachment
 
-_SHORTEST_RESULT_BYTES: Final = 256
+SHORTEST_RESULT_BYTES: Final = 256
 _FILE_REFERENCE: Final = re.compile(r'"\(attachment \d+: ([\w/]+)\)"')
 
 
@@ -60,8 +60,8 @@ def extras_within(rounds: list[KeptRound], user: str | None, max_bytes: int) -> 
         if size_of_calls(extras) <= max_bytes:
             return extras, is_whole
         is_whole = False
-        if result_bytes > _SHORTEST_RESULT_BYTES:
-            result_bytes = max(result_bytes // 2, _SHORTEST_RESULT_BYTES)
+        if result_bytes > SHORTEST_RESULT_BYTES:
+            result_bytes = max(result_bytes // 2, SHORTEST_RESULT_BYTES)
             rounds = [_shorten_results(kept, result_bytes) for kept in rounds]
         else:
             rounds = rounds[(len(rounds) + 1) // 2 :]
@@ -96,10 +96,10 @@ def _mask_value(value: object, mask: Callable[[str], str]) -> object:
 
 
 def _shorten_results(kept: KeptRound, max_bytes: int) -> KeptRound:
-    return replace(kept, calls=[replace(call, result=_shorten_result(call.result, max_bytes)) for call in kept.calls])
+    return replace(kept, calls=[replace(call, result=shorten_result(call.result, max_bytes)) for call in kept.calls])
 
 
-def _shorten_result(result: str, max_bytes: int) -> str:
+def shorten_result(result: str, max_bytes: int) -> str:
     """Return the JSON `result`, or else the JSON of a text that has both of its ends."""
     if len(result.encode()) <= max_bytes:
         return result

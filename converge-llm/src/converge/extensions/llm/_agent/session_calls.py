@@ -41,10 +41,10 @@ class SessionCalls:
             return without_first_calls(history, len(history))
         return history
 
-    def show(self, history: list[Exchange]) -> None:
+    def show(self, history: list[Exchange], *, may_shorten: bool) -> None:
         """Have the prompts of the talk show the calls in `history`, which is that of its memory."""
         if _has_calls(history):
-            self._talk.earlier_calls = EarlierCalls(history, self._user(), self._is_forbidden)
+            self._talk.earlier_calls = EarlierCalls(history, self._user(), self._is_forbidden, may_shorten=may_shorten)
 
     def with_turn(self, history: list[Exchange], turn: Exchange) -> list[Exchange]:
         """Return `history` without the calls that the vendor has rejected, followed by this `turn` with its calls."""

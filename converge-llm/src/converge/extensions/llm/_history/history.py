@@ -77,6 +77,11 @@ class History:
         """After `load`, whether this task replaces the saved history, or an unfinished turn before it has."""
         return self._replacement is not None
 
+    @property
+    def may_shorten_turns(self) -> bool:
+        """After `load`, False in the backtest of a turn of release 0.8, which left out a turn that did not fit."""
+        return self._past_said is None or "may_shorten_turns" in self._past_said
+
     def begin(self, task: Task, request: ChatMessage | None = None, *, keeps_text: bool = True) -> ChatMessage:
         """Return the request for `task`, whose checks have passed. From now on, the session keeps this turn.
 
@@ -109,6 +114,7 @@ class History:
             return without_first_calls(history, max(len(history) - shown_count, 0))
         if self._said is not None and (count := turns_since_first_calls(history)):
             self._said.turns_with_calls = count
+            self._said.may_shorten_turns = True
             self._turn.mark(msgspec.to_builtins(self._said))
         return history
 

@@ -44,6 +44,8 @@ class Said(msgspec.Struct):
     """False if its text is streamed before a guardrail has seen it."""
     turns_with_calls: int | msgspec.UnsetType = msgspec.UNSET
     """For backtests: how many of the last exchanges of its history could show their calls, if any."""
+    may_shorten_turns: bool | msgspec.UnsetType = msgspec.UNSET
+    """For backtests: set with `turns_with_calls` since release 0.9, whose long tasks shorten an oversized turn."""
 
 
 class Unfinished(msgspec.Struct):
