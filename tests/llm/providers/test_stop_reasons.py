@@ -17,6 +17,7 @@ from converge.extensions.llm import (
     BadReply,
     FallbackProvider,
     LLMAgent,
+    OpenAIProvider,
     Overloaded,
     ProviderError,
     RateLimited,
@@ -132,6 +133,30 @@ async def test_the_phase_of_a_message_is_sent_back():
         server.will(*[response(False, output=[COMMENTARY, CALL])] * 2)
         await provider.complete([HELLO, (await provider.complete([HELLO])).to_message()])
     assert server.seen[1].body["input"][1] == {"role": "assistant", "content": "Paying.", "phase": "commentary"}
+
+
+async def test_earlier_messages_of_a_chat_get_a_phase_if_the_model_has_phases():
+    @tool
+    async def pay() -> str:
+        """Pay."""
+        return "paid"
+
+    call = CALL | {"name": "pay", "arguments": "{}"}
+    answer = COMMENTARY | {"phase": "final_answer"}
+    with_phases = "gpt-5.3-codex", "gpt-5.4-mini", "gpt-6.2-sol", "openai/gpt-5.5", "azure/GPT-6", "openai.gpt-5.10"
+    without = "gpt-4o", "gpt-5", "gpt-5.2", "gpt-5.3-chat-latest", "openai/gpt-oss-120b", "cerebras-gpt-6.7b"
+    phases = {}
+    async with serving("responses") as (server, provider):
+        for model in (*with_phases, *without):
+            server.will(*(response(True, output=output) for output in ([COMMENTARY, call], [answer], [answer])))
+            app = App("memory")
+            renamed = OpenAIProvider("key", model, api="responses", base_url=provider.base_url)
+            chat = app.add("desk", LLMAgent, renamed, tools=[pay]).options(session="one")
+            async with app:
+                await chat.ask("Pay.")
+                await chat.ask("Thanks.")
+            phases[model] = [item["phase"] for item in server.seen[-1].body["input"] if "phase" in item]
+    assert phases == {model: ["commentary", "final_answer"] for model in with_phases} | {model: [] for model in without}
 
 
 @pytest.mark.parametrize("stream", [False, True])
