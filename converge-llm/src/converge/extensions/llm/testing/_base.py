@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec
+from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec
 
 import pytest
 
@@ -18,14 +18,26 @@ if TYPE_CHECKING:
     from converge.app import App
 
 _P = ParamSpec("_P")
+_TIMED_OUT: Final = (
+    "the test timed out after {:g} s (`patience`). If it waited for an approval or another task, check whether your "
+    "framework waits on an asyncio queue, event or lock meanwhile. A task then keeps its slot, and the next task never "
+    "starts. Run the framework without that wait; see docs/write-an-adapter.md"
+)
 
 
 def scenario(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:
     """Run a test in an event loop of its own, so that the contract needs no pytest plugin."""
 
     async def limited(*args: Any, **kwargs: Any) -> None:
+        patience = args[0].patience
+        limit = asyncio.timeout(patience)
         try:
-            await asyncio.wait_for(test(*args, **kwargs), args[0].patience)
+            async with limit:
+                await test(*args, **kwargs)
+        except TimeoutError as error:
+            if limit.expired():
+                raise TimeoutError(_TIMED_OUT.format(patience)) from error
+            raise
         finally:
             kwargs["model"].release()  # the loop waits for its threads, and one may wait for the model
 
