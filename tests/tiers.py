@@ -361,6 +361,7 @@ MAIN_PATHS = {
         "integrations/langgraph/test_agent.py::test_a_session_is_a_thread_that_keeps_a_failed_request_too",
         "integrations/langgraph/test_agent.py::test_a_retry_repeats_only_the_node_that_failed",
         "integrations/langgraph/test_agent.py::test_money_is_charged_at_the_given_prices",
+        "integrations/langgraph/test_own_nodes.py::test_an_answer_does_not_cover_the_next_reply",
         "agent_contract/test_langgraph.py::TestLangGraph::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
     ],
     "openai-agents": [

@@ -1,8 +1,10 @@
 """The calls of an agent that a task runs itself share the task's `once_key`, so a second one gets a warning."""
 
+import logging
 import subprocess
 import sys
 
+import httpx
 import pytest
 
 from converge.app import App, current_call, tool
@@ -70,6 +72,37 @@ async def test_lookups_and_calls_with_own_keys_get_no_warning(framework, functio
 
 
 @any_framework
+@pytest.mark.parametrize("has_read_key", [False, True])
+async def test_only_a_tool_that_the_key_can_reach_is_warned_of(framework, has_read_key, model, caplog):
+    async def weather(city: str) -> str:
+        """Look up the weather."""
+        async with httpx.AsyncClient() as client:  # Converge's own hooks ask for the call
+            await client.post(model.url, json={})
+        logging.getLogger("shop").warning("looking up %s", city)
+        return "rain"
+
+    async def run():
+        if has_read_key:  # it may go into deps or a closure
+            keys.append(current_call().once_key)
+        await framework.run_alone(framework.build(model.url, "Help.", [weather], ()), "Go.")
+
+    model.calls = [("weather", {"city": "Oslo"}), ("weather", {"city": "Rome"})]
+    await in_task(run)
+    assert len(warnings(caplog)) == has_read_key
+
+
+async def test_a_lookup_beside_one_payment_is_no_second_call(caplog):
+    async def run():
+        async with InnerCall("refund", {"euros": 10}):
+            await refund(10)
+        async with InnerCall("weather", {}):
+            pass
+
+    await in_task(run)
+    assert warnings(caplog) == []
+
+
+@any_framework
 async def test_an_agent_inside_a_tool_gets_no_warning(framework, model, caplog):
     @tool
     async def consult() -> str:
@@ -92,12 +125,12 @@ async def test_a_refused_call_and_the_repeat_of_a_failed_call_are_no_second_call
             pass
         with pytest.raises(ConnectionError):
             async with InnerCall("refund", {"euros": 10}):
-                raise ConnectionError
+                raise ConnectionError(current_call().once_key)
         async with InnerCall("refund", {"euros": 10}):
-            pass
+            await refund(10)
         assert warnings(caplog) == []
         async with InnerCall("refund", {"euros": 10}):
-            pass
+            await refund(10)
 
     await in_task(run)
     assert len(warnings(caplog)) == 1
@@ -110,7 +143,7 @@ async def test_an_agent_function_that_has_a_key_is_warned_of_within_the_limit_of
     async def desk() -> None:
         for euros in (10, 20):
             async with InnerCall("refund", {"euros": euros}):
-                pass
+                await refund(euros)
 
     async with app:
         for _ in range(17):
@@ -119,19 +152,21 @@ async def test_an_agent_function_that_has_a_key_is_warned_of_within_the_limit_of
 
 
 PROGRAM = '''
-from converge.app import App
+from converge.app import App, current_call
 from pydantic_ai import Agent
 
 app = App("memory")
 cashier = Agent("test")  # its model calls each tool
 
 @cashier.tool_plain
-def refund() -> None:
+def refund() -> str:
     """Pay back."""
+    return current_call().once_key
 
 @cashier.tool_plain
-def ship() -> None:
+def ship() -> str:
     """Send a new one."""
+    return current_call().once_key
 
 @app.task
 async def in_worker() -> None:

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 import pytest
 from attrs import evolve
+from langchain_core.tools import tool as langchain_tool
+from langchain_openai import ChatOpenAI
 from langgraph.graph import START, MessagesState, StateGraph
 from openai import AsyncOpenAI
 from pydantic_ai import Agent, FunctionToolset, Tool
@@ -26,6 +28,7 @@ from converge.pydantic_ai import durable
 from converge.runtime.errors import ConfigError, Refused
 from converge.runtime.executor import StandardExecutor
 from tests.agent_contract.test_grants import LANGGRAPH, PYDANTIC_AI, SDK, Model, refunds
+from tests.integrations.langgraph.own_nodes import graph_with_own_node
 
 FRAMEWORKS = {"pydantic-ai": PYDANTIC_AI, "openai-agents": SDK, "langgraph": LANGGRAPH}
 ENFORCED = None
@@ -128,6 +131,20 @@ def graph_in_a_node(shop, checkpointer):
         return await inner.ainvoke(state)
 
     return shop.app.add("desk", StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile())
+
+
+def own_node(shop):
+    @langchain_tool
+    @tool(approval=shop.refund.approval)
+    def refund(euros: int) -> str:
+        """Pay back."""
+        return asyncio.run(shop.refund(euros))
+
+    return graph_with_own_node(ChatOpenAI(model="gpt-4o-mini", base_url=shop.url, api_key="key"), [refund])
+
+
+def run_own_node(shop):
+    return LANGGRAPH.run_alone(own_node(shop), "Go.")
 
 
 def adapter(make_call, shop):
@@ -294,6 +311,9 @@ WAYS = {
     "added langgraph": Way(partial(added, LANGGRAPH), approval="call interrupt() in the tool"),
     "a subgraph": Way(partial(graph_in_a_node, checkpointer=None), approval=MOVE_IT),
     "a subgraph without checkpoints": Way(partial(graph_in_a_node, checkpointer=False), approval=MOVE_IT),
+    "a node that passes on arguments": Way(
+        lambda shop: shop.app.add("cashier", own_node(shop)), approval="call interrupt() in the node"
+    ),
     "ToolUse.run": Way(partial(adapter, call_as_step)),
     "with ToolUse": Way(partial(adapter, call_in_block), approval="await `approve()`"),
     "InnerCall in a task": Way(without_steps(run_with_inner_calls, in_task), approval=ADD_IT),
@@ -305,6 +325,9 @@ for name, framework in FRAMEWORKS.items():
     for place in (in_task, in_step, in_workflow, in_tool):
         build = without_steps(partial(run_framework, framework), place)
         WAYS[f"{name} {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, ADD_IT, ADD_IT)
+for place in (in_task, in_step, in_tool):
+    build = without_steps(run_own_node, place)
+    WAYS[f"such a node {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, ADD_IT, ADD_IT)
 for executor in (subclass_that_pays, subclass_that_copies, handler_that_pays, wrapper, stranger_that_pays):
     agents = ["LLMAgent", "LLMAgent with decide", "ToolUse.run"]
     if executor in (subclass_that_copies, wrapper):  # only its adapter knows the form of a framework's result

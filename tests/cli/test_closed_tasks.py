@@ -1,4 +1,4 @@
-"""A task of any kind can be closed to 0.6 and to 0.7. It stays closed, and the commands say what it waits for."""
+"""A task of any kind can be closed to 0.6, 0.7 and 0.8. It stays closed, and the commands say what it waits for."""
 
 import asyncio
 import json
@@ -92,6 +92,13 @@ async def test_the_doctor_counts_the_tasks_that_each_rollback_waits_for(converge
     assert first == to_0_7
     assert text.startswith("a rollback to 0.6 has to wait for 2 open tasks that 0.6 cannot resume: ")
     assert task_ids == [newer.id, older.id]
+
+    async with app.workers():
+        newest = submit(clerk, "worker", "0.8", "0.6")
+        assert await parked(app, newest) == f"worker of release 0.9 or later{TO_0_7}"
+    (text, task_ids), *further = rollbacks()
+    assert text == f"a rollback to 0.8 has to wait for 1 open task that 0.8 cannot resume: {newest.id[:8]} {listing}"
+    assert (task_ids, [len(ids) for _, ids in further]) == ([newest.id], [2, 3])
 
 
 @pytest.mark.parametrize(

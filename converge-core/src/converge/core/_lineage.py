@@ -24,12 +24,13 @@ CLEANUP_KIND: Final = "cleanup:"
 """Begins the journal kind of a cleanup. No worker of an earlier release has such a kind: it would resume the work."""
 WORKFLOW_KIND: Final = "workflow:"
 """Begins the kind of a workflow, so that neither an earlier release nor `durable=True` replays it by other rules."""
-OlderRelease = Literal["0.6", "0.7"]
+OlderRelease = Literal["0.6", "0.7", "0.8"]
 """A release that a task can be *closed* to, because its workers would replay that task wrongly."""
-NEXT_RELEASES: Final[Mapping[OlderRelease, str]] = {"0.7": "0.8", "0.6": "0.7"}
+NEXT_RELEASES: Final[Mapping[OlderRelease, str]] = {"0.8": "0.9", "0.7": "0.8", "0.6": "0.7"}
 """For each `OlderRelease`, newest first: the first release that resumes a task that is closed to it."""
 _CLOSED_ENDINGS: Final[Mapping[OlderRelease, str]] = {
-    # The second half tells 0.7 that the task is closed, or its `why` would advise `retry --fresh` and repeat effects.
+    # The later parts tell the older release that the task is closed, or its `why` would advise `retry --fresh`.
+    "0.8": " of release 0.9 or later of release 0.8 or later of release 0.7 or later",
     "0.7": " of release 0.8 or later of release 0.7 or later",
     "0.6": " of release 0.7 or later",
 }

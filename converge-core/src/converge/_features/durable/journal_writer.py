@@ -68,6 +68,8 @@ class JournalWriter:
 
     own_keys: bool | None = None
     """What `nested_calls.settle_keys` has found, once it was called."""
+    own_keys_for_inferred: bool | None = None
+    """Likewise for the calls that an adapter has only inferred."""
     leaves_task = False
     """Whether the body ends in order to leave its task to other agents, so that `Runner` has to call `discard`."""
     rerun: Rerun | None = None

@@ -6,7 +6,11 @@ inside the tool makes it. When the tool runs again, that agent's model writes it
 Release 0.6 gives an inner call the `once_key` of its tool, and finds the step of any other nested call by its place.
 So a task has *own keys* for nested calls only if 0.6 has never worked on it, and is closed to 0.6 before it uses one.
 
-Both records are attachments of the task. The journal is written on the event loop, which a tool may block.
+An inner call is *inferred* if the framework does not say that a model has chosen it. Release 0.8 takes such a call for
+the tool's own, and gives it the tool's key. So it has its own key only if 0.8 has never worked on the task, nor on an
+earlier run of it. The task is closed to 0.8 first.
+
+All these records are attachments of the task. The journal is written on the event loop, which a tool may block.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 _OWN_KEYS = "own-keys"
+_OWN_KEYS_FOR_INFERRED = "own-keys-for-inferred"
 _SHOWN_CHARS = 200  # of the arguments of a call, in an error
 _SHOWN_CALLS = 3
 _T = TypeVar("_T")
@@ -51,6 +56,21 @@ def settle_keys(writer: JournalWriter) -> bool:
             attach(writer.tasks.store, writer.attempt.task, _OWN_KEYS, {})
         writer.own_keys = has_own
     return writer.own_keys
+
+
+def _settle_keys_for_inferred(writer: JournalWriter) -> bool:
+    """Like `settle_keys`, before an inferred call runs. If that has its own key, the task is closed to 0.8 first."""
+    if writer.own_keys_for_inferred is None:
+        store = writer.tasks.store
+        task = writer.attempt.task
+        has_met_0_8 = writer.log.has_pages_of_0_8 or (writer.rerun is not None and writer.rerun.has_runs_of_0_8)
+        # A command of 0.8 writes pages even to a closed task.
+        has_own = not has_met_0_8 or store.get(attachment_key(task, _OWN_KEYS_FOR_INFERRED)) is not None
+        if has_own:
+            writer.close_to_older_release_blocking("0.8")
+            attach(store, task, _OWN_KEYS_FOR_INFERRED, {})
+        writer.own_keys_for_inferred = has_own
+    return writer.own_keys_for_inferred
 
 
 def record_inner_call(writer: JournalWriter, request: InnerRequest) -> Verdict:
@@ -77,6 +97,8 @@ def outlast_outage_blocking(writer: JournalWriter, access: Callable[[], _T]) -> 
 
 
 def _record_once(writer: JournalWriter, request: InnerRequest) -> Verdict:
+    if request.is_inferred and not _settle_keys_for_inferred(writer):
+        return "outer key"
     if not settle_keys(writer):
         return "outer key"
     name = f"inner-calls-{digest(request.outer_key, request.tool)}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from converge._features.durable.reruns.run import KeyedCall, new_key
 
@@ -47,13 +47,16 @@ class History:
     """When the latest run was submitted, in Unix seconds."""
     lacks_tools: bool = False
     """Whether 0.7 has made a run, and so has kept no record of the calls outside of steps."""
+    has_runs_of_0_8: bool = False
+    """Whether 0.8 or an earlier release has worked on a run; see `nested_calls`."""
 
     @classmethod
     def from_plain(cls, stored: Any) -> Self:  # noqa: ANN401  # as `to_plain` has returned it
         """Return the history that is stored."""
         calls = {KeyedCall(*call): _Standing(*standing) for call, standing in stored["calls"]}
         unsummed = dict(stored["unsummed"])
-        return cls(calls, {*stored["undone"]}, unsummed, stored["latest_at"], stored["lacks_tools"])
+        has_runs_of_0_8 = stored.get("has_runs_of_0_8", True)  # that release does not write the field
+        return cls(calls, {*stored["undone"]}, unsummed, stored["latest_at"], stored["lacks_tools"], has_runs_of_0_8)
 
     def to_plain(self) -> Plain:
         """Return the history as it is stored."""
@@ -65,11 +68,12 @@ class History:
             "unsummed": unsummed,
             "latest_at": self.latest_at,
             "lacks_tools": self.lacks_tools,
+            "has_runs_of_0_8": self.has_runs_of_0_8,
         }
 
     def copy(self) -> Self:
         """Return a history that can be changed without changing this one."""
-        return type(self)({**self.calls}, {*self.undone_keys}, {**self.unsummed}, self.latest_at, self.lacks_tools)
+        return evolve(self, calls={**self.calls}, undone_keys={*self.undone_keys}, unsummed={**self.unsummed})
 
     def begin_run(self, journal: str, submitted_at: float, *, is_after_retry: bool) -> None:
         """List a run whose calls are not known yet. `is_after_retry` if a caller has raised `Retry` before it."""

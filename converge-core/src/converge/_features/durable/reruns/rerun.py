@@ -168,6 +168,11 @@ class Rerun:
 
     # -- keys
 
+    @property
+    def has_runs_of_0_8(self) -> bool:
+        """Whether 0.8 or an earlier release has worked on an earlier run."""
+        return self._history.has_runs_of_0_8
+
     def choose(self, call: KeyedCall, *, has_compensation: bool = False) -> str:
         """Return the key of a new call, whose `key` is the usual one. The caller stores it, and closes the task."""
         if self._is_lookup(call.name):
@@ -218,6 +223,7 @@ class Rerun:
         history.add(run, is_binding=history.unsummed[other.journal])
         if self._has_checkpoints and other.log.has_pages_of_0_7:
             history.lacks_tools = True
+        history.has_runs_of_0_8 |= other.log.has_pages_of_0_8
         return run
 
     def _run_of(self, other: _EarlierRun) -> Run:
