@@ -2,7 +2,7 @@
 
 import asyncio
 import sqlite3
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from types import SimpleNamespace
 from typing import TypedDict
@@ -337,6 +337,28 @@ async def test_a_value_that_no_longer_fits_its_type_fails_the_turn_and_is_not_lo
         await chat.ask("look:0")
     assert "4711" not in failed.value.reason
     assert shop.seen == [([4711], 4711)]
+
+
+async def test_a_new_field_without_a_default_is_named(desk, shop):
+    @dataclass
+    class Item:
+        name: str
+
+    @dataclass
+    class CountedItem:
+        name: str
+        count: int
+
+    def cart_with(item):
+        kind = make_dataclass("Cart", [("orders", list), ("latest", int), ("item", type(item))])
+        return kind([], 0, item)
+
+    carts = [cart_with(Item("tea")), cart_with(CountedItem("tea", 1))]
+    chat = shop.add(lambda task: carts.pop(0), keep=["item"]).options(session="s")
+    async with desk.app:
+        await chat.ask("look:0")
+        with pytest.raises(TaskFailed, match="give the field 'count' a default"):
+            await chat.ask("look:0")
 
 
 class Counter(Worker):

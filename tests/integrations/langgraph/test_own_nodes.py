@@ -8,14 +8,17 @@ from pathlib import Path
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.messages import ToolMessage
 from langchain_core.tools import tool as langchain_tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
 from converge.app import AnswerFailed, App, Retry, TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
 from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.sqlite import SQLiteStore
+from tests.docs.reader import blocks_of
 from tests.integrations.langgraph.conftest import eventually
 from tests.integrations.langgraph.graphs import in_turns
 from tests.integrations.langgraph.own_nodes import graph_with_own_node
@@ -80,7 +83,7 @@ def test_a_loop_without_a_graph_cannot_run_a_marked_tool(app, way):
             reply = await (asyncio.to_thread(model.invoke, "Close it.") if way == "thread" else model.ainvoke("Go."))
         await close_account.ainvoke({"name": reply.tool_calls[0]["args"]["name"].lower()})
 
-    with pytest.raises(TaskFailed, match="close_account needs a person's approval"):
+    with pytest.raises(TaskFailed, match=r"close_account needs a person's approval, .* Add that agent to the app"):
         in_a_task(app, loop)
     assert closed == []
 
@@ -95,6 +98,27 @@ async def test_nor_can_a_graph_in_an_agent_function_but_its_next_question_is_a_n
             await desk.ask(True)
         await desk.ask(False)
     assert closed == ["own"]
+
+
+async def test_the_tool_node_of_the_guide_runs_each_approved_call_once(app):
+    guide = Path(__file__).parents[3] / "docs" / "langgraph.md"
+    [source] = [block.text for block in blocks_of(guide) if "def tool_node" in block.text]
+    names = {"interrupt": interrupt, "MessagesState": MessagesState, "ToolMessage": ToolMessage}
+    names["tools_by_name"] = {"close_account": close_account}
+    exec(source, names)
+    model = in_turns([("close_account", {"name": name}) for name in "ABC"])
+    builder = StateGraph(MessagesState).add_node("think", lambda state: {"messages": model.invoke(state["messages"])})
+    builder.add_node(names["tool_node"]).add_edge(START, "think").add_edge("think", "tool_node")
+    desk = app.add("desk", builder.compile())
+    approvals = Approvals(app.tasks.store)
+
+    async with app:
+        handle = desk.submit("Close them.")
+        for answer in (approvals.approve, approvals.deny, approvals.approve):
+            [request] = await eventually(approvals.waiting)
+            answer(request.id, by="staff")
+        await handle
+    assert closed == ["A", "C"]
 
 
 def test_a_later_step_is_a_new_scope(app):

@@ -260,9 +260,19 @@ class _KeptNote:
             type_name = repr(annotation)
         try:
             return StateChanges.load([type_name, text], [self._kinds[name]])
-        except Exception:  # noqa: BLE001  # validators may raise anything, and their texts quote the value
+        except Exception as error:  # noqa: BLE001  # validators may raise anything, and their texts quote the value
             problem = f"the kept value of {self._option}.{name} no longer fits its type"
-            raise GiveUp(f"{problem}; let that type take the old values, or begin a new session") from None
+            missing = _missing_field(error)
+            cure = "let that type take the old values" if missing is None else f"give the field {missing!r} a default"
+            raise GiveUp(f"{problem}; {cure}, or begin a new session") from None
+
+
+def _missing_field(error: Exception) -> str | int | None:
+    """Return the first field that a stored value lacks, if `error` is about one."""
+    from pydantic import ValidationError  # the frameworks bring it
+
+    problems = error.errors() if isinstance(error, ValidationError) else []
+    return next((problem["loc"][-1] for problem in problems if problem["type"] == "missing"), None)
 
 
 def _declared_fields(kind: Any) -> list[str] | None:  # noqa: ANN401  # any annotation
