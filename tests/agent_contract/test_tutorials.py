@@ -73,7 +73,7 @@ def model(tmp_path, monkeypatch):
         yield model
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_kept_fields_hold_through_an_approval_a_kill_and_a_backtest_until_their_user_is_forgotten(model, tmp_path):
     program = runpy.run_path(PROGRAM)
