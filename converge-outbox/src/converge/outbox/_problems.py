@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import asdict, frozen
 
+from converge.core.store import versioned
 from converge.plugins import RecordKind
 
 if TYPE_CHECKING:
@@ -55,9 +56,9 @@ class ProblemReporter:
             return
         if count:
             self._store.put(self._key, asdict(Problem(count, now)))
-        elif (stored := _read_problem(self._store, self._key)) is not None:
+        elif (stored := self._store.get(self._key)) is not None:
             # Another worker may have a problem that this one has not. It then keeps its record fresh.
-            is_stale = now - stored.seen_at > _STALE_SEC
+            is_stale = now - _parse_problem(stored).seen_at > _STALE_SEC
             if has_changed or is_stale:
                 self._store.delete(self._key)
         self._count = count
@@ -68,14 +69,15 @@ def needs(view: StoreView) -> Iterator[Need]:
     """Yield a need for each recorded problem."""
     from converge.inspection import Need  # loaded by now, but not when a run imports the feature
 
+    found = versioned(view.store).get_many([_PREFIX + name for name in _TEXTS])
     for name, text in _TEXTS.items():
-        if (problem := _read_problem(view.store, _PREFIX + name)) is not None:
-            yield Need(kind="outbox", id=name, text=text.format(count=problem.count), count=problem.count)
+        if _PREFIX + name in found:
+            stored, _version = found[_PREFIX + name]
+            count = _parse_problem(stored).count
+            yield Need(kind="outbox", id=name, text=text.format(count=count), count=count)
 
 
-def _read_problem(store: Store, key: str) -> Problem | None:
-    if (stored := store.get(key)) is None:
-        return None
+def _parse_problem(stored: object) -> Problem:
     import msgspec  # every run and many commands import this package, and most find no problem
 
     return msgspec.convert(stored, Problem)
