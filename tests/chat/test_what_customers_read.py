@@ -50,9 +50,13 @@ def outcome_in_both_protocols(page):
 @pytest.mark.parametrize("text", ["CALL pay:A", "BILLING CALL pay:A"])
 def test_a_call_that_had_begun_at_a_stop_may_have_been_done_also_after_an_edit(page, shop, text):
     with page.posting(asked := question(text)) as response:
+        chunks = events_in(response)
+        if "BILLING" in text:
+            # A stop may overtake the end of the transfer, which would then be shown as unfinished too.
+            next(chunk for chunk in chunks if chunk["type"] == "tool-output-available")
         wait_until(shop.effects)
         page.stop()
-        assert [chunk["errorText"] for chunk in events_in(response) if "errorText" in chunk] == [MAY_BE_DONE[0]]
+        assert [chunk["errorText"] for chunk in chunks if "errorText" in chunk] == [MAY_BE_DONE[0]]
     page.post(question("Hello"), replaces=asked["id"])
     assert outcome_in_both_protocols(page) == MAY_BE_DONE
 
