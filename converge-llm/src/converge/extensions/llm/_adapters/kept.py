@@ -272,7 +272,10 @@ def _missing_field(error: Exception) -> str | int | None:
     from pydantic import ValidationError  # the frameworks bring it
 
     problems = error.errors() if isinstance(error, ValidationError) else []
-    return next((problem["loc"][-1] for problem in problems if problem["type"] == "missing"), None)
+    for problem in problems:
+        if problem["type"] == "missing":
+            return problem["loc"][-1]
+    return None
 
 
 def _declared_fields(kind: Any) -> list[str] | None:  # noqa: ANN401  # any annotation
