@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from os.path import commonprefix
 from typing import TYPE_CHECKING
 
+from converge.core._store.prefixes import common_start
 from converge.core.store import VersionedStore
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def keys_under(store: VersionedStore, prefixes: Collection[str]) -> list[str]:
         return [key for prefix in prefixes for key in store.list(prefix)]
 
     # A store in memory goes through all its keys for each listing.
-    keys = store.list(commonprefix([*prefixes]))  # noqa: RUF071  # keys are no paths
+    keys = store.list(common_start(prefixes))
     found = []
     for prefix in prefixes:
         next_character = chr(ord(prefix[-1]) + 1)
