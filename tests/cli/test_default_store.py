@@ -1,5 +1,7 @@
 """Every command finds its store by one rule: --store, CONVERGE_STORE, then the project's converge.toml."""
 
+from pathlib import Path
+
 import pytest
 
 from converge.application import named_store
@@ -62,3 +64,17 @@ def test_a_nested_project_does_not_use_the_store_of_the_outer_one(converge, belo
 def test_an_empty_argument_does_not_stand_for_the_default_store(converge, arguments):
     assert "is empty; is a shell variable not set?" in converge("store", *arguments).err
     assert converge("why", "sum").code == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "cure"),
+    [
+        ("sqlite:///shop.db", "/shop.db", "write sqlite:shop.db"),
+        ("sqlite:///./data/shop.db", "/data/shop.db", "write sqlite:./data/shop.db"),
+        ("sqlite:///srv/shop.db", "/srv/shop.db", None),
+        ("sqlite:////shop.db", "/shop.db", None),
+    ],
+)
+def test_three_slashes_keep_their_meaning_and_warn_if_they_look_relative(name, path, cure, caplog):
+    assert named_store(name).path == Path(path)
+    assert [message.rpartition(", ")[2] for message in caplog.messages] == ([cure] if cure else [])
