@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from converge.app._current_replay import name_in_journal
+
 if TYPE_CHECKING:
     from collections.abc import Coroutine
     from types import CoroutineType, FrameType
@@ -40,7 +42,7 @@ def name_under_tracer(coro: CoroutineType[Any, Any, Any]) -> str:
     """Return the function after which 0.7 has named the branch of `coro`, if a tracer has changed that name."""
     if asyncio.gather is asyncio.tasks.gather:  # OpenTelemetry replaces the first, and may have been switched off
         return _WRAPPER_OF_OPENTELEMETRY
-    return coro.__qualname__
+    return name_in_journal(coro)
 
 
 def is_work_of_tracer(coro: Coroutine[Any, Any, Any]) -> bool:
