@@ -1,5 +1,7 @@
 """`converge doctor` notices a store that takes no writes, and names the controls."""
 
+import os
+import shutil
 import time
 
 import pytest
@@ -32,3 +34,17 @@ def test_a_pause_is_a_warning(converge):
         Control(name="bill", by="ops", reason="bank is down", at=time.time()).save(store)
     done = converge("doctor", "--store", "sqlite:run.db")
     assert (done.code, "bill: paused by ops: bank is down" in done.out) == (0, True), done.out
+
+
+def test_a_bare_file_name_has_a_disk_on_windows(converge, monkeypatch):
+    real_disk_usage = shutil.disk_usage
+
+    def disk_usage_of_windows(path):
+        if not os.path.dirname(path):  # noqa: PTH120  # a `Path` would give "."
+            raise FileNotFoundError(path)
+        return real_disk_usage(path)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage_of_windows)
+    SQLiteStore("run.db").close()
+    done = converge("doctor", "--store", "sqlite:run.db")
+    assert done.code == 0, done.out

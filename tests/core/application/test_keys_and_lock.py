@@ -165,8 +165,9 @@ def test_a_key_folder_that_others_may_write_to_is_refused(config: Config) -> Non
     members(config)
     assert stat.S_IMODE((config.state / "keys").stat().st_mode) == 0o700
     (config.state / "keys").chmod(0o777)
-    with pytest.raises(IdentityError, match="others can replace the keys; run: chmod 700"):
+    with pytest.raises(IdentityError, match="others can replace the keys; run: chmod 700") as refusal:
         members(config)
+    assert "on a Windows drive in WSL, move the project" in str(refusal.value)
 
 
 def test_the_lock_of_a_run_does_not_follow_a_link(tmp_path: Path) -> None:
