@@ -28,6 +28,7 @@ from converge.application._program import is_config_file, load_target
 from converge.application._signals import signal_grace
 from converge.application.application import Application, _choose_retention_log, check, log_as_configured
 from converge.application.config import load_config
+from converge.core._stop_witness import witnessing_stops
 from converge.core._store.format import NewerFormat
 from converge.core.errors import ConvergeError
 from converge.plugins import PluginError
@@ -93,7 +94,7 @@ def main(request: StopRequest) -> int:
             config = prepare(options.config, options.settings)
             _choose_retention_log(config, on_terminal=options.on_terminal)
             request.allow_grace(config.run.grace_sec)
-            with rarer_collections():
+            with witnessing_stops(request.is_signalled), rarer_collections():
                 asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):

@@ -57,6 +57,7 @@ def run(
             from converge._features.supervisor.child import prepare
             from converge._features.supervisor.dashboard import serve_dashboard
             from converge._features.supervisor.garbage import rarer_collections
+            from converge.core._stop_witness import witnessing_stops
 
         if Path(target).is_file():  # a program may change the current folder before its children start
             target = str(Path(target).absolute())
@@ -73,5 +74,7 @@ def run(
                     config, target=target, settings=settings, stop=stop, debug=debug, **callbacks
                 )
 
-        with serve_dashboard(config) if config.run.dashboard else nullcontext(), rarer_collections():
+        # A supervisor runs no tasks, and each of its children has a witness of its own.
+        witness = witnessing_stops(request.is_signalled) if config.run.processes == 1 else nullcontext()
+        with witness, serve_dashboard(config) if config.run.dashboard else nullcontext(), rarer_collections():
             return asyncio.run(supervise())
