@@ -13,6 +13,7 @@ import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
+from converge.extensions.storage.postgres import _listener
 from tests.e2e.conftest import wait_for
 from tests.storage_postgres.proxy import Proxy
 
@@ -40,6 +41,12 @@ def url(server: LocalPostgres, schema: str) -> str:
 def proxy(server: LocalPostgres) -> Iterator[Proxy]:
     with Proxy(server.port) as running:
         yield running
+
+
+@pytest.fixture
+def no_false_alarms(monkeypatch):
+    """Listeners signal only what they hear, also before the first write and after a silence."""
+    monkeypatch.setattr(_listener, "_DOUBT_SEC", 3600.0)
 
 
 @pytest.fixture

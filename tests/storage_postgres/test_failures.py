@@ -110,6 +110,7 @@ def test_holders_get_time_to_renew_after_an_outage_that_no_caller_has_seen(url: 
         assert tasks.release_expired_claims() == ["t"]
 
 
+@pytest.mark.usefixtures("no_false_alarms")
 def test_a_crash_keeps_what_was_accepted_and_reuses_no_version(server: LocalPostgres, url: str, schema: str) -> None:
     with PostgresStore(url) as store, closing(store.notices()) as notices:
         store.put("accepted", 1)

@@ -26,7 +26,7 @@ def test_takers_get_distinct_entries_while_a_writer_has_not_committed(server, ur
 
 
 @pytest.mark.parametrize(("written", "other"), [("task", "mail:"), ("mail:", "task")])
-def test_tasks_and_mail_do_not_wake_each_others_readers(url, written, other):
+def test_tasks_and_mail_do_not_wake_each_others_readers(url, no_false_alarms, written, other):
     with PostgresStore(url) as store:
         store.put(other, READY)
         with closing(store.notices_under(other)) as quiet, closing(store.notices_under(written)) as woken:

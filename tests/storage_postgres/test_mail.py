@@ -25,7 +25,7 @@ async def test_who_has_no_part_in_a_message_reads_neither_it_nor_its_key(url, pr
             assert proxy.answered_bytes - before < 20_000, "a sender reads the keys of a mailbox, and no frames"
 
 
-def test_narrowed_notices_tell_only_of_their_mailboxes(url):
+def test_narrowed_notices_tell_only_of_their_mailboxes(url, no_false_alarms):
     with PostgresStore(url) as store:
         store.put("first", 1)
         with closing(store.notices_under("mail")) as quiet, closing(store.notices_under("mail")) as woken:

@@ -72,6 +72,7 @@ def test_the_store_is_polled_and_leaves_nothing_on_the_backend(pooler, schema, c
     assert caplog.text.count("set listen_url") == 1
 
 
+@pytest.mark.usefixtures("no_false_alarms")
 def test_notices_come_through_the_direct_url(server, pooler, schema):
     with (
         PostgresStore(f"{pooler}/one", schema=schema, listen_url=server.url) as store,

@@ -118,6 +118,7 @@ def test_calls_share_one_connection_until_the_server_gives_more(scarce, caplog):
     ]
 
 
+@pytest.mark.usefixtures("no_false_alarms")
 def test_the_listener_polls_on_a_full_server_and_gives_its_place_to_calls(server, url, role, caplog, monkeypatch):
     monkeypatch.setattr(_listener, "_FULL_PAUSE_SEC", 0.3)
     ours = f"FROM pg_stat_activity WHERE usename = '{role}'"

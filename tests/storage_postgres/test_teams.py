@@ -13,6 +13,7 @@ from converge.extensions.storage.postgres import PostgresStore
 from tests.e2e.conftest import wait_for
 from tests.storage_postgres.conftest import execute
 
+pytestmark = pytest.mark.usefixtures("no_false_alarms")
 JOBS = """
 import os
 from converge.app import App

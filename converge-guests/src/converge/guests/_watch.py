@@ -30,11 +30,15 @@ from converge.guests._records import (
 from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
-    from converge.core.store import Store
+    from converge.core.store import Notices, Store
 
 _KINDS: dict[str, Any] = {GUEST: Guest, PRESENCE: Presence, ASK: OpenAsk, REST: Rest, "guests.host:": Host}
 _PAUSE_SEC = 0.02  # after each read, so that a busy store is read in batches
 _QUIET_SEC = 0.25  # a notice may come before its write can be read, and some stores send none
+# A networked store is polled at the pace that converge-core has for rare records, in `core/_store/notices.py`.
+_QUIET_SHARE = 0.1  # without notices, a pause is this share of the time since the last change
+_MAX_PAUSE_SEC = 0.5
+_NOTIFIED_PAUSE_SEC = 4.0
 _log = logging.getLogger("converge.guests")
 
 
@@ -90,13 +94,16 @@ class Watch:
         notices = None
         with suppress(StoreError):
             notices = store.notices_under("guests.")
+        changed_at = time.monotonic()
         try:
             while not self._is_stopping.wait(_PAUSE_SEC):
-                if notices is None:
+                if notices is not None:
+                    self._wait_for_notice(notices)
+                elif store.networked:
+                    pause = min(_QUIET_SHARE * (time.monotonic() - changed_at), _MAX_PAUSE_SEC)
+                    self._is_stopping.wait(max(_PAUSE_SEC, pause - _PAUSE_SEC))
+                else:
                     time.sleep(_PAUSE_SEC)
-                elif select.select([notices], [], [], _QUIET_SEC)[0]:
-                    notices.clear()
-                    time.sleep(0 if notices.is_after_commit else _PAUSE_SEC / 4)
                 try:
                     is_all = cursor == 0
                     cursor, changes = store.changes_under(cursor, self._prefixes)
@@ -105,11 +112,24 @@ class Watch:
                 except StoreError:  # the runtime logs an outage
                     self._is_stopping.wait(_QUIET_SEC)
                 else:
+                    if any(not change.key.startswith(PRESENCE) for change in changes):  # those are heartbeats
+                        changed_at = time.monotonic()
                     if changes or is_all:
                         loop.call_soon_threadsafe(self._replace_all if is_all else self._apply, changes)
         finally:
             if notices is not None:
                 notices.close()
+
+    def _wait_for_notice(self, notices: Notices) -> None:
+        """Return after a notice, or when the store is to be read in case one was lost. It blocks."""
+        pause = _NOTIFIED_PAUSE_SEC if self.records.store.networked and notices.is_after_commit else _QUIET_SEC
+        for _ in range(round(pause / _QUIET_SEC)):  # in short waits, so that it sees a stop
+            if select.select([notices], [], [], _QUIET_SEC)[0]:
+                notices.clear()
+                time.sleep(0 if notices.is_after_commit else _PAUSE_SEC / 4)
+                return
+            if self._is_stopping.is_set():
+                return
 
     def _replace_all(self, changes: list[Change]) -> None:
         """Start anew. After a failover, the store may have gone back to earlier versions."""
