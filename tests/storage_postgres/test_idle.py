@@ -158,7 +158,7 @@ def test_a_listener_that_has_never_heard_a_write_keeps_signalling(url, useless_u
 
 def test_a_listener_trusts_its_connection_only_for_a_while_after_a_write(url, monkeypatch):
     monkeypatch.setattr(_listener, "_DOUBT_SEC", 0.01)
-    monkeypatch.setattr(_listener, "_SILENCE_SEC", 3600)
+    monkeypatch.setattr(_listener, "_SILENCE_SEC", 0.5)
 
     def is_silent():
         notices.clear()
@@ -166,7 +166,6 @@ def test_a_listener_trusts_its_connection_only_for_a_while_after_a_write(url, mo
 
     with PostgresStore(url) as store, closing(store.notices()) as notices:
         wait_for(lambda: store.put("k", 1) or is_silent(), "the signals to end")
-        monkeypatch.setattr(_listener, "_SILENCE_SEC", 0)
         assert all(is_signalled_again(notices) for _ in range(5))
 
 
