@@ -1,6 +1,7 @@
 """Model calls that begin together share one write of their agent's budget, and each starts only after that write."""
 
 import asyncio
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from converge.core.errors import StoreUnavailable
 from converge.extensions.llm import Budget, LLMAgent, MemoryWindow, ScriptedProvider
 from converge.extensions.llm._agent.budget import Ledger
 from converge.extensions.llm._agent.call import CallFailed
+from converge.extensions.llm._agent.model import BUSY_PAUSE_SEC
 from converge.extensions.llm._agent.records import Records
 from converge.extensions.llm._budgets.share import BudgetBusy
 from converge.extensions.llm.chat import Usage
@@ -152,6 +154,36 @@ async def test_a_cancelled_call_takes_no_room(store, clock):
     here.may_write.set()
     assert await admitted([*kept, last]) == [0, 1, 2]
     assert (stored_requests(store), here.ledger.running) == (3, 3)
+
+
+async def test_a_task_is_not_put_back_for_room_that_a_failing_write_gives_back(tmp_path):
+    is_writing, may_fail = threading.Event(), threading.Event()
+
+    class Failing(SQLiteStore):
+        def compare_and_set(self, key, *arguments):
+            if key.startswith("conversation:") and not is_writing.is_set():
+                is_writing.set()
+                may_fail.wait(60)
+                raise StoreUnavailable("it is down")
+            return super().compare_and_set(key, *arguments)
+
+    made = []
+
+    def build(identity):
+        made.append(LLMAgent(identity, ScriptedProvider(lambda messages: "done"), budget=Budget(requests=1)))
+        return made[0]
+
+    with Failing(tmp_path / "s.db") as store:
+        app = App(store)
+        desk = app.add("desk", build)
+        async with app.workers(), asyncio.timeout(120):
+            handle = desk.submit("question")
+            await asyncio.to_thread(is_writing.wait, 60)
+            pause = made[0]._model_calls.pause()
+            exhausted = made[0].exhausted
+            may_fail.set()
+            assert await handle == "done"
+    assert (pause, exhausted) == (BUSY_PAUSE_SEC, None)
 
 
 async def test_calls_that_end_together_share_a_write_too(store, clock):
