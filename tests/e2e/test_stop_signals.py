@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from converge.coordination.task_manager import TaskManager
 from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
+from converge.extensions.storage.sqlite import SQLiteStore
 from tests.e2e.conftest import DEADLINE_SEC, is_alive, wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -134,6 +136,10 @@ def test_a_signal_that_reaches_other_processes_too_fails_nothing(project, argume
     project.stop(project.begin(arguments), send_signal)
 
     assert project.runs() == dict.fromkeys(KINDS, 1), "the stopping run takes no task again"
+    with SQLiteStore(project.folder / "converge.db") as store:
+        tasks = TaskManager(store)
+        events = [event for key in store.list("task:") for event in tasks.history(key.removeprefix("task:"))]
+    assert [event.reason for event in events].count("given back") >= len(KINDS), "each task keeps its place"
     put_back = [line for line in project.log().splitlines() if "is put back" in line]
     assert len(put_back) == len(KINDS), project.log()
     for kind in set(KINDS) - {"mcp"}:

@@ -3,6 +3,7 @@
 import pytest
 
 from converge.app import Limit
+from converge.coordination._tasks.moves import StopMove
 from converge.coordination.task_manager import FailMove, ReleaseMove
 from converge.core.plain import MAX_INT
 from converge.core.task import Task
@@ -13,6 +14,11 @@ TWO_IN_ALL = Limit(running=2)
 
 def stop(holder, other, clock, agent_id, task_id):
     holder.release_claims(agent_id)
+
+
+def fail_in_a_stop(holder, other, clock, agent_id, task_id):
+    holder._move(StopMove(agent_id, task_id, after_sec=1.0))
+    pass_time(clock, 2)
 
 
 def crash(holder, other, clock, agent_id, task_id):
@@ -29,7 +35,7 @@ def release_as_operator(holder, other, clock, agent_id, task_id):
     other.revoke_claim(task_id, by="ops")
 
 
-INTERRUPTIONS = [stop, crash, lose_lease, release_as_operator]
+INTERRUPTIONS = [stop, fail_in_a_stop, crash, lose_lease, release_as_operator]
 
 
 def pass_time(clock, seconds):

@@ -151,6 +151,7 @@ class ReleaseTask(Decision):
     after_sec: float = field(default=0.0, kw_only=True)
     waits_for: str | None = field(default=None, kw_only=True, repr=False)
     _unfit_code: str | None = field(default=None, kw_only=True, repr=False, alias="_unfit_code", metadata=_UNSTORED)
+    _is_stop: bool = field(default=False, kw_only=True, repr=False, alias="_is_stop", metadata=_UNSTORED)
     _attempt: ClaimId | None = field(
         default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED
     )
