@@ -41,5 +41,5 @@ def test_a_role_with_these_grants_runs_a_workflow(role_url):
 
 def test_the_usual_grant_on_sequences_is_not_enough(server, schema, role_url):
     execute(server, f"REVOKE UPDATE ON ALL SEQUENCES IN SCHEMA {schema} FROM {schema}")
-    with PostgresStore(role_url) as store, pytest.raises(StoreError, match="permission denied for sequence"):
+    with PostgresStore(role_url) as store, pytest.raises(StoreError, match=r"denied for sequence.*GRANT.*UPDATE"):
         store.put_many({"a": 1, "b": 2})
