@@ -206,3 +206,36 @@ def test_a_handle_needs_either_an_id_or_a_key(given, kind, text):
     for owner in (shop.ship, agent, agent.returning(int)):
         with pytest.raises(kind, match=text):
             owner.handle(**given)
+
+
+async def test_the_subtask_of_a_workflow_with_a_key_cancels_the_retry(converge_sandbox):
+    shop = Shop()
+
+    @shop.app.workflow
+    async def stop() -> None:
+        handle = await shop.ship.options(key="tea").submit("tea").stored()
+        handle.cancel()
+        await receive("go")
+
+    async with shop.app:
+        retry_id = await shop.retry(await shop.fail("tea"))
+        stop.submit()
+        await asyncio.sleep(60)
+        assert shop.state_of(retry_id) is TaskState.CANCELLED
+
+
+def test_a_plain_loop_reads_the_stream_of_a_retry_in_the_sandbox(converge_sandbox):
+    app = App()
+    errors = [GiveUp("down")]
+
+    @app.task
+    async def count() -> None:
+        if errors:
+            raise errors.pop()
+        await emit(7)
+
+    first = count.options(key="k").submit()
+    with pytest.raises(TaskFailed):
+        first.result()
+    app.tasks.requeue(first.id)
+    assert [*count.handle(key="k").stream()] == [(1, 7)]
