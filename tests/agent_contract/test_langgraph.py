@@ -11,6 +11,7 @@ from tests.thorough import examples
 class TestLangGraph(AgentContract):
     combinations = examples(100)
     nests_agents = True
+    runs_workflows = True
     streams_inner_agents = True
 
     def build(self, url, instructions, tools, needs_approval):

@@ -5,6 +5,7 @@ import inspect
 import itertools
 import json
 
+from converge.app import TaskFunction
 from converge.core.clock import SystemClock
 from converge.core.tools import tool
 from converge.extensions.llm import ChatMessage, LLMAgent, MemoryWindow, OpenAIProvider, RetryingProvider, ToolSpec
@@ -20,6 +21,7 @@ class Hurried(SystemClock):
 
 class TestLLMAgent(AgentContract):
     combinations = examples(100)
+    runs_workflows = True
 
     def build(self, url, instructions, tools, needs_approval):
         return OpenAIProvider("key", "gpt-4o-mini", base_url=url), instructions, tools, needs_approval
@@ -31,7 +33,8 @@ class TestLLMAgent(AgentContract):
             needs_approval = tuple(f"InvokeTool:{each}" for each in names)
 
         options["memory"] = MemoryWindow(tool_calls=True)
-        return app.add(name, Clerk, provider, instructions, tools=[*map(tool, tools)], clock=Hurried(), **options)
+        tools = [function if isinstance(function, TaskFunction) else tool(function) for function in tools]
+        return app.add(name, Clerk, provider, instructions, tools=tools, clock=Hurried(), **options)
 
     async def run_alone(self, agent, prompt):
         """An `LLMAgent` runs only as a worker, so this is a plain loop around its provider, with retries."""

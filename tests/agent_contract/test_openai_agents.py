@@ -4,7 +4,7 @@ from agents import Agent, OpenAIChatCompletionsModel, Runner, function_tool
 from agents.tool_context import ToolContext
 from openai import AsyncOpenAI
 
-from converge.app import tool
+from converge.app import TaskFunction, tool
 from converge.extensions.llm.testing import AgentContract
 from tests.thorough import examples
 
@@ -12,11 +12,17 @@ from tests.thorough import examples
 class TestOpenAIAgents(AgentContract):
     combinations = examples(100)
     nests_agents = True
+    runs_workflows = True
 
     def build(self, url, instructions, tools, needs_approval):
         model = OpenAIChatCompletionsModel("gpt-4o-mini", AsyncOpenAI(base_url=url, api_key="key"))
-        tools = [function_tool(each, needs_approval=each.__name__ in needs_approval) for each in tools]
-        return Agent("clerk", instructions=instructions, model=model, tools=tools)
+
+        def as_tool(function):
+            if isinstance(function, TaskFunction):
+                return function
+            return function_tool(function, needs_approval=function.__name__ in needs_approval)
+
+        return Agent("clerk", instructions=instructions, model=model, tools=[*map(as_tool, tools)])
 
     async def run_alone(self, agent, prompt):
         return (await Runner.run(agent, prompt)).final_output

@@ -11,6 +11,7 @@ from tests.thorough import examples
 class TestPydanticAI(AgentContract):
     combinations = examples(100)
     nests_agents = True
+    runs_workflows = True
 
     def build(self, url, instructions, tools, needs_approval):
         model = OpenAIChatModel("gpt-4o-mini", provider=OpenAIProvider(base_url=url, api_key="key"))

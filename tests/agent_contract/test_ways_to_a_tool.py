@@ -92,6 +92,10 @@ def added(framework, shop):
     return shop.app.add("cashier", framework.build(shop.url, "Help.", [shop.refund], ()))
 
 
+def workflow_as_tool(build, shop):
+    return build(shop._replace(refund=shop.app.workflow(shop.refund)))
+
+
 def with_once(build, shop):
     return build(shop._replace(refund=tool(once(shop.refund))))
 
@@ -298,6 +302,7 @@ WAYS = {
     "LLMAgent with decide": Way(partial(llm_agent, kind=Deciding)),
     "LLMAgent with once": Way(partial(with_once, llm_agent)),
     "a task function as a tool": Way(task_function_as_tool),
+    "a workflow as a tool": Way(partial(workflow_as_tool, llm_agent)),
     "a specialist": Way(specialist),
     "a handoff": Way(handoff),
     "added pydantic-ai": Way(partial(added, PYDANTIC_AI)),
@@ -306,6 +311,7 @@ WAYS = {
     "a toolset of the run": Way(toolset_of_the_run),
     "a partial": Way(behind_a_partial),
     "durable(agent)": Way(durable_agent),
+    "a workflow as a tool of durable(agent)": Way(partial(workflow_as_tool, durable_agent)),
     "added openai-agents": Way(partial(added, SDK)),
     "as_tool": Way(sdk_agent_as_tool),
     "added langgraph": Way(partial(added, LANGGRAPH), approval="call interrupt() in the tool"),
@@ -322,6 +328,7 @@ WAYS = {
     "the relay": Way(without_steps(run_behind_relay, in_task), ADD_IT, "leave out `may`", "leave out `may`"),
 }
 for name, framework in FRAMEWORKS.items():
+    WAYS[f"a workflow as a tool of {name}"] = Way(partial(workflow_as_tool, partial(added, framework)))
     for place in (in_task, in_step, in_workflow, in_tool):
         build = without_steps(partial(run_framework, framework), place)
         WAYS[f"{name} {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, ADD_IT, ADD_IT)

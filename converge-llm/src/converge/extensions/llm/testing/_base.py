@@ -61,6 +61,8 @@ class ContractBase:
     """Whether the replies of an agent inside a tool are part of the task's stream."""
     nests_agents: ClassVar[bool] = False
     """Whether the adapter sees the tool calls of an agent inside a tool. Then each must have its own `once_key`."""
+    runs_workflows: ClassVar[bool] = False
+    """Whether a workflow among the tools runs as a subtask. Then `build` also gets what `@app.workflow` returns."""
 
     def build(
         self, url: str, instructions: str, tools: Sequence[Callable[..., Any]], needs_approval: Collection[str]
