@@ -6,6 +6,7 @@ For a new kind, write the function that adds it to the app, and add a row to `CA
 import asyncio
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import cache
 
 from attrs import frozen
 
@@ -56,11 +57,32 @@ def call_of_coroutine(function):
     return Call(function, lambda cell: asyncio.run(function(cell)))
 
 
-def call_of_workflow(app, name, body):
+def workflow_of(app, name, body):
     workflow = app.workflow(name=name, concurrency=CONCURRENCY)(body)
     # The compensations of a cancelled workflow wait for its lease, and no option shortens that.
     workflow._constraints["claim_ttl_sec"] = LEASE_SEC
+    return workflow
+
+
+def call_of_workflow(app, name, body):
+    workflow = workflow_of(app, name, body)
     return Call(workflow.submit, lambda cell: workflow.submit(cell).result())
+
+
+@cache
+def workflow_tools_of(app):
+    """Return the tools `pay` and `pay_much` as workflows."""
+    steps = steps_of(app)
+
+    async def pay(cell: str, order: str, reason: str) -> str:
+        """Pay an order."""
+        return await steps.pay(cell, order, reason)
+
+    async def pay_much(cell: str, order: str, reason: str) -> str:
+        """Pay a large order."""
+        return await steps.pay_if_approved(cell, order, reason)
+
+    return [workflow_of(app, body.__name__, body) for body in (pay, pay_much)]
 
 
 def call_of_agent(agent):
@@ -180,6 +202,21 @@ def add_graph(app, name, settings):
     return call_of_agent(app.add(name, graph, executor="standard", concurrency=CONCURRENCY))
 
 
+def add_pydantic_agent_with_workflows(app, name, settings):
+    agent = pydantic_agent([*workflow_tools_of(app), look])
+    return call_of_agent(app.add(name, agent, concurrency=CONCURRENCY))
+
+
+def add_sdk_agent_with_workflows(app, name, settings):
+    agent = sdk_agent([look], workflows=workflow_tools_of(app))
+    return call_of_agent(app.add(name, agent, concurrency=CONCURRENCY))
+
+
+def add_graph_with_workflows(app, name, settings):
+    graph = graph_agent([look], workflows=workflow_tools_of(app))
+    return call_of_agent(app.add(name, graph, executor="standard", concurrency=CONCURRENCY))
+
+
 def own_pydantic_agent(app, name, settings):
     return call_of_own_agent(pydantic_agent, lambda agent, text: agent.run(text))
 
@@ -206,6 +243,9 @@ CALLEES = {
     "pydantic": Callee(add_pydantic_agent, Kind.ADDED_AGENT),
     "sdk": Callee(add_sdk_agent, Kind.ADDED_AGENT),
     "graph": Callee(add_graph, Kind.ADDED_AGENT),
+    "pydantic_workflows": Callee(add_pydantic_agent_with_workflows, Kind.ADDED_AGENT),
+    "sdk_workflows": Callee(add_sdk_agent_with_workflows, Kind.ADDED_AGENT),
+    "graph_workflows": Callee(add_graph_with_workflows, Kind.ADDED_AGENT),
     "pydantic_run": Callee(own_pydantic_agent, Kind.OWN_AGENT),
     "sdk_run": Callee(own_sdk_agent, Kind.OWN_AGENT),
     "graph_run": Callee(own_graph, Kind.OWN_AGENT),

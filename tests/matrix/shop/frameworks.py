@@ -17,15 +17,15 @@ def pydantic_agent(tools, *, tells_errors=False):
     return Agent(f"openai-chat:{MODEL}", tools=tools)
 
 
-def sdk_agent(tools):
+def sdk_agent(tools, *, workflows=()):
     from agents import Agent, OpenAIChatCompletionsModel, function_tool
     from openai import AsyncOpenAI
 
     model = OpenAIChatCompletionsModel(MODEL, AsyncOpenAI())
-    return Agent("clerk", model=model, tools=[function_tool(function) for function in tools])
+    return Agent("clerk", model=model, tools=[*map(function_tool, tools), *workflows])
 
 
-def graph_agent(tools, *, tells_errors=False):
+def graph_agent(tools, *, workflows=(), tells_errors=False):
     from langchain.agents import create_agent
     from langchain_core.tools import StructuredTool, ToolException
     from langchain_openai import ChatOpenAI
@@ -34,7 +34,7 @@ def graph_agent(tools, *, tells_errors=False):
     if tells_errors:
         tools = [raising(ToolException, function) for function in tools]
     tools = [StructuredTool.from_function(coroutine=function, handle_tool_error=True) for function in tools]
-    return create_agent(ChatOpenAI(model=MODEL, http_async_client=DefaultAsyncHttpxClient()), tools)
+    return create_agent(ChatOpenAI(model=MODEL, http_async_client=DefaultAsyncHttpxClient()), [*tools, *workflows])
 
 
 def raising(error_type, function):
