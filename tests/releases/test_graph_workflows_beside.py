@@ -22,7 +22,7 @@ class Model(BaseChatModel):
     def bind_tools(self, tools, **_):
         return self
 
-    def _generate(self, messages, **_):
+    def _generate(self, messages, stop=None, run_manager=None, **_):
         order = sum(message.type == "ai" for message in messages)
         calls = [{"name": "pay", "args": {"order": order}, "id": str(order)}] if order < 2 else []
         return ChatResult(generations=[ChatGeneration(message=AIMessage("Done.", tool_calls=calls))])

@@ -313,7 +313,7 @@ def test_a_review_takes_three_days_in_the_sandbox(converge_sandbox):
     @app.workflow
     async def review(order: int) -> str:
         """Think about an order."""
-        await sleep(timedelta(days=3))
+        await sleep("thinking", timedelta(days=3))
         return f"pay {order}"
 
     model = in_turns(*ONE_REVIEW)
