@@ -30,6 +30,16 @@ class Traffic(NamedTuple):
         return Traffic(self.statements - earlier.statements, self.rows - earlier.rows, self.kb - earlier.kb)
 
 
+class _Requests:
+    """Counts how often the client of one connection has sent something."""
+
+    def __init__(self) -> None:
+        self.total = 0
+
+    def count(self, _data: bytes) -> None:
+        self.total += 1
+
+
 class _Answers:
     """Counts the messages that the server sends on one connection."""
 
@@ -59,6 +69,7 @@ class Link:
         self._port = urlsplit(database_url).port
         self._listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         self._connections: list[_Answers] = []
+        self._requests: list[_Requests] = []
         address = database_url.replace(f":{self._port}/", f":{self._listener.getsockname()[1]}/")
         self.url = f"{address}?sslmode=disable&gssencmode=disable"  # or the first answers would not be messages
         threading.Thread(target=self._accept, daemon=True).start()
@@ -71,6 +82,10 @@ class Link:
             rows=sum(answers.rows for answers in connections),
             kb=sum(answers.size for answers in connections) / 1000,
         )
+
+    def requests(self) -> int:
+        """Return how often the clients have sent something so far."""
+        return sum(requests.total for requests in [*self._requests])
 
     def traffic_of(self, action: Callable[[], object]) -> Traffic:
         """Return what arrives during `action`."""
@@ -90,16 +105,17 @@ class Link:
                 far = socket.create_connection(("127.0.0.1", self._port))
                 answers = _Answers()
                 self._connections.append(answers)
-                threading.Thread(target=_pump, args=(near, far, None), daemon=True).start()
+                requests = _Requests()
+                self._requests.append(requests)
+                threading.Thread(target=_pump, args=(near, far, requests), daemon=True).start()
                 threading.Thread(target=_pump, args=(far, near, answers), daemon=True).start()
 
 
-def _pump(source: socket.socket, sink: socket.socket, answers: _Answers | None) -> None:
+def _pump(source: socket.socket, sink: socket.socket, counter: _Requests | _Answers) -> None:
     sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with suppress(OSError):
         while data := source.recv(65536):
-            if answers is not None:
-                answers.count(data)  # first, so that a client never has an answer that is not counted yet
+            counter.count(data)  # first, so that a client never has an answer that is not counted yet
             sink.sendall(data)
     with source, suppress(OSError):
         sink.shutdown(socket.SHUT_RDWR)

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 Measures = dict[str, float]
 Table = dict[str, Measures]  # by column, then by row
 
+HOST = "127.0.0.1"
+_START_TIMEOUT_SEC = 180
 SOCKET_FIELDS = {"received": "bytes_received", "sent": "bytes_acked", "requests": "data_segs_out"}
 _databases = itertools.count()
 
@@ -41,6 +44,25 @@ def postgres(**settings: str) -> Iterator[LocalPostgres]:
     defaults = {"max_connections": "200", "max_wal_size": "8GB", "checkpoint_timeout": "1h"}
     with LocalPostgres(**defaults | settings) as server:
         yield server
+
+
+def free_port() -> int:
+    with socket.create_server((HOST, 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def wait_for_port(port: int, processes: Sequence[subprocess.Popen[bytes]], log: Path | None = None) -> None:
+    deadline = time.monotonic() + _START_TIMEOUT_SEC
+    while time.monotonic() < deadline and all(process.poll() is None for process in processes):
+        with socket.socket() as probe:
+            if probe.connect_ex((HOST, port)) == 0:
+                return
+        time.sleep(0.1)
+    raise RuntimeError(f"a server did not start: {log.read_text()[-1500:] if log else 'see above'}")
+
+
+def sources(checkout: Path) -> list[Path]:
+    return sorted(checkout.resolve().glob("converge-*/src"))
 
 
 def tree(pids: Iterable[int]) -> list[psutil.Process]:

@@ -1,9 +1,11 @@
 """Race `chat_api` against LangGraph with checkpoints: each behind FastAPI, on PostgreSQL, with a stand-in for a model.
 
-    python benchmarks/chat_race.py [--only alone,crowd,try_chat] [--baseline ../release-0.5]
+    python benchmarks/chat_race.py [--only alone,crowd,try_chat,previous] [--baseline ../release-0.5]
+    python benchmarks/chat_race.py --only previous --previous ../release-0.8 --rounds 40 --think 0.2 --tokens 5
 
 alone     one chat at a time                  crowd  20 chats that are open together
 try_chat  one chat at a time with `try_chat` on SQLite. It has a ratio only beside a `--baseline`
+previous  idle, and one chat at a time, beside the `chat_api` of the checkout in `--previous`. It needs no LangGraph
 
 All sides stay up and take turns, so that a busy machine slows them alike. Trust the ratios, not the milliseconds.
 Each user keeps one thread, so the measured messages are follow-ups; `--new-threads` measures first messages.
@@ -26,7 +28,6 @@ import asyncio
 import json
 import os
 import random
-import socket
 import subprocess
 import sys
 import time
@@ -37,7 +38,7 @@ from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from _figures import Figure, header, report, summary
-from _rig import HERE, Entrant, own_cpu, postgres, show, tree
+from _rig import HERE, HOST, Entrant, free_port, own_cpu, postgres, show, sources, tree, wait_for_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -45,11 +46,11 @@ if TYPE_CHECKING:
     from _rig import Measures, Table
     from local_postgres import LocalPostgres
 
-HOST = "127.0.0.1"
-PARTS = ("alone", "crowd", "try_chat")
+PARTS = ("alone", "crowd", "try_chat", "previous")
 CROWD = 20
 AMONG = f"among {CROWD}"
 IDLE_SEC = 10
+SETTLE_SEC = 20  # for so long after its start, a run also looks for other runs
 TIMEOUT_SEC = 180
 FOREIGN_SETTINGS = ("OPENAI_", "LANGSMITH_", "LANGCHAIN_", "OTEL_")  # they could send requests or traces elsewhere
 # title, table, column, our side, the other side
@@ -59,6 +60,8 @@ RATIOS = (
     ("processor ms a chat, alone / LangGraph", "alone", "PROCESSOR", "Converge", "LangGraph"),
     (f"processor ms a chat, {AMONG} / LangGraph", AMONG, "PROCESSOR", "Converge", "LangGraph"),
     ("ms before the first token, try_chat / baseline", "alone", "BEFORE", "try_chat", "baseline"),
+    ("ms before the first token, alone / previous", "alone", "BEFORE", "Converge", "previous"),
+    ("processor time while idle / previous", "idle", "processor a second", "Converge", "previous"),
 )
 
 
@@ -150,21 +153,6 @@ class Side:
         return await asyncio.wait_for(asyncio.gather(*chats), TIMEOUT_SEC)
 
 
-def free_port() -> int:
-    with socket.create_server((HOST, 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
-def wait_for_port(port: int, processes: Sequence[subprocess.Popen[bytes]], log: Path | None = None) -> None:
-    deadline = time.monotonic() + TIMEOUT_SEC
-    while time.monotonic() < deadline and all(process.poll() is None for process in processes):
-        with socket.socket() as probe:
-            if probe.connect_ex((HOST, port)) == 0:
-                return
-        time.sleep(0.1)
-    raise RuntimeError(f"a server did not start: {log.read_text()[-1500:] if log else 'see above'}")
-
-
 @contextmanager
 def model(options: argparse.Namespace) -> Iterator[int]:
     """Run the model's stand-in, and yield its port."""
@@ -176,10 +164,6 @@ def model(options: argparse.Namespace) -> Iterator[int]:
             yield port
         finally:
             process.kill()
-
-
-def sources(checkout: Path) -> list[Path]:
-    return sorted(checkout.resolve().glob("converge-*/src"))
 
 
 def start_servers(entrant: Entrant, checkout: Path | None) -> int:
@@ -226,7 +210,10 @@ def race(parts: set[str], options: argparse.Namespace) -> Iterator[tuple[str, Ta
         on_sqlite = []
         if parts & {"alone", "crowd"}:
             on_postgres.append(start_side("LangGraph", "langgraph_chat", server))
+        if parts & {"alone", "crowd", "previous"}:
             on_postgres.append(start_side("Converge", "converge_chat", server))
+        if options.previous:
+            on_postgres.append(start_side("previous", "converge_chat", server, options.previous))
         if "try_chat" in parts:
             on_sqlite.append(start_side("try_chat", "converge_chat", None))
             if options.baseline:
@@ -234,9 +221,11 @@ def race(parts: set[str], options: argparse.Namespace) -> Iterator[tuple[str, Ta
 
         sides = on_postgres + on_sqlite
         take_turns(sides, users=1, rounds=2)  # imports, connections and prepared statements
+        if options.previous:
+            time.sleep(SETTLE_SEC)
         measure_idle(sides)
         yield "idle", {side.name: {"processor a second": 1000 * side.idle_share} for side in sides}
-        if lone_sides := (sides if "alone" in parts else on_sqlite):
+        if lone_sides := (sides if "alone" in parts or options.previous else on_sqlite):
             yield "alone", take_turns(lone_sides, users=1, rounds=options.rounds)
         if "crowd" in parts:
             take_turns(on_postgres, users=CROWD, rounds=1)  # more connections, and each user's first message
@@ -255,6 +244,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(PARTS), help=f"some of {','.join(PARTS)}")
     parser.add_argument("--baseline", type=Path, help="a checkout whose `try_chat` races too; the guard is for 0.5")
+    parser.add_argument("--previous", type=Path, help="a checkout whose `chat_api` races too; the guards are for 0.8")
     parser.add_argument("--new-threads", action="store_true", help="measure first messages")
     parser.add_argument("--rounds", type=int, default=5, help="rounds of a lone chat")
     parser.add_argument("--crowds", type=int, default=2, help=f"rounds of {CROWD} chats")
@@ -266,8 +256,13 @@ def main() -> int:
         parser.error(f"unknown: {', '.join(unknown)}")
     if min(options.rounds, options.crowds, options.tokens) < 1:
         parser.error("--rounds, --crowds and --tokens must be at least 1; to leave out a part, use --only")
-    if options.baseline and not sources(options.baseline):
-        parser.error(f"{options.baseline} is not a checkout of Converge: it has no converge-*/src")
+    if options.previous and "previous" not in parts:
+        parser.error("--previous has no effect; add previous to --only")
+    if parts == {"previous"} and not options.previous:
+        parser.error("--only previous needs a checkout in --previous")
+    for checkout in (options.baseline, options.previous):
+        if checkout and not sources(checkout):
+            parser.error(f"{checkout} is not a checkout of Converge: it has no converge-*/src")
     load = os.getloadavg()[0]
     results: dict[str, Table] = {}
     for title, table in race(parts, options):
