@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from converge._features.durable.journal_writer import JournalWriter
+from converge._features.durable.attempt.journal_writer import JournalWriter
 from converge.app import GiveUp, Worker
 from converge.chat import _thread_list, chat_api
 from converge.coordination._retention.sweep import Sweep
-from converge.coordination._tasks.journal_seals import JournalSeals
+from converge.coordination._tasks.ends.journal_seals import JournalSeals
 from converge.coordination.task_io import SessionNotes
 from converge.core.clock import SystemClock
 from converge.core.errors import StoreUnavailable

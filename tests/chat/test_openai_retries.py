@@ -19,7 +19,7 @@ import uvicorn
 from converge.app import App, Worker, current_call, tool
 from converge.chat import ChatUser, chat_api
 from converge.chat._openai import retries, routes
-from converge.coordination._tasks.journal_seals import JournalSeals
+from converge.coordination._tasks.ends.journal_seals import JournalSeals
 from converge.coordination.task_io import TaskStream
 from converge.core.errors import StoreError
 from converge.core.task import TaskState

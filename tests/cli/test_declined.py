@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from converge.app import App, TaskFailed
-from converge.coordination._tasks.function_stats import Figures
+from converge.coordination._tasks.counts.function_stats import Figures
 from converge.dashboard._pages import Pages
 from converge.extensions.llm import Blocked, LLMAgent, ScriptedProvider
 from converge.extensions.storage.sqlite import SQLiteStore

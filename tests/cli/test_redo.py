@@ -13,7 +13,7 @@ import pytest
 
 from converge.app._options import with_options
 from converge.coordination._redo import Redo
-from converge.coordination._tasks.retries import Retries
+from converge.coordination._tasks.ends.retries import Retries
 from converge.core._lineage import is_closed
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView

@@ -22,13 +22,14 @@ from converge.core.plain import repack
 @pytest.mark.parametrize("released", MOVED)
 def test_each_class_is_written_and_found_under_its_released_path(released):
     module = importlib.import_module(MOVED[released])
+    oldest = next(path for path, present in MOVED.items() if present == module.__name__)
     for name, kind in vars(module).items():
         if isinstance(kind, type) and kind.__module__ == module.__name__:
-            assert _name_of(kind) == f"{released}:{name}"
+            assert _name_of(kind) == f"{oldest}:{name}"
             assert ExactForm().class_by_name(f"{released}:{name}") is kind
             assert pickle.loads(f"c{released}\n{name}\n.".encode()) is kind
             if issubclass(kind, Exception):
-                assert types_of(kind.__new__(kind))[0] == f"{released}.{name}"
+                assert types_of(kind.__new__(kind))[0] == f"{oldest}.{name}"
 
 
 @pytest.mark.parametrize("released", MOVED)
@@ -37,6 +38,7 @@ def test_no_logger_is_named_after_the_new_path(released):
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
     names = [ast.unparse(call.args[0]) for call in calls if ast.unparse(call.func) == "logging.getLogger" and call.args]
     assert [name for name in names if name == "__name__" or "_features" in name or "_membership" in name] == []
+    assert repr(MOVED[released]) not in names
 
 
 def test_a_stored_value_loads_the_feature_of_its_class():

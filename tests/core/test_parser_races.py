@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from converge._features.durable import syntax
+from converge._features.durable.identity import syntax
 from converge.extensions.llm._function_digest.digest import function_digest
 
 

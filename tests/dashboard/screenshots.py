@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from converge.coordination._tasks.function_stats import Figures
+from converge.coordination._tasks.counts.function_stats import Figures
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from converge._features.durable.steps import Step
+from converge._features.durable.api.steps import Step
 from converge.app import App
 from converge.app._agents import AppAgent
 from converge.app._functions import TaskFunction, TaskOptions

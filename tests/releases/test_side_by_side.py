@@ -34,7 +34,7 @@ from tests.releases.side_by_side import (
 pytestmark = SIDE_BY_SIDE
 
 RENAME_THE_FOLLOW_UP = """
-from converge.coordination._tasks.dependents import Dependents
+from converge.coordination._tasks.ends.dependents import Dependents
 
 add = Dependents.add
 Dependents.add = lambda self, action, *rest: add(self, "undo" if action == "compensate" else action, *rest)

@@ -7,7 +7,7 @@ from functools import wraps
 
 import pytest
 
-from converge.coordination._tasks.ready import ANYTHING, HOLD_SEC
+from converge.coordination._tasks.known.ready import ANYTHING, HOLD_SEC
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from converge.coordination._tasks.function_stats import Figures
+from converge.coordination._tasks.counts.function_stats import Figures
 from converge.coordination.controls import Control
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import FailMove, ReleaseMove, TaskManager

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from converge.coordination._tasks.dependents import Dependents
+from converge.coordination._tasks.ends.dependents import Dependents
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore

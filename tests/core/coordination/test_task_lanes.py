@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from converge.coordination._tasks.lane_heads import HEAD
-from converge.coordination._tasks.write_times import Sightings
+from converge.coordination._tasks.known.lane_heads import HEAD
+from converge.coordination._tasks.known.write_times import Sightings
 from converge.coordination.task_manager import Filter, TaskManager
 from converge.coordination.task_trust import TaskTrust
 from converge.core._store.format import migrate

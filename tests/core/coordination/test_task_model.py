@@ -10,12 +10,12 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from converge.coordination._tasks.claims import ClaimBook
-from converge.coordination._tasks.lane_heads import LaneHeads
-from converge.coordination._tasks.mirror import TaskMirror
+from converge.coordination._tasks.known.claims import ClaimBook
+from converge.coordination._tasks.known.lane_heads import LaneHeads
+from converge.coordination._tasks.known.mirror import TaskMirror
+from converge.coordination._tasks.known.timers import TaskTimers
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.store import TaskStore
-from converge.coordination._tasks.timers import TaskTimers
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState

@@ -10,7 +10,7 @@ from converge._features.polls.calls import Call, Calls
 from converge._features.polls.poll_store import open_ballot
 from converge._features.schedules.record import Found
 from converge.app import App, Member, Worker
-from converge.coordination._tasks.lane_heads import HEAD
+from converge.coordination._tasks.known.lane_heads import HEAD
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change
 from converge.coordination.approvals import Approvals

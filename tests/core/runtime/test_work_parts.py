@@ -3,7 +3,7 @@
 import math
 from types import SimpleNamespace
 
-from converge.coordination._tasks.ready import HOLD_SEC
+from converge.coordination._tasks.known.ready import HOLD_SEC
 from converge.core.task import Task, TaskState
 from converge.runtime._work.offered import Supply
 from converge.runtime._work.process_share import ProcessShare, Sharer

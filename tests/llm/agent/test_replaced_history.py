@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from converge._features.durable.journal import Journal
+from converge._features.durable.api.journal import Journal
 from converge.app import App, Retry, TaskFailed, Worker
 from converge.app._colleagues import agent_by_name
 from converge.coordination._gate import OlderReleaseRuns

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from converge.app._endings import Retry
 from converge.app._handle import TaskFailed
-from converge.coordination._tasks.hidden import HiddenInputs
+from converge.coordination._tasks.known.hidden import HiddenInputs
 from converge.core._hidden import HIDDEN_INPUTS, HiddenValues
 from converge.core._hidden_now import hidden_now
 from converge.core._lineage import parent_of

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from converge.application._registry import Registered
     from converge.application.config import AgentConfig, Config
-    from converge.coordination._tasks.hidden import HiddenInputs
+    from converge.coordination._tasks.known.hidden import HiddenInputs
     from converge.core.agent import Agent
     from converge.core.plain import Plain
 

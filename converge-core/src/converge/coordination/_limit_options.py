@@ -1,6 +1,6 @@
 """The options of a task function that name its parameters: `limits` and `index`.
 
-Both are checked against the function here, and become constraints. `_tasks/limits.py` applies the stored limits.
+Both are checked against the function here, and become constraints. `_tasks/starts/limits.py` applies the stored limits.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict
 
 from converge.coordination._session_notes import Notes
 from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
-from converge.coordination._tasks.session_queue import turn_key
+from converge.coordination._tasks.starts.session_queue import turn_key
 from converge.coordination._unfinished_turns import saver_of
 from converge.coordination.errors import UnknownTask
 from converge.core._lineage import digest, first_id, journal_id

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 from converge.coordination._journal import MARK, read_marks
 from converge.coordination._session_notes import Notes
-from converge.coordination._tasks.chat_turns import turn_identity
+from converge.coordination._tasks.ends.chat_turns import turn_identity
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import session_name

@@ -131,7 +131,7 @@ class FailTask(Decision):
     _kept: dict[str, str] | None = field(
         default=None, kw_only=True, repr=False, eq=False, alias="_kept", metadata=_UNSTORED
     )
-    # What an error tracker gets if the task fails for good: a `Raised` of `coordination/_tasks/failures.py`.
+    # What an error tracker gets if the task fails for good: a `Raised` of `coordination/_tasks/ends/failures.py`.
     _raised: object = field(default=None, kw_only=True, repr=False, eq=False, alias="_raised", metadata=_UNSTORED)
     _attempt: ClaimId | None = field(
         default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED

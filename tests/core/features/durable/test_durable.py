@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from converge._features.durable import call_identity
+from converge._features.durable.identity import call_identity
 from converge.app import App, GiveUp, Member, NotStored, TaskFailed, Worker, current_journal, receive, sleep
 from converge.coordination._journal import JournalLog, read_calls
 from converge.coordination.approvals import Approvals

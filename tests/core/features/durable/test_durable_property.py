@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from converge._features.durable.call_identity import Calls
+from converge._features.durable.identity.call_identity import Calls
 from converge.app._options import with_options
 from converge.coordination._journal import read_calls
 from converge.core._lineage import journal_id
@@ -173,7 +173,9 @@ def test_a_crash_at_each_write_changes_nothing(program, seed):
 @pytest.mark.soak
 def test_it_catches_identity_by_position(program, monkeypatch):
     plan = ["gather", "p", [["late step", f"p{number}", []] for number in range(4)]]
-    monkeypatch.setattr("converge._features.durable.loop_events._MAX_ORDERED_SLEEPS", 0)  # or the positions would recur
+    monkeypatch.setattr(
+        "converge._features.durable.concurrency.loop_events._MAX_ORDERED_SLEEPS", 0
+    )  # or the positions would recur
     check(program, 0, samples=10, plan=plan)
     identify = Calls.identify
 

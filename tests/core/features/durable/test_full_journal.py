@@ -2,7 +2,7 @@
 
 import pytest
 
-from converge._features.durable import replay
+from converge._features.durable.attempt import replay
 from converge.app import App, TaskFailed
 
 MIB = 2**20

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from converge._features.durable import call_sites, tracers
+from converge._features.durable.identity import call_sites, tracers
 from converge.coordination._journal import JournalLog
 from tests.core.features.durable import workflow_shop
 from tests.core.features.durable.durable_programs import virtual

@@ -18,5 +18,5 @@ The files, in the order of their use:
   the calls that store other facts.
 - `model_calls` decides which requests are sent. `call_texts` words a call, and `verdicts` judges a trial.
 
-The workflow engine knows only `converge._features.durable.interceptor`.
+The workflow engine knows only `converge._features.durable.attempt.interceptor`.
 """

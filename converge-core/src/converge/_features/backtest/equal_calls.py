@@ -12,15 +12,15 @@ from itertools import chain, combinations, islice, product
 from typing import TYPE_CHECKING, Any, Final
 
 from converge._features.backtest.call_texts import VERBS
-from converge._features.durable.call_identity import identity_of
-from converge._features.durable.call_terms import FunctionTerms, ToolTerms, default_digest, is_whole
+from converge._features.durable.identity.call_identity import identity_of
+from converge._features.durable.identity.call_terms import FunctionTerms, ToolTerms, default_digest, is_whole
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from converge._features.backtest.past import PastCall
-    from converge._features.durable.call_identity import Request
-    from converge._features.durable.call_terms import Path
+    from converge._features.durable.identity.call_identity import Request
+    from converge._features.durable.identity.call_terms import Path
     from converge.core.plain import Plain
 
 _MAX_SPELLINGS: Final = 3_000  # their number grows exponentially with the parameters

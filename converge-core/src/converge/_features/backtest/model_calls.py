@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from converge._features.backtest.past import PastRequest
     from converge._features.backtest.trial import Totals, Trial
-    from converge._features.durable.call_identity import Call
+    from converge._features.durable.identity.call_identity import Call
     from converge.coordination._journal import Entry
 
 

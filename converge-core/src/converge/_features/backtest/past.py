@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from attrs import Factory, define
 
 from converge._features.backtest.call_texts import describe_call, describe_subtask
-from converge._features.durable.call_identity import Request, digest_in, identity_of
+from converge._features.durable.identity.call_identity import Request, digest_in, identity_of
 from converge.coordination._journal import MARK, Entry, JournalLog
 from converge.coordination._unfinished_turns import TURN_MARK
 from converge.core._exact_form import plain_inputs

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from converge._features.backtest.past import PastCall, PastTimer
-    from converge._features.durable.replay import Replay
-    from converge._features.durable.timers import Timer
+    from converge._features.durable.attempt.replay import Replay
+    from converge._features.durable.concurrency.timers import Timer
 
 _QUICK_LOOKS: Final = 50  # rounds of the event loop; a body mostly rests again within a few
 _LOOK_SEC: Final = 0.005

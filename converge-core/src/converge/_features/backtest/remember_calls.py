@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from converge._features.backtest.past import PastCall
-    from converge._features.durable.call_identity import Request
+    from converge._features.durable.identity.call_identity import Request
     from converge.coordination._journal import Entry
 
 _NAME: Final = "remember"

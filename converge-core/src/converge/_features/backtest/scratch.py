@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from converge._features.backtest.trial import Trial
-    from converge._features.durable.interceptor import Interceptor
-    from converge._features.durable.replay import Replay
+    from converge._features.durable.attempt.interceptor import Interceptor
+    from converge._features.durable.attempt.replay import Replay
     from converge.core.plain import Plain
 
 BUDGET_NAME: Final = "backtest"

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 
 from converge._features.backtest.call_texts import describe_duration, live_option_advice
 from converge._features.backtest.equal_calls import left_at_default
-from converge._features.durable.call_terms import HookTerms, WaitTerms
+from converge._features.durable.identity.call_terms import HookTerms, WaitTerms
 
 if TYPE_CHECKING:
     from converge._features.backtest.past import PastCall
     from converge._features.backtest.trial import Totals, Trial
-    from converge._features.durable.call_identity import Request
+    from converge._features.durable.identity.call_identity import Request
     from converge.coordination._journal import Entry
 
 # Why a term cannot be compared.

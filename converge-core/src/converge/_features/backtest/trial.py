@@ -13,7 +13,7 @@ from converge.app._endings import GiveUp
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge._features.durable.replay import Replay
+    from converge._features.durable.attempt.replay import Replay
     from converge.core._hidden import HiddenValues
 
 

@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 
 from attrs import evolve
 
-from converge._features.durable.branch_states import BranchWait
+from converge._features.durable.concurrency.branch_states import BranchWait
 from converge._features.polls.calls import ABSTAINED, FAILED, Call
 from converge._features.polls.feed import CallFeed
 from converge._features.polls.poll_store import is_void, postpone, withdraw
@@ -31,7 +31,7 @@ from converge.runtime._work.job import Attempt
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge._features.durable.replay import Replay
+    from converge._features.durable.attempt.replay import Replay
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
     from converge.runtime.context import AgentContext

@@ -15,7 +15,7 @@ from converge._features.polls.member import Member
 from converge.app._endings import GiveUp, details_of, reason_of
 from converge.app._writes import outlast_outage
 from converge.coordination._membership.names import VOTE
-from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC, TASK_DEFAULTS
+from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC, TASK_DEFAULTS
 from converge.coordination.errors import TaskConflict
 from converge.core._budgets import inherit_budgets
 from converge.core._grants.chain import inherit_grants

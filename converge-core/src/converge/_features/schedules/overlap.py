@@ -10,7 +10,7 @@ from collections import Counter
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, assert_never
 
-from converge.coordination._tasks.session_queue import attempts_begun
+from converge.coordination._tasks.starts.session_queue import attempts_begun
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import UUID
 
-from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC
 from converge.core._lineage import digest
 from converge.core.errors import ForeignRecord
 from converge.core.task import Task

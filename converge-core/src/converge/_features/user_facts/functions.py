@@ -8,7 +8,7 @@ import sys
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
-from converge._features.durable.steps import Step
+from converge._features.durable.api.steps import Step
 from converge._features.user_facts.stored import ACCESSES
 from converge.app._current_replay import current_replay
 from converge.app._handle import StepFailed

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._retention.allowance import STEP_UNITS
-from converge.coordination._tasks.deletion import LATE, LATE_SEC
+from converge.coordination._tasks.ends.deletion import LATE, LATE_SEC
 from converge.core._store.key_search import KeyPages
 
 if TYPE_CHECKING:

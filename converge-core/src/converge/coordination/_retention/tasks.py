@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 from attrs import define
 
 from converge.coordination._retention.allowance import STEP_UNITS
-from converge.coordination._tasks.executions import Executions, is_repeated, is_retry
-from converge.coordination._tasks.needed import still_needed
+from converge.coordination._tasks.ends.executions import Executions, is_repeated, is_retry
+from converge.coordination._tasks.ends.needed import still_needed
 from converge.coordination._tasks.store import id_of
 from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout

@@ -28,7 +28,7 @@ NAMES = {
         "coordination.ballots": "Ballot Outcome=BallotResult",
         "_features.polls.ballot_record": "check_option check_rules=_check_rules",
     },
-    "coordination.claims": {"coordination.task_manager": "Claim", "coordination._tasks.claims": "ClaimBook"},
+    "coordination.claims": {"coordination.task_manager": "Claim", "coordination._tasks.known.claims": "ClaimBook"},
     "coordination.constraints": {
         "coordination._tasks.record": "MAX_RETRY_PAUSE_SEC",
         "coordination._tasks.rules": "DEFAULT_CLAIM_TTL_SEC DEFAULT_MAX_ATTEMPTS check_constraints=_check_constraints",
@@ -53,7 +53,7 @@ NAMES = {
     "coordination.task_desk": {"coordination.task_manager": "MAX_TOGETHER", "runtime._deprecated": "TaskDesk"},
     "coordination.task_index": {
         "coordination.task_manager": "Filter TaskProgress",
-        "coordination._tasks.ready": "ANYTHING",
+        "coordination._tasks.known.ready": "ANYTHING",
     },
     "coordination.task_moves": {"coordination.task_manager": "ClaimMove Move MoveResult ReportMove SubmitMove"},
     "coordination.task_record": {"coordination.task_manager": "TaskEvent", "coordination._tasks.record": "MAX_HISTORY"},

@@ -7,7 +7,7 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
-from converge.coordination._tasks.poison_tasks import QUIET_SEC
+from converge.coordination._tasks.starts.poison_tasks import QUIET_SEC
 from converge.core._task_text import shorten_ids
 from converge.runtime._inbox import loop_time
 

@@ -1,4 +1,4 @@
-"""Storing which tasks an attempt awaits, so that it can lend its place under a limit (`coordination/_tasks/loans.py`).
+"""Storing which tasks an attempt awaits, so that it can lend its place under a limit (`coordination/_tasks/starts/loans.py`).
 
 Only an attempt that has such a place, or whose ancestor may have one, stores anything.
 """
@@ -10,8 +10,8 @@ import logging
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from converge.coordination._tasks.loans import ancestor_ids
 from converge.coordination._tasks.record import TaskRecord
+from converge.coordination._tasks.starts.loans import ancestor_ids
 from converge.coordination.errors import ClaimLost, UnknownTask
 from converge.core._user_code import FailureStreak
 

@@ -17,7 +17,7 @@ from attrs import Factory, define
 from converge._features.backtest.guards.entry_check import check_entry
 from converge._features.backtest.guards.origins import current_origin, is_live, refuse, setting
 from converge._features.backtest.guards.patches import wrap
-from converge._features.durable.steps import Step
+from converge._features.durable.api.steps import Step
 from converge.app._agents import AgentFunction
 from converge.app._functions import TaskFunction
 from converge.core.tools import FunctionTool, _needs_approval

@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from converge._features.backtest.guards.patches import wrap
-from converge._features.durable.log_filter import _is_new
+from converge._features.durable.attempt.log_filter import _is_new
 from converge._features.processes import logs
 from converge._features.processes.log_records import _rebuild_record
 from converge.observability._sentry import _sdk

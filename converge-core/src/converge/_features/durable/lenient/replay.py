@@ -6,17 +6,17 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
-from converge._features.durable.branch_states import BranchWait
-from converge._features.durable.client_calls import ClientCalls
+from converge._features.durable.api.client_calls import ClientCalls
+from converge._features.durable.concurrency.branch_states import BranchWait
 from converge._features.durable.lenient.calls import LenientCalls
 from converge._features.durable.lenient.detours import Detours
 from converge._features.durable.lenient.order import LenientOrder
 from converge._features.durable.lenient.sites import Sites
 
 if TYPE_CHECKING:
-    from converge._features.durable.call_identity import Call, Request
-    from converge._features.durable.call_sites import Stack
-    from converge._features.durable.wait_queues import WaitQueues
+    from converge._features.durable.concurrency.wait_queues import WaitQueues
+    from converge._features.durable.identity.call_identity import Call, Request
+    from converge._features.durable.identity.call_sites import Stack
     from converge.coordination._journal import Entry
 
 

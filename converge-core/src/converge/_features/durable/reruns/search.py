@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.coordination._tasks.executions import ids_with_retries, is_keyed
+from converge.coordination._tasks.ends.executions import ids_with_retries, is_keyed
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned
 

@@ -1,0 +1,126 @@
+"""Finishing what other processes have left undone.
+
+A process that crashes just after ending a task has not settled it, so its parent sleeps on. An older release stores
+tasks without a lane. A round of repairs goes once through all tasks that others are tied to, 200 in each step.
+
+Each sleeping workflow with a subtask is one of those. So a round runs at full speed only when a crash is likely: after
+the start of this process, which may replace a dead one, and after a lease has run out. Other rounds pause after each
+step, and meanwhile settle only the tasks whose end shows in the change feed.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from converge.coordination._tasks.store import id_of
+from converge.core._store.migrations import label_hinted_tasks
+from converge.core._store.task_layout import ENDED
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from converge.coordination._tasks.known.cache import TaskCache
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.clock import AwakeClock
+    from converge.core.store import LaneEntry
+
+_SLOW_STEP_SEC: Final = 20.0  # benchmarks/aged.py has the traffic of an idle worker
+_MAX_ENDED: Final = 200  # the round finds the others
+_log = logging.getLogger("converge.coordination._tasks.maintenance")
+
+
+class _Dependents(Protocol):
+    """The part of `Dependents` that repairs use."""
+
+    swept_to: str
+
+    def settle(self, task_ids: Collection[str]) -> list[TaskRecord]: ...
+    def sweep(self) -> list[TaskRecord]: ...
+
+
+class Repaired(NamedTuple):
+    """What one step of repairs has done."""
+
+    has_written: bool
+    moved: Sequence[TaskRecord]  # the dependents of ended tasks
+
+
+_NOTHING: Final = Repaired(has_written=False, moved=())
+
+
+class Repairs:
+    """Takes the steps of the rounds. Any number of processes and threads may do so, since each write is conditional."""
+
+    def __init__(self, tasks: TaskStore, cache: TaskCache, dependents: _Dependents, clock: AwakeClock) -> None:
+        self._tasks = tasks
+        self._cache = cache
+        self._dependents = dependents
+        self._clock = clock
+        self._fast_rounds = 1  # that are left, with the present one
+        self._slow_step_at = -math.inf  # the monotonic time of the next step, unless the round is fast
+        self._round_generation = -1  # the generation of the cache at which the last round began
+        # The cache's `unlabelled_seen` at the last step. That grows when a task may have been stored without a lane.
+        self._labelled = 0
+        self._ended_ids: deque[str] = deque(maxlen=_MAX_ENDED)  # from the feed, since the last step
+        self._is_listening = False
+
+    def hurry(self) -> None:
+        """Go through all tasks once at full speed, since one may have been left unsettled."""
+        is_within_round = bool(self._dependents.swept_to)
+        self._fast_rounds = 2 if is_within_round else 1
+        self._round_generation = -1  # a round begins even if no task changes
+
+    def step(self) -> Repaired:
+        """Repair a few hundred tasks at most, unless a crash has left more. A new round begins only after a change."""
+        is_new_round = not self._dependents.swept_to  # where the last step stopped; empty at the end of a round
+        if is_new_round and self._round_generation == self._cache.generation:
+            return _NOTHING
+
+        generation = self._cache.generation
+        has_labelled = self._label_tasks()
+        moved = self._settle_ended() if self._ended_ids else []
+        if is_new_round or self._fast_rounds or self._clock.monotonic() >= self._slow_step_at:
+            moved += self._go_on_with_round()
+        if is_new_round:
+            self._round_generation = generation
+        return Repaired(has_written=has_labelled or bool(moved), moved=moved)
+
+    def _label_tasks(self) -> bool:
+        """Give lanes to the tasks that an older release has stored, and return whether there were any."""
+        seen = self._cache.unlabelled_seen
+        count = label_hinted_tasks(self._tasks.store) if seen != self._labelled else 0
+        self._labelled = seen
+        if count:
+            self._cache.sync()  # so that the round sees their ties to other tasks
+            self.hurry()
+            _log.warning("a process of an older release has stored %d tasks; upgrade it", count)
+        return bool(count)
+
+    def _go_on_with_round(self) -> list[TaskRecord]:
+        """Settle the next tasks of the round, and return the tasks that this has moved."""
+        latest = self._dependents.sweep()
+        moved = list(latest)
+        while latest and self._dependents.swept_to:  # a crash has left many, and workers would start those subtasks
+            latest = self._dependents.sweep()
+            moved += latest
+
+        self._slow_step_at = self._clock.monotonic() + _SLOW_STEP_SEC
+        if not self._dependents.swept_to:
+            self._fast_rounds = max(0, self._fast_rounds - 1)
+        elif not self._is_listening:  # a round of one step needs no help from the feed
+            self._is_listening = True
+            self._cache.change_listeners.append(self._note_ended)
+        return moved
+
+    def _note_ended(self, changes: list[LaneEntry] | None) -> None:
+        self._ended_ids.extend([id_of(entry) for entry in changes or () if entry.lane.startswith(ENDED)])
+
+    def _settle_ended(self) -> list[TaskRecord]:
+        with self._cache.lock:
+            task_ids = [*self._ended_ids]
+            self._ended_ids.clear()
+        return self._dependents.settle(task_ids)
