@@ -276,7 +276,7 @@ def by_occurrence(calls, what, *_):
 
 
 RULES = {  # a seed that needs it, and what switches it off
-    "results keep their order": (3, "branch_scheduler.BranchScheduler.waiter", at_once),
+    "results keep their order": (3, "concurrency.branch_scheduler.BranchScheduler.waiter", at_once),
     "timeouts are facts": (49, "timers._SETTERS", ("sleep",)),
     "sleeps beside other branches are facts": (971, "loop_events._MAX_ORDERED_SLEEPS", 0),
     "the ends of branches are facts": (9, "loop_events.is_call", lambda _: True),
@@ -285,12 +285,16 @@ RULES = {  # a seed that needs it, and what switches it off
     "unchanged code replaces no call": (74, "lenient.detours.Detours.refusal", lambda *_: None),
     "equal calls match by statement": (7, "lenient.calls.LenientCalls._match", by_occurrence),
     "fields may be added": (114, "lenient.calls.LenientCalls._match_earlier", lambda *_: None),
-    "waits end by their timestamps": (238, "branch_scheduler.BranchScheduler._is_earliest", lambda *_: True),
-    "a failure that was acted on stays": (11, "failures.Failures._acted_on", lambda *_: set()),
-    "a retry does again what was undone": (1, "failures.undone_by", lambda *_: (set(), [])),
-    "a chosen call is stored before its effect": (584, "journal._may_overlap", lambda *_: True),
-    "changed is false for the past": (61, "replay.Replay.is_changed", lambda *_: True),
-    "a cancel is cleaned up": (7, "journal_writer.JournalWriter.expect_cleanup", lambda _: None),
+    "waits end by their timestamps": (
+        238,
+        "concurrency.branch_scheduler.BranchScheduler._is_earliest",
+        lambda *_: True,
+    ),
+    "a failure that was acted on stays": (11, "undo.failures.Failures._acted_on", lambda *_: set()),
+    "a retry does again what was undone": (1, "undo.failures.undone_by", lambda *_: (set(), [])),
+    "a chosen call is stored before its effect": (584, "api.journal._may_overlap", lambda *_: True),
+    "changed is false for the past": (61, "attempt.replay.Replay.is_changed", lambda *_: True),
+    "a cancel is cleaned up": (7, "attempt.journal_writer.JournalWriter.expect_cleanup", lambda _: None),
 }
 
 

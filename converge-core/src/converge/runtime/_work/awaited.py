@@ -1,4 +1,4 @@
-"""Storing which tasks an attempt awaits, so that it can lend its place under a limit (`coordination/_tasks/starts/loans.py`).
+"""Storing which tasks an attempt awaits, so that it can lend its place under a limit (`_tasks/starts/loans.py`).
 
 Only an attempt that has such a place, or whose ancestor may have one, stores anything.
 """
