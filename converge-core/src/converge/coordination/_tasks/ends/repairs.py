@@ -1,7 +1,7 @@
 """Finishing what other processes have left undone.
 
-A process that crashes just after ending a task has not settled it, so its parent sleeps on. An older release stores
-tasks without a lane. A round of repairs goes once through all tasks that others are tied to, 200 in each step.
+A process that crashes just after ending a task has not settled it, so its parent sleeps on.
+A round of repairs goes once through all tasks that others are tied to, 200 in each step.
 
 Each sleeping workflow with a subtask is one of those. So a round runs at full speed only when a crash is likely: after
 the start of this process, which may replace a dead one, and after a lease has run out. Other rounds pause after each
@@ -16,7 +16,6 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from converge.coordination._tasks.store import id_of
-from converge.core._store.migrations import label_hinted_tasks
 from converge.core._store.task_layout import ENDED
 
 if TYPE_CHECKING:
@@ -63,8 +62,6 @@ class Repairs:
         self._fast_rounds = 1  # that are left, with the present one
         self._slow_step_at = -math.inf  # the monotonic time of the next step, unless the round is fast
         self._round_generation = -1  # the generation of the cache at which the last round began
-        # The cache's `unlabelled_seen` at the last step. That grows when a task may have been stored without a lane.
-        self._labelled = 0
         self._ended_ids: deque[str] = deque(maxlen=_MAX_ENDED)  # from the feed, since the last step
         self._is_listening = False
 
@@ -81,24 +78,12 @@ class Repairs:
             return _NOTHING
 
         generation = self._cache.generation
-        has_labelled = self._label_tasks()
         moved = self._settle_ended() if self._ended_ids else []
         if is_new_round or self._fast_rounds or self._clock.monotonic() >= self._slow_step_at:
             moved += self._go_on_with_round()
         if is_new_round:
             self._round_generation = generation
-        return Repaired(has_written=has_labelled or bool(moved), moved=moved)
-
-    def _label_tasks(self) -> bool:
-        """Give lanes to the tasks that an older release has stored, and return whether there were any."""
-        seen = self._cache.unlabelled_seen
-        count = label_hinted_tasks(self._tasks.store) if seen != self._labelled else 0
-        self._labelled = seen
-        if count:
-            self._cache.sync()  # so that the round sees their ties to other tasks
-            self.hurry()
-            _log.warning("a process of an older release has stored %d tasks; upgrade it", count)
-        return bool(count)
+        return Repaired(has_written=bool(moved), moved=moved)
 
     def _go_on_with_round(self) -> list[TaskRecord]:
         """Settle the next tasks of the round, and return the tasks that this has moved."""

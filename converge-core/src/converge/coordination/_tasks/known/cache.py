@@ -85,7 +85,6 @@ class TaskCache:
         self.controls_seen = 0  # grows whenever a control may have changed
         self.wake_ups_seen = 0  # grows whenever a wake-up may have been written
         self.failures_seen = 0  # grows whenever a failure may have been left to report
-        self.unlabelled_seen = 0  # grows whenever an older release may have written a task without a lane
         self.change_listeners: list[Callable[[list[LaneEntry] | None], None]] = []  # None: they were skipped
         self.unconfirmed: dict[str, TaskRecord] = {}  # claims whose write has an unknown outcome, by task
         self._read_to = 0  # like `cursor`, but set before the changes are applied
@@ -222,8 +221,6 @@ class TaskCache:
             if key.startswith(TASK):
                 task_id = key.removeprefix(TASK)
                 versions[task_id] = version
-                if not lane:  # deleted, or written by an older release
-                    self.unlabelled_seen += 1
                 may_have_ended = not lane or lane.startswith(ENDED)
                 if may_have_ended and task_id in self._watched:
                     del self._watched[task_id]
@@ -248,7 +245,6 @@ class TaskCache:
         """
         self._read_to = cursor
         self.edges_seen += 1
-        self.unlabelled_seen += 1
         self.wake_ups_seen += 1
         self.controls_seen += 1
         self.failures_seen += 1
