@@ -73,6 +73,10 @@ def test_each_folder_has_an_entry_point_and_names_its_files():
     expected = {folder.name: f"{FEATURES}{folder.name}:feature" for folder in folders}
     del expected["backtest"]  # each run imports the registered features, and none may import this one
     assert manifest["project"]["entry-points"]["converge.features"] == expected
-    for folder in folders:
-        named = re.findall(r"`(\w+)`", ast.get_docstring(tree_of(FEATURES + folder.name)))
+    sorted_folders = [SOURCE / "converge/_features/durable", SOURCE / "converge/coordination/_tasks"]
+    parts = [file.parent for folder in sorted_folders for file in folder.glob("*/__init__.py")]
+    for folder in {*folders, *sorted_folders, *parts}:
+        named = re.findall(r"`(\w+)`", ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes())))
         assert {file.stem for file in folder.glob("[a-z]*.py")} - {*named} == set(), folder.name
+    for folder in parts:
+        assert f"`{folder.name}`" in (folder.parent / "__init__.py").read_text(), folder.name

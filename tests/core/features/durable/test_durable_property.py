@@ -173,9 +173,8 @@ def test_a_crash_at_each_write_changes_nothing(program, seed):
 @pytest.mark.soak
 def test_it_catches_identity_by_position(program, monkeypatch):
     plan = ["gather", "p", [["late step", f"p{number}", []] for number in range(4)]]
-    monkeypatch.setattr(
-        "converge._features.durable.concurrency.loop_events._MAX_ORDERED_SLEEPS", 0
-    )  # or the positions would recur
+    # Otherwise the positions would recur.
+    monkeypatch.setattr("converge._features.durable.concurrency.loop_events._MAX_ORDERED_SLEEPS", 0)
     check(program, 0, samples=10, plan=plan)
     identify = Calls.identify
 

@@ -277,10 +277,10 @@ def by_occurrence(calls, what, *_):
 
 RULES = {  # a seed that needs it, and what switches it off
     "results keep their order": (3, "concurrency.branch_scheduler.BranchScheduler.waiter", at_once),
-    "timeouts are facts": (49, "timers._SETTERS", ("sleep",)),
-    "sleeps beside other branches are facts": (971, "loop_events._MAX_ORDERED_SLEEPS", 0),
-    "the ends of branches are facts": (9, "loop_events.is_call", lambda _: True),
-    "an added call gets a place between others": (299, "facts.Facts.new_place", only_later),
+    "timeouts are facts": (49, "concurrency.timers._SETTERS", ("sleep",)),
+    "sleeps beside other branches are facts": (971, "concurrency.loop_events._MAX_ORDERED_SLEEPS", 0),
+    "the ends of branches are facts": (9, "concurrency.loop_events.is_call", lambda _: True),
+    "an added call gets a place between others": (299, "concurrency.facts.Facts.new_place", only_later),
     "an added wait holds the others back": (40, "lenient.detours.Detours.awaits_added", lambda *_: False),
     "unchanged code replaces no call": (74, "lenient.detours.Detours.refusal", lambda *_: None),
     "equal calls match by statement": (7, "lenient.calls.LenientCalls._match", by_occurrence),

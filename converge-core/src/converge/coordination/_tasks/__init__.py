@@ -11,33 +11,12 @@ Writing:
 - `writer`: commits changes by compare-and-set. `store` reads and writes the records.
 - `companions`: other records that share the commit of a new task.
 
-What one process knows:
+The folders, each of which lists its files:
 
-- `cache`: follows the change feed, for the claims made here (`claims`) and the submitted objects (`mirror`).
-- `lane_heads`: the first entries of the lanes. `ready` finds among them what an agent could claim.
-- `timers`: when leases, pauses and deadlines are over. `write_times` dates the writes of other hosts.
-- `terms`: the functions of the agents here. `hidden` has the inputs that their logs must not show.
-- `result_waiters`: lets coroutines wait for results.
-
-When a task may start:
-
-- `admission`: gives out permits under the `limits` of a function. `loans` lets a task share its place with a subtask.
-- `controls`: applies the pauses, limits and shares that operators have set.
-- `poison_tasks`: keeps apart the tasks that may have killed a process.
-- `session_queue`: the queue of a session. `if_busy` joins or replaces its tasks, and `joiners` notes who has joined.
-- `maintenance`: ends pauses, leases and deadlines. `wakeups` makes parked tasks ready.
-
-After a task has ended:
-
-- `dependents`: releases, fails or cancels the tasks that are tied to it. `task_tree` finds its subtasks.
-- `repairs`: does so for a process that has crashed.
-- `journal_seals`: keeps its worker from beginning further calls.
-- `failures`: reports a final failure once.
-- `retries`: submits it again. `executions` finds its executions.
-- `chat_turns`: keeps a retry or a deletion from hiding a call from the thread of a chat.
-- `deletion`: deletes it, unless it is `needed` by its parent. `user_erasure` deletes all that belongs to one user.
-- `progress`, `metric_labels`, `function_stats`: count tasks, for `TaskManager.progress`, a process's metrics, and the
-  whole store.
+- `known`: what one process knows, such as its claims, the ready tasks and the timers.
+- `starts`: when a task may start, by limits, controls, sessions and pauses.
+- `ends`: what follows when a task has ended, such as waking its parent, a retry, or its deletion.
+- `counts`: counting tasks.
 
 The glossary has the public terms, such as attempt, claim, grant, journal, lease, parked and session. These are ours.
 

@@ -1,1 +1,10 @@
-"""The part `attempt`."""
+"""One attempt at a durable task. Read the first four files in this order.
+
+- `runner`: plans the attempt. It opens the journal, sees that the code fits, runs the body, and compensates.
+- `body_run`: drives the body, until that ends or can be parked.
+- `replay`: answers the calls of the body, from the journal or by performing them.
+- `journal_writer`: stores the entries.
+- `journal_size`: says what has filled a journal.
+- `log_filter`: keeps a replay out of the log.
+- `interceptor`: lets a backtest answer the calls.
+"""

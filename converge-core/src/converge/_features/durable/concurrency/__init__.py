@@ -1,1 +1,8 @@
-"""The part `concurrency`."""
+"""A body with several asyncio tasks, which a replay has to run in the recorded order.
+
+- `branches`: names each asyncio task of the body. `branch_states` knows which of them work, and which wait.
+- `facts`: the recorded order.
+- `branch_scheduler`: holds back each result until its turn in that order. `wait_queues` has the waits that it holds.
+- `loop_events`: records the ends of branches and the firing of timeouts. `timers` catches the timers of the body.
+- `idleness`: tells whether the body does nothing but wait for its journal, so that its task can be parked.
+"""
