@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.dashboard._charts import DAY_SEC, HOUR_SEC, charts
-from converge.dashboard._money import money_chart
-from converge.inspection import Level, Need, Reason, Selector, StoreView, TaskSummary, Time
+from converge.dashboard._charts import DAY_SEC, HOUR_SEC, charts, step_path
+from converge.inspection import Activity, Level, Need, Reason, Selector, StoreView, TaskSummary, Time
 from converge.ops import selector_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from converge.coordination.controls import Control
+    from converge.inspection import StoreView
     from converge.network.nodes import AgentStatus
 
 _FIRST_NEEDS = 5  # rows that show without a click
@@ -148,3 +148,21 @@ def _groups(view: StoreView, listed: list[TaskSummary], causes: list[dict[str, A
 
 def _group_key(task: TaskSummary, reason: Reason) -> tuple[object, ...]:
     return *task.required_capabilities, reason.code, *(part for part in reason.parts if not isinstance(part, Time))
+
+
+class Money(NamedTuple):
+    """`top` is the money per hour at the upper edge. `last_hour` has the money of each agent, the most first."""
+
+    path: str
+    top: float
+    last_hour: dict[str, float]
+
+
+def money_chart(view: StoreView, *, is_day: bool) -> Money | None:
+    """Return the argument of the macro `money_card`, or None if nothing was spent in the time of the chart."""
+    activity = Activity(view)
+    rates = {point["at"]: point["money_per_hour"] for point in activity.money_chart(last_hour=not is_day)}
+    if not any(rates.values()):
+        return None
+    path, top = step_path(rates, view.now, DAY_SEC if is_day else HOUR_SEC)
+    return Money(path, top, activity.money_last_hour())

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
+import difflib
 import logging
 import math
-from collections.abc import Callable  # noqa: TC003  # the API reference resolves the hints of `run_elsewhere`
+from collections.abc import Callable  # the API reference resolves the hints of `run_elsewhere`
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from converge.core.tools import ToolCall  # noqa: TC001  # as above
 from converge.dask._cluster import Cluster
 from converge.dask._envelope import unwrap_reply, wrap_job
 from converge.dask._options import DaskExecutorOptions
-from converge.dask._resources import resource_problems
 from converge.plugins import PluginOptionsError
 from converge.runtime.executor import DEFAULT_TOOL_TIMEOUT_SEC, StandardExecutor
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from converge.core.tools import Tool, ToolRegistry
     from converge.runtime.node import Node
 
 _MAX_WAIT_SEC = 10.0  # enough for a scheduler or a Dask worker to restart
 _log = logging.getLogger("converge.dask")
+_TYPO_SIMILARITY = 0.75  # "embd" and "Embeds" for "embed", but not "get_user" for "get_order"
 
 
 class DaskExecutor(StandardExecutor):
@@ -119,3 +120,25 @@ class DaskExecutor(StandardExecutor):
             return {}
         found = {name: registry.get(name) for name in registry.list_names()}
         return {name: tool for name, tool in found.items() if tool is not None}
+
+
+def resource_problems(
+    resources: Mapping[str, Mapping[str, float]],
+    tools: Mapping[str, Tool],
+    why_in_worker: Callable[[Tool], str | None],
+) -> Iterator[tuple[str, str]]:
+    """Yield each name in `resources` that cannot apply to `tools`, with the reason.
+
+    All agents of an app may share the option, so a name that this agent lacks is a problem only if it is like a typo.
+    """
+    unnamed = {name.lower(): name for name in tools if name not in resources}
+    for name, needed in resources.items():
+        if name in tools:
+            if needed and (reason := why_in_worker(tools[name])) is not None:
+                yield name, f"the tool stays in the worker, so it cannot have resources: {reason}"
+        elif similar := difflib.get_close_matches(name.lower(), unnamed, n=1, cutoff=_TYPO_SIMILARITY):
+            meant = unnamed[similar[0]]
+            yield (
+                name,
+                f"unknown tool. Did you mean {meant!r}? If another agent has it, add {meant} = {{}} to resources",
+            )

@@ -6,6 +6,7 @@ import hashlib
 import hmac
 import math
 import time
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET
@@ -17,7 +18,6 @@ from converge.core.store import Write
 from converge.guests._allowance import check_size, max_bytes_of
 from converge.guests._large import PIECE_BYTES
 from converge.guests._messages import Answer, Ask, Get, Join, Pass, Poll, Progress, Put, Seal
-from converge.guests._passes import current_pass
 from converge.guests._pieces import Pieces
 from converge.guests._records import (
     ASK,
@@ -34,13 +34,14 @@ from converge.guests._records import (
     typed,
     vote_prefix,
 )
-from converge.guests._tokens import GuestError, Signer, digest, parse
+from converge.guests._tokens import GuestError, Signer, digest, open_token, parse
 from converge.ops import Operator
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from converge.coordination.task_manager import TaskManager
+    from converge.guests._tokens import Signer
 
 MAX_VALUE_DEPTH = 32
 MAX_UNREAD_BYTES = 200_000
@@ -293,3 +294,19 @@ def _check_value(value: Any) -> None:  # noqa: ANN401  # plain data
             raise GuestError("the key $exact is reserved")  # the host would restore its classes without validating them
         level = [item for part in nested for item in (part.values() if isinstance(part, dict) else part)]
     raise GuestError(f"a value is nested at most {MAX_VALUE_DEPTH} deep")
+
+
+def current_pass(guest: Guest, signer: Signer) -> str:
+    """Return the pass of a guest that has joined: that of its first join, unless its terms have changed since.
+
+    A renewal changes the terms without the host's key, so it is a gateway that signs them.
+    """
+    assert guest.key is not None and guest.guest_pass is not None  # noqa: PT018  # the first join sets both
+    terms = Pass(guest.name, guest.key, guest.may, guest.does, guest.slots, guest.until)
+    return guest.guest_pass if _terms_in(guest.guest_pass) == terms else signer.sign("pass", terms)
+
+
+@lru_cache(1024)  # or each answer would cost one more check of a signature
+def _terms_in(guest_pass: str) -> Pass:
+    terms: Pass = open_token(guest_pass, "pass", Pass).said
+    return terms

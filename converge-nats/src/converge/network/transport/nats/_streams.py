@@ -25,7 +25,6 @@ from converge.core.errors import MessageDecodeError
 from converge.core.message import Message, new_id
 from converge.network.transport.nats._connection import Refused
 from converge.network.transport.nats._losses import LossDetector
-from converge.network.transport.nats._sizes import size_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -47,6 +46,9 @@ _SIZE_REQUIRED = 10113
 _NO_STORAGE = {10002, 10047}  # in the account; in the account or on the server
 _NANOSECONDS = 10**9
 _log = logging.getLogger("converge.network.transport.nats")
+_MAX_TOTAL_BYTES = 512 * 1024 * 1024
+_SHARE_OF_ACCOUNT = 1 / 4  # NATS reserves a stream's size, and other namespaces and programs need room too
+_SHARE_OF_TOTAL = {"mail": 5 / 8, "read": 2 / 8, "box": 1 / 8}
 
 
 @frozen
@@ -267,3 +269,19 @@ class Streams:
     async def _get(self, stream: str, **query: object) -> dict[str, Any] | None:
         answer = await self._connection.api(f"STREAM.MSG.GET.{stream}", query, absent=_NO_MESSAGE)
         return None if answer is None else answer["message"]
+
+
+def size_of(kind: str, account: dict[str, Any], replicas: int) -> int:
+    """Return `max_bytes` for the stream of the subjects `kind`. `account` is the answer to `$JS.API.INFO`.
+
+    This is for an account that demands a size for each stream (`max_bytes_required`).
+    """
+    tier = account.get("tiers", {}).get(f"R{replicas}", account)
+    limits = tier.get("limits", {})  # one that is not above 0 is no limit
+    total = _MAX_TOTAL_BYTES
+    if (storage := limits.get("max_storage", 0)) > 0:
+        total = min(total, storage * _SHARE_OF_ACCOUNT / replicas)
+    size = int(total * _SHARE_OF_TOTAL[kind])
+    if (per_stream := limits.get("storage_max_stream_bytes", 0)) > 0:
+        size = min(size, per_stream)
+    return size
