@@ -20,7 +20,7 @@ from converge.core._store.updates import UNREADABLE
 from converge.core.plain import Plain, repack
 
 if TYPE_CHECKING:
-    from converge.coordination._journal import Entry
+    from converge.coordination._journal import Mark
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.store import VersionedStore
 
@@ -91,7 +91,7 @@ def _note_unfinished_turn(store: VersionedStore, ended: TaskRecord) -> None:
     notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
 
 
-def as_unfinished_turn(store: VersionedStore, ended: TaskRecord, marks: dict[str, Entry]) -> UnfinishedTurn:
+def as_unfinished_turn(store: VersionedStore, ended: TaskRecord, marks: dict[str, Mark]) -> UnfinishedTurn:
     """Return what later turns learn of a task, whose `marks` have a `TURN_MARK`."""
     mark = marks[TURN_MARK]
     turn = UnfinishedTurn(
@@ -122,7 +122,7 @@ def calls_of_task(store: VersionedStore, task: TaskRecord) -> dict[str, Any]:
     return marked_calls(store, read_marks(store, journal_id(task.id, task.constraints)))
 
 
-def marked_calls(store: VersionedStore, marks: dict[str, Entry]) -> dict[str, Any]:
+def marked_calls(store: VersionedStore, marks: dict[str, Mark]) -> dict[str, Any]:
     """Return each `MarkedCall` by its id, in order. Those of specialists count, whose handoff has not lasted."""
     calls = {}
     for entry_key, mark in marks.items():

@@ -92,7 +92,7 @@ def _begun_steps(entries: list[Entry]) -> list[Entry]:
                     steps.append(step | {"at": entry["ended_at"]})
             case {"kind": "task", "at": float()} if delegating is not None:
                 del delegating["ended_at"]
-                delegating.update(entry, name=delegating["name"], result=None)
+                delegating.update({**entry, "name": delegating["name"], "result": None})
                 delegating = None
         match steps:
             case [*_, {"result": {"value": {"$delegated": _}}, "ended_at": _}]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from converge._features.backtest.past import PastReader, PastTask
     from converge._features.backtest.trial import Trial
-    from converge.coordination._journal import Entry
+    from converge.coordination._journal import Mark
     from converge.coordination._snapshots import Snapshot
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
@@ -119,7 +119,7 @@ class Histories:
         saver: str | None = mark["after"]
         return saver if self._stored_history(task, mark) is None else None
 
-    def _stored_history(self, task: Task, mark: Entry) -> History | None:
+    def _stored_history(self, task: Task, mark: Mark) -> History | None:
         """Return the history that a turn has found, if that takes no replay. `mark` is its `TURN_MARK`."""
         is_replaced_whole = task.constraints.get(REPLACES_HISTORY) is True
         if mark["after"] is None or is_replaced_whole:
@@ -145,7 +145,7 @@ class Histories:
     def _snapshot_of(self, turn: Task | TaskRecord) -> Snapshot | None:
         return cast("Snapshot | None", self.tasks.store.get(attachment_key(turn, SNAPSHOT)))
 
-    def _found_by(self, task: Task, mark: Entry, history: History) -> Found:
+    def _found_by(self, task: Task, mark: Mark, history: History) -> Found:
         unfinished_ids = _unfinished_ids(mark)
         snapshot = self._snapshot_of(task) if unfinished_ids and "replacement" not in mark else None
         unfinished = [] if snapshot is None else snapshot.get("unfinished", [])
@@ -167,7 +167,7 @@ class Histories:
             raise Skipped(_DELETED)
         return record
 
-    def _session_of(self, task: Task, mark: Entry, state: Plain) -> Session:
+    def _session_of(self, task: Task, mark: Mark, state: Plain) -> Session:
         since = mark.get("since") or {}
         turns = [*map(self._unfinished_turn, _unfinished_ids(mark))]
         if "replacement" not in mark:
@@ -195,7 +195,7 @@ class Histories:
         return as_unfinished_turn(store, found[0], marks)
 
 
-def _unfinished_ids(mark: Entry) -> list[str]:
+def _unfinished_ids(mark: Mark) -> list[str]:
     """Return the ids of the turns that had saved nothing when the turn with this `TURN_MARK` began."""
     since = mark.get("since") or {}
     return [*since.get("turns", ())]

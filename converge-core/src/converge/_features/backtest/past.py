@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from attrs import Factory, define
 
 from converge._features.backtest.call_texts import describe_call, describe_subtask
 from converge._features.durable.identity.call_identity import Request, digest_in, identity_of
-from converge.coordination._journal import MARK, Entry, JournalLog
+from converge.coordination._journal import MARK, Entry, Fields, JournalLog, Mark
 from converge.coordination._unfinished_turns import TURN_MARK
 from converge.core._exact_form import plain_inputs
 from converge.core._hidden import HiddenValues
@@ -19,7 +19,7 @@ from converge.core._lineage import journal_id
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
@@ -98,7 +98,7 @@ class PastTask:
     failures: int
     salt: str
     shown_id: str
-    turn_mark: Entry | None
+    turn_mark: Mark | None
     timers: list[PastTimer]
     is_workflow: bool = False
     is_from_0_6: bool = False
@@ -185,6 +185,7 @@ class PastReader:
             raise Skipped(FROM_0_5)
         identity = entry.get("identity") or digest_in(entry_key)
         arguments = _arguments_of(identity, entry, asked)
+        made = None if entry.get("loose") else entry.get("place")
         call = PastCall(
             identity=identity,
             kind=kind,
@@ -192,13 +193,13 @@ class PastReader:
             purpose="recall" if identity == RECALL else entry.get("purpose", "effect"),
             text=describe_call(entry["name"], _only_call(entry, asked) if arguments is None else arguments, hidden),
             branch=entry.get("branch", ""),
-            made=None if entry.get("loose") else entry.get("place"),
-            seen=entry.get("seen") or _NEVER,
+            made=None if made is None else [*made],
+            seen=[*(entry.get("seen") or _NEVER)],
             ended_at=entry.get("due") or entry.get("ended_at") or math.inf,
             outcome=_outcome_in(entry),
             compensation=entry["compensation"][0] if "compensation" in entry else None,
-            task_fields={name: entry[name] for name in ("task", "joined") if name in entry},
-            terms={name: entry[name] for name in _TERMS if name in entry},
+            task_fields=_select(entry, ("task", "joined")),
+            terms=_select(entry, _TERMS),
             arguments=arguments if isinstance(arguments, dict) else None,
         )
         if kind == "task":
@@ -268,7 +269,7 @@ class _JournalChanges(JournalLog):
 
     def __init__(self, store: Store, journal: str) -> None:
         super().__init__(store, journal)
-        self.changes: list[tuple[str, Entry]] = []
+        self.changes: list[tuple[str, Fields]] = []
         self.last_attempt_at = 0
         """The index of the first change of the last attempt that has changed a call."""
         self._last_attempt: object = None
@@ -302,7 +303,7 @@ def _last_try(store: Store, journal: str, *, has_failed: bool) -> JournalLog:
     return log
 
 
-def _prepares_retry(fields: Entry) -> bool:
+def _prepares_retry(fields: Fields) -> bool:
     is_made = "kind" in fields or "task" in fields  # a subtask that is tried again gets only its new id
     if is_made:
         return False
@@ -313,17 +314,22 @@ def _prepares_retry(fields: Entry) -> bool:
 def _outcome_in(entry: Entry) -> Entry | None:
     if "ended_at" not in entry:
         return None
-    outcome: Entry = {name: entry[name] for name in _OUTCOME_FIELDS if name in entry}
+    outcome = _select(entry, _OUTCOME_FIELDS)
     if "error" in outcome:
         outcome.pop("result", None)
     return outcome
 
 
+def _select(entry: Mapping[str, object], names: Iterable[str]) -> Entry:
+    """Return those fields of `entry` that have one of these `names`."""
+    return cast("Entry", {name: entry[name] for name in names if name in entry})
+
+
 def _timers_in(log: JournalLog) -> list[PastTimer]:
     timers = []
     for entry_key, mark in log.marks.items():
-        if entry_key.startswith(MARK + "timer:") and mark.get("seen"):
-            timers.append(PastTimer(mark["seen"], entry_key, is_sleep=mark["kind"] == "pause"))
+        if entry_key.startswith(MARK + "timer:") and (seen := mark.get("seen")):
+            timers.append(PastTimer([*seen], entry_key, is_sleep=mark["kind"] == "pause"))
     return sorted(timers)
 
 

@@ -6,7 +6,7 @@ Each call is recorded in the journal, so that a replay does not repeat the effec
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from converge._features.durable.api.journal import current_journal
 from converge._features.durable.api.subtasks import Subtask
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from converge.app._client import Client
     from converge.app._typed_function import TypedFunction
+    from converge.coordination._journal import Entry
     from converge.core.task import Task
 
 _R = TypeVar("_R")
@@ -55,7 +56,7 @@ class ClientCalls(Replay):
 
     def identify_question(
         self, name: str, typed: TypedFunction, inputs: dict[str, Plain], key: str | None
-    ) -> Callable[[Callable[[], Awaitable[Plain]], Callable[[dict[str, Any]], Exception]], Awaitable[Plain]]:
+    ) -> Callable[[Callable[[], Awaitable[Plain]], Callable[[Entry], Exception]], Awaitable[Plain]]:
         """Identify a question to an agent as a step, and return the function that runs or replays it.
 
         That function takes one that asks the agent, and one that rebuilds an error from its entry in the journal.

@@ -15,6 +15,7 @@ from converge.core._lineage import digest
 
 if TYPE_CHECKING:
     from converge._features.durable.attempt.replay import Replay
+    from converge.coordination._journal import Mark
     from converge.core.plain import Plain
 
 _STORED = MARK + "state"  # has the digest of the stored value, which spares most replays a write
@@ -76,5 +77,5 @@ class StateWriter:
             writer.note(_STORED, _mark_of(value))
 
 
-def _mark_of(value: Plain) -> dict[str, Plain]:
+def _mark_of(value: Plain) -> Mark:
     return {"digest": digest(value)}

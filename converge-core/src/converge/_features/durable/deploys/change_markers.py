@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from converge._features.durable.concurrency.branch_states import Body
     from converge._features.durable.concurrency.branches import Branch
     from converge._features.durable.concurrency.facts import Facts
-    from converge.coordination._journal import Entry
+    from converge.coordination._journal import Mark
 
 CHANGED = MARK + "changed:"
 
@@ -26,7 +26,7 @@ CHANGED = MARK + "changed:"
 class ChangeMarkers:
     """Finds the recorded answer for each occurrence of a name in a branch, or works one out."""
 
-    def __init__(self, marks: Mapping[str, Entry], facts: Facts, body: Body) -> None:
+    def __init__(self, marks: Mapping[str, Mark], facts: Facts, body: Body) -> None:
         self._facts = facts
         self._body = body
         self.made: Collection[str] = ()

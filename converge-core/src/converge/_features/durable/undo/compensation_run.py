@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from converge._features.durable.api.client_calls import ClientCalls
 from converge._features.durable.attempt.body_run import BodyRun
@@ -40,8 +40,8 @@ class _Unordered(ClientCalls):
     def _recorded_facts(self) -> Facts:
         return Facts({})
 
-    def new_fact(self, what: str) -> Entry:
-        return {what: None}
+    def new_fact(self, what: Literal["place", "seen"]) -> Entry:
+        return {"place": None} if what == "place" else {"seen": None}
 
 
 class CompensationRun(BodyRun):

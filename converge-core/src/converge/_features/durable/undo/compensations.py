@@ -19,7 +19,7 @@ from converge.coordination._journal import LOOSE, MARK, loosen_since
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from converge.coordination._journal import Entry, JournalLog
+    from converge.coordination._journal import Fields, JournalLog
     from converge.core.plain import Plain
 
 _CARRIED = MARK + "compensation:"
@@ -60,7 +60,7 @@ def to_carry(compensations: list[Compensation]) -> list[Plain]:
     return [[step.name, step.arguments, step.key, step.result, step.subtask] for step in compensations]
 
 
-def changes_for_retry(log: JournalLog) -> Iterator[tuple[str, Entry]]:
+def changes_for_retry(log: JournalLog) -> Iterator[tuple[str, Fields]]:
     """Yield what makes a retry do the compensated calls again, under new keys. Raises `GiveUp` if it cannot.
 
     Those calls may return other results, so the order of what followed the first of them no longer binds the retry.
@@ -76,7 +76,7 @@ def changes_for_retry(log: JournalLog) -> Iterator[tuple[str, Entry]]:
         for entry_key, entry in log.calls.items()
         if entry.get("compensated") and not entry.get("undone")
     }
-    if places := [entry[MADE] for entry in redone.values() if entry.get(MADE)]:
+    if places := [place for entry in redone.values() if (place := entry.get(MADE))]:
         yield from loosen_since(log, min(places))
     for entry_key in redone:
         yield entry_key, {"undone": True, **LOOSE}

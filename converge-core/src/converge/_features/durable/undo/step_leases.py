@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from converge._features.durable.attempt.journal_writer import JournalWriter
-    from converge.coordination._journal import Entry, JournalLog
+    from converge.coordination._journal import Fields, JournalLog
     from converge.coordination._tasks.record import TaskRecord
 
 _RUNNING = MARK + "running"
@@ -126,11 +126,11 @@ class RunningSteps:
             return any(now < thread.timeout_at for thread in running)
         return bool(running)
 
-    def _lease_page(self, writer: JournalWriter) -> list[tuple[str, Entry]]:
+    def _lease_page(self, writer: JournalWriter) -> list[tuple[str, Fields]]:
         """Return the mark, and for their compensations the results of the steps that have ended too late."""
         task = writer.attempt.task
         until = time.time() + _lease_sec(writer) if self._any_runs() else None
-        page: list[tuple[str, Entry]] = [(_RUNNING, {"by": [task.id, task.attempt], "until": until})]
+        page: list[tuple[str, Fields]] = [(_RUNNING, {"by": [task.id, task.attempt], "until": until})]
 
         late_results = {thread.once_key: thread.result for thread in self._abandoned if thread.result is not None}
         for entry_key, entry in writer.log.calls.items():
