@@ -85,7 +85,7 @@ class WorkflowScenarios(ContractBase):
         async with scene.app:
             handle = agent.submit(script.prompt)
             await _wait_until_parked(scene, handle.id, review_ids)
-            await handle.cancel()
+            handle.cancel()
             await scene.failure(handle)
             await scene.failure(review.handle(review_ids[0]))
             subtask = scene.app.tasks.get_task(review_ids[0])
