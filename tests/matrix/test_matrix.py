@@ -14,7 +14,7 @@ from tests.releases import conftest
 postgres = conftest.postgres
 address = conftest.address
 
-SEED = 3
+SEED = 1
 SAMPLED = ["kill_in", "deploy_in", "error_in", "error_after", "retry_in"]
 ALL_BATCHES = all_batches()
 on_sqlite = pytest.mark.parametrize("kind", ["sqlite"])
