@@ -70,8 +70,12 @@ class World:
         """Raise `ConnectionError` or wait, if a trap is set for this visit of `place`."""
         if self._visit(cell, place) == Trap.HOLD:
             with self.noting(cell, "hold", place=place):
-                while not self._released.exists():  # noqa: ASYNC110  # another process makes the file
-                    await asyncio.sleep(POLL_SEC)
+                # A trap stands for a slow request. In a workflow's body, the journal would record each `asyncio.sleep`,
+                # and a replay would wait a minute for each one that it does not make again.
+                while not self._released.exists():
+                    is_time_to_look = asyncio.Event()
+                    asyncio.get_running_loop().call_later(POLL_SEC, is_time_to_look.set)
+                    await is_time_to_look.wait()
 
     def reach_blocking(self, cell, place):
         if self._visit(cell, place) == Trap.HOLD:
