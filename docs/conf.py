@@ -21,6 +21,7 @@ extensions = [
     "sphinxcontrib.mermaid",
     "generate",
     "highlights",
+    "outside_links",
     "llms",
     "rule_pages",
 ]

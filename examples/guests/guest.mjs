@@ -2,7 +2,7 @@
 //
 //     node guest.mjs 'INVITATION'
 //
-// Change the first section to make it yours. The rest follows docs/reference/guest-protocol.md.
+// Change the first section to make it yours. The rest follows spec/guest-protocol.md.
 // The guest keeps its key and its receipts in .converge/guests. Start it again with the same invitation.
 
 import crypto from "node:crypto";

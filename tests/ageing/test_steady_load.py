@@ -67,6 +67,7 @@ def counts():
     return run_in_virtual_time(run_shop_for_90_days())
 
 
+@pytest.mark.guarantee("Retention holds up no work")
 def test_only_the_records_that_are_kept_grow_from_day_60_to_day_90(counts):
     assert dict(counts[90] - counts[60]) == KEPT_IN_30_DAYS
 

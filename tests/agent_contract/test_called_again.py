@@ -84,6 +84,7 @@ async def ask_in_each_attempt(app, agent, model, *scripts):
         await complaint.submit()
 
 
+@pytest.mark.guarantee("In a rerun, an equal")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, model, framework, is_async, caplog):
@@ -112,6 +113,7 @@ def repeating_agent(framework, model, function):
     return create_agent(chat(model), [function, look_up], middleware=[ToolRetryMiddleware(max_retries=0)])
 
 
+@pytest.mark.guarantee("The repeat of a failed")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 async def test_the_repeat_of_a_failed_call_has_its_key_and_counts_once(app, model, framework, is_async):

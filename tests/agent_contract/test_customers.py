@@ -28,6 +28,7 @@ def error(status, message="Sorry."):
     return Raw(body, status=status, headers={"x-should-retry": "false", "Connection": "close"})
 
 
+@pytest.mark.guarantee("A user's budget stops only")
 @pytest.mark.parametrize(
     ("limit", "tool"),
     [({"requests": 1}, "look_up"), ({"requests": 1}, "consult"), ({"tokens": 1_000}, "look_up")],
@@ -86,6 +87,7 @@ async def test_a_request_over_a_minutes_limit_fails_at_once(kind):
             assert blocked(StoreView(app.tasks.store)) == []
 
 
+@pytest.mark.guarantee("A request that the vendor")
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "relay"])
 async def test_an_outage_with_mixed_errors_is_a_need_although_the_tasks_have_retries_left(kind, monkeypatch):
     hurry_heartbeats(monkeypatch)

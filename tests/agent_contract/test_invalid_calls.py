@@ -47,6 +47,7 @@ async def refund(euros: int) -> str:
     return "paid"
 
 
+@pytest.mark.guarantee("A call that a tool")
 @pytest.mark.parametrize("framework", [PYDANTIC_AI, SDK, LANGGRAPH], ids=["pydantic-ai", "openai", "langgraph"])
 @pytest.mark.parametrize("grant", [{}, {"user": "ann", "may": ["refund"]}], ids=["no grant", "grant"])
 async def test_the_model_is_told_of_invalid_arguments_and_nobody_is_asked(framework, model, app, grant):

@@ -77,6 +77,7 @@ async def approve_per_call(model, function):
     await approve_with_langchain(model, function, {"type": "approve"}, interrupt_mode="per_call")
 
 
+@pytest.mark.guarantee("Each way from a model")
 @pytest.mark.parametrize("function", [refund, once(refund)], ids=["plain", "once"])
 @pytest.mark.parametrize(
     "approve", [approve_with_pydantic_ai, approve_with_the_sdk, approve_with_langchain, approve_per_call]

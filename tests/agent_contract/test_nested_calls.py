@@ -98,6 +98,7 @@ class Shop:
             assert await self._agent.ask(outer.prompt) == outer.answer
 
 
+@pytest.mark.guarantee("Each call of an agent")
 @pytest.mark.parametrize(("outer", "inner"), [*UNRECORDED, ("langgraph", "langgraph")])
 async def test_no_two_calls_share_a_key(model, outer, inner):
     shop = Shop(model, outer, inner)
@@ -113,6 +114,7 @@ async def test_a_call_keeps_its_key_in_another_round_of_the_next_attempt(model, 
     assert len(set(shop.payments)) == len(shop.keys) == 3
 
 
+@pytest.mark.guarantee("Each call of an agent")
 @pytest.mark.parametrize(("outer", "inner"), UNRECORDED)
 async def test_a_call_in_other_words_fails_the_task_and_is_not_made(model, outer, inner):
     shop = Shop(model, outer, inner)
@@ -165,6 +167,7 @@ async def test_a_tool_that_is_marked_for_approval_is_refused(model, caplog, oute
     assert_refused(shop, caplog)
 
 
+@pytest.mark.guarantee("Each call of an agent")
 @pytest.mark.parametrize("inner", FRAMEWORKS)
 @pytest.mark.parametrize("outer", ["pydantic-ai", "openai-agents", "llm"])  # a graph takes no such rule
 async def test_a_tool_that_a_rule_names_is_refused(model, caplog, outer, inner):

@@ -1,5 +1,6 @@
 """A Pydantic AI agent keeps the contract of agents."""
 
+import pytest
 from pydantic_ai import Agent, Tool
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
@@ -8,6 +9,7 @@ from converge.extensions.llm.testing import AgentContract
 from tests.thorough import examples
 
 
+@pytest.mark.guarantee("An agent of another framework", tests=["test_combinations_of_faults_approvals_and_budgets"])
 class TestPydanticAI(AgentContract):
     combinations = examples(100)
     nests_agents = True

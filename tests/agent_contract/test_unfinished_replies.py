@@ -74,6 +74,7 @@ async def stop_after_the_story(handle):
     handle.cancel()
 
 
+@pytest.mark.guarantee("What a model has written")
 async def test_a_stopped_answer_is_charged_to_its_user_and_its_agent():
     app = App("memory")
     with FlakyVendor(Stream("silence", text=STORY)) as vendor:
@@ -84,6 +85,7 @@ async def test_a_stopped_answer_is_charged_to_its_user_and_its_agent():
             assert await charges(app, handles) == dict.fromkeys(NAMES, (ONE_STORY, ONE_STORY))
 
 
+@pytest.mark.guarantee("What a model has written")
 @pytest.mark.parametrize(
     "failure",
     [

@@ -98,6 +98,7 @@ async def ask_all(app, added):
     return dict(zip(added, outcomes, strict=True))
 
 
+@pytest.mark.guarantee("Each kind of agent waits")
 @pytest.mark.parametrize(("failure", "expected"), FAILURES.values(), ids=FAILURES)
 async def test_all_agents_wait_or_all_fail(failure, expected):
     app = App("memory")

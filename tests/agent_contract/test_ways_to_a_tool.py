@@ -361,6 +361,8 @@ async def finish(app, handle, paid):
         return failed.reason
 
 
+@pytest.mark.guarantee("Grants, approvals and tool_allowlist hold")
+@pytest.mark.guarantee("Each way from a model")
 @pytest.mark.parametrize("rule", ["none", "approval", "grant", "total"])
 @pytest.mark.parametrize("way", WAYS)
 async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, caplog):

@@ -388,6 +388,7 @@ def test_a_run_that_the_staff_have_cancelled_stays_cancelled(bank, client):
     assert len(client.states()) == 1
 
 
+@pytest.mark.guarantee("In chat completions, a retry")
 @pytest.mark.parametrize("after_effect", [False, True])
 @pytest.mark.parametrize(("owner", "name"), [(retries.SessionNotes, "update"), (routes, "submit")])
 def test_a_failure_at_any_write_leaves_one_run(bank, client, monkeypatch, owner, name, after_effect):
@@ -423,6 +424,7 @@ def test_other_requests_leave_no_note(client, headers):
     assert not client.notes()
 
 
+@pytest.mark.guarantee("In chat completions, a retry")
 @pytest.mark.slow
 def test_the_sdk_pays_once_after_a_timeout(bank, client):
     with client.sdk(timeout=2) as sdk, pytest.raises(openai.APIStatusError, match="Idempotency-Key") as caught:
@@ -444,6 +446,7 @@ def web_server(bank, listener):
             running.result()
 
 
+@pytest.mark.guarantee("In chat completions, a retry")
 @pytest.mark.slow
 def test_the_sdk_gets_the_first_answer_after_a_restart(bank, client):
     with (

@@ -171,6 +171,7 @@ def left_behind(project: Path) -> tuple[list[str], list[str]]:
         return held, [each.id for each in discovery.query(DiscoveryQuery(), refresh_from_store=True)]
 
 
+@pytest.mark.guarantee("SIGTERM or SIGINT causes one")
 @pytest.mark.parametrize(
     ("processes", "number"),
     [
@@ -256,6 +257,7 @@ def test_a_process_that_somebody_else_terminates_is_started_again(project: Path,
     assert left_behind(project) == ([], [])
 
 
+@pytest.mark.guarantee("SIGTERM or SIGINT causes one")
 def test_a_run_that_is_killed_takes_its_processes_along_and_the_next_one_starts(project: Path, runs: list[Run]) -> None:
     submit(project)
     run = Run(project, "run.processes=2")
@@ -292,6 +294,7 @@ def test_printing_does_not_fail_when_nobody_reads_the_output(
     assert gone == "parent" or run.errors.count("dropping output of process 0") == 1
 
 
+@pytest.mark.guarantee("is_healthy() reports a dead loop")
 @pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_the_death_of_a_runtime_ends_its_process_and_a_supervised_one_is_started_again(
     project: Path, runs: list[Run], processes: int

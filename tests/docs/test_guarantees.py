@@ -1,37 +1,62 @@
-"""Each promise in docs/reference/guarantees.md names tests that exist and that one of the two tiers runs."""
-
-from __future__ import annotations
+"""Each promise of the guarantees has a test with the marker `guarantee`, which one of the two tiers runs."""
 
 import importlib
+import inspect
 import re
-from itertools import accumulate
-
-import pytest
+from functools import cache
 
 from tests.docs.reader import ROOT
 
-PAGE = (ROOT / "docs/reference/guarantees.md").read_text()
-TEST = re.compile(r"(?m)^- `(tests/.*)`$")
+TEXT = "\n".join(page.read_text() for page in ROOT.glob("docs/reference/guarantees*.md"))
+PROMISES = [
+    " ".join(re.sub(r"\]\([^)]*\)|[\[`]", "", bold).split())  # without links and backticks
+    for bold in re.findall(r"\n\n\*\*(.*?)\*\*", TEXT, re.DOTALL)
+]
 
 
-def is_soak(mark: pytest.Mark) -> bool:
+def marks_of(scope):
+    marks = getattr(scope, "pytestmark", [])
+    return marks if isinstance(marks, list) else [marks]
+
+
+def is_soak(mark):
     """Whether this mark leaves no case of a test outside the soak."""
     if mark.name == "parametrize":
         return all(any(map(is_soak, getattr(case, "marks", ()))) for case in mark.args[1])
     return mark.name == "soak"
 
 
-def test_every_guarantee_names_its_tests() -> None:
-    _introduction, *guarantees = PAGE.split("\n\n**")
-    assert guarantees
-    assert [guarantee for guarantee in guarantees if not TEST.search(guarantee)] == []
+def markers_under(*scopes):
+    """Yield the text of each marker in the last scope, with the module, class and function of its test."""
+    for name, member in vars(scopes[-1]).items():
+        if not name.lower().startswith("test") or getattr(member, "__module__", None) != scopes[0].__name__:
+            continue
+        for mark in marks_of(member):
+            if mark.name == "guarantee" and inspect.isclass(member):  # it inherits these from a contract suite
+                yield from ((mark.args[0], (*scopes, member, getattr(member, test))) for test in mark.kwargs["tests"])
+            elif mark.name == "guarantee":
+                yield mark.args[0], (*scopes, member)
+        if inspect.isclass(member):
+            yield from markers_under(*scopes, member)
 
 
-def test_the_named_tests_exist_and_are_not_left_to_the_soak() -> None:
-    for test in TEST.findall(PAGE):
-        file, *names = test.split("::")
-        assert "::test_" in test, "name a test function"
-        module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
-        for scope in accumulate(names, getattr, initial=module):
-            marks = getattr(scope, "pytestmark", [])
-            assert not any(map(is_soak, marks if isinstance(marks, list) else [marks])), f"{test} is marked soak"
+@cache
+def markers():
+    files = [file for file in ROOT.glob("tests/**/test_*.py") if "@pytest.mark." + "guarantee" in file.read_text()]
+    modules = [importlib.import_module(".".join(file.relative_to(ROOT).with_suffix("").parts)) for file in files]
+    return [marker for module in modules for marker in markers_under(module)]
+
+
+def test_every_promise_has_a_test():
+    starts = tuple(start for start, _ in markers())
+    assert PROMISES
+    assert [promise for promise in PROMISES if not promise.startswith(starts)] == []
+
+
+def test_every_marker_names_one_promise():
+    assert [start for start, _ in markers() if sum(promise.startswith(start) for promise in PROMISES) != 1] == []
+
+
+def test_no_marked_test_is_left_to_the_soak():
+    in_soak = [scopes[-1] for _, scopes in markers() for scope in scopes if any(map(is_soak, marks_of(scope)))]
+    assert in_soak == []

@@ -13,9 +13,10 @@ from tests.docs.reader import BLOCK, MANUAL, PAGES, ROOT, WIDTH, blocks_of
 
 DOCS = ROOT / "docs"
 GUIDES = sorted({*DOCS.glob("*.md"), *DOCS.glob("tutorial/*.md"), *DOCS.glob("recipes/*.md")} - {DOCS / "index.md"})
+REFERENCE = sorted({*DOCS.glob("reference/*.md")} - {DOCS / "reference/limits.md"})  # that page is generated
 README = ROOT / "README.md"
 LONG_LINES = 25
-PAGE_PATH = re.compile(r"\bdocs/[\w/-]+\.md")
+PAGE_PATH = re.compile(r"\b(?:docs|spec)/[\w/-]+\.md")
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
 # 0.1 to 0.3, unless it is a part of a longer number, or has a unit, as in "0.1 s", "0.1 to 10 s" or "0.1, 0.5 and 2 s".
 OLD_VERSION = re.compile(
@@ -78,6 +79,22 @@ def test_a_guide_is_short_and_shows_what_it_says(page: Path) -> None:
     sections = re.split(r"(?m)^##+ ", text.partition("\n## Next\n")[0])  # the last one is a list of links
     bare = [section.partition("\n")[0] for section in sections if "\0" not in section and "![" not in section]
     assert len(bare) <= 0.4 * len(sections), f"no example or picture in {bare}"
+
+
+@pytest.mark.parametrize("page", REFERENCE, ids=lambda page: page.name)
+def test_a_written_page_of_the_reference_is_short(page: Path) -> None:
+    assert words_in([page]) <= 1_800, "move facts to their homes; see docs/contributing/docs.md"
+    assert "all rules" not in page.read_text().partition("\n")[0]
+
+
+def test_the_manual_does_not_grow() -> None:
+    assert words_in(REFERENCE) <= 60_000
+    assert words_in(MANUAL) <= 135_000
+
+
+def words_in(pages: list[Path]) -> int:
+    """Count as `wc -w` does, with examples and tables."""
+    return sum(len(page.read_text().split()) for page in pages)
 
 
 @pytest.mark.parametrize("page", [README, *sorted(MANUAL)], ids=lambda page: str(page.relative_to(ROOT)))

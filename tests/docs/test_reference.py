@@ -14,7 +14,7 @@ import pytest
 
 from converge.application.config import _TABLES
 from converge.cli.main import cli
-from docs import generate
+from docs import generate, limits_page
 from docs.generate import ROOT
 from tests.docs.reader import MANUAL
 
@@ -51,6 +51,10 @@ def test_every_public_method_has_a_docstring_or_inherits_one() -> None:
         if not name.startswith(("_", "test_")) and not inspect.getdoc(getattr(value, name))
     }
     assert sorted(missing) == []
+
+
+def test_the_page_of_limits_has_the_present_constants() -> None:
+    assert limits_page.PAGE.read_text("utf-8") == limits_page.render(), "run: python docs/limits_page.py"
 
 
 def test_the_reference_has_every_table_of_a_config_file() -> None:

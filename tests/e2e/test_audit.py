@@ -79,6 +79,8 @@ def test_a_process_that_is_killed_is_started_again_and_nothing_is_lost(audit: Au
     audit.check_report()
 
 
+@pytest.mark.guarantee("A reported result is durable")
+@pytest.mark.guarantee("A killed run keeps its")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_that_is_killed_goes_on_where_it_was(audit: Audit, seed: int) -> None:
     process = audit.start()
@@ -135,6 +137,7 @@ def test_an_interrupted_run_stops_cleanly_and_goes_on_later(audit: Audit, number
     audit.check_report()
 
 
+@pytest.mark.guarantee("A full disk pauses work")
 def test_a_disk_that_is_full_for_a_while_costs_time_and_nothing_else(audit: Audit) -> None:
     process = audit.start()
     audit.wait_until_in_the_middle(random.Random(2))

@@ -1,4 +1,4 @@
-"""docs/reference/guest-protocol.md and its vectors say what the code does, and Node's crypto agrees with them."""
+"""spec/guest-protocol.md and its vectors say what the code does, and Node's crypto agrees with them."""
 
 import inspect
 import json

@@ -1,4 +1,4 @@
-"""Makes docs/reference/guest-vectors.json. After a change of the protocol: `python -m tests.guests.vectors`."""
+"""Makes spec/guest-vectors.json. After a change of the protocol: `python -m tests.guests.vectors`."""
 
 import json
 import math
@@ -30,7 +30,7 @@ from converge.guests._messages import (
 from converge.guests._terms import ballot_terms, reserve_hash
 from converge.guests._tokens import Signer, digest, payload_of
 
-FILE = Path(__file__).parents[2] / "docs" / "reference" / "guest-vectors.json"
+FILE = Path(__file__).parents[2] / "spec" / "guest-vectors.json"
 NOW = 1_800_000_000.5
 SEEDS = {name: bytes([number]) * 32 for number, name in enumerate(["host", "next host", "guest", "stranger"], 1)}
 KEYS = {name: Ed25519PrivateKey.from_private_bytes(seed) for name, seed in SEEDS.items()}

@@ -38,6 +38,7 @@ def running(folder):
     return [pid for pid in pids(folder) if is_alive(pid)]
 
 
+@pytest.mark.guarantee("With per, no local MCP")
 async def test_each_user_has_one_server_for_all_their_tasks_and_the_stop_ends_them(tmp_path, caplog):
     app, desk = desk_with(cart(tmp_path, per="user"))
     async with app.workers():
@@ -58,6 +59,7 @@ async def test_each_session_has_one_server_also_of_one_user_or_of_none(tmp_path)
         assert await shop(desk, "show", user="ann", session="monday") == [TEA]
 
 
+@pytest.mark.guarantee("With per, no local MCP")
 async def test_equal_names_of_sessions_share_no_server_between_users_or_functions(tmp_path):
     app = App()
 

@@ -153,6 +153,7 @@ async def test_a_key_makes_a_repeated_submission_the_same_task(config: Path) -> 
         assert "TaskConflict" in await refusal(client, "submit_task", objective="other", idempotency_key="k")
 
 
+@pytest.mark.guarantee("An MCP client can see")
 async def test_what_a_client_may_not_have_is_refused_with_a_reason(config: Path, tmp_path: Path) -> None:
     with SQLiteStore(tmp_path / "work.db") as store:
         TaskManager(store).submit(Task("of-an-agent", "secret", pool_id="clerks"))

@@ -198,6 +198,7 @@ async def test_without_tokens_streams_keep_nobody_out(monkeypatch):
         await asyncio.gather(*map(until_closed, streams[:4]))
 
 
+@pytest.mark.guarantee("An MCP client can see")
 async def test_each_token_has_its_own_tasks_keys_and_limit() -> None:
     async with serving() as served:
         hers = (await served.call("ann", "submit_task", objective="x", idempotency_key="k"))["task_id"]

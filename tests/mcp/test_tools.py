@@ -146,6 +146,7 @@ async def test_parameters_without_a_json_form_are_refused_before_the_call(fake: 
                 await by_name(tools)["echo"].run({"text": value})
 
 
+@pytest.mark.guarantee("A misbehaving MCP server fails")
 async def test_garbage_between_the_messages_is_logged_and_passed_over(
     fake: Fake, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -164,6 +165,7 @@ async def test_what_the_server_prints_to_stderr_is_logged_harmlessly(
     assert r"hello \x1b[31m from the server" in caplog.text
 
 
+@pytest.mark.guarantee("A misbehaving MCP server fails")
 async def test_a_result_beyond_the_limit_of_a_message_fails_and_the_next_call_works(fake: Fake) -> None:
     async with fake(max_message_bytes=1_000_000) as tools:
         with pytest.raises(MCPServerUnavailable, match="was lost during the call"):
@@ -171,6 +173,7 @@ async def test_a_result_beyond_the_limit_of_a_message_fails_and_the_next_call_wo
         assert await by_name(tools)["echo"].run({"text": "again"}) == "again"
 
 
+@pytest.mark.guarantee("A misbehaving MCP server fails")
 async def test_a_server_that_dies_fails_the_call_and_is_started_for_the_next(fake: Fake, tmp_path: Path) -> None:
     async with fake() as tools:
         for _ in range(3):
@@ -241,6 +244,7 @@ async def test_calls_that_overlap_do_not_wait_for_each_other(fake: Fake) -> None
         await hanging
 
 
+@pytest.mark.guarantee("A misbehaving MCP server fails")
 async def test_an_executor_gives_a_hanging_call_up_in_the_time_of_the_options(fake: Fake) -> None:
     async with fake(timeout_sec=2) as tools:
         registry = ToolRegistry()
@@ -254,6 +258,7 @@ async def test_an_executor_gives_a_hanging_call_up_in_the_time_of_the_options(fa
     assert "and at most 1048576 are allowed" in str(outcomes[1].error)
 
 
+@pytest.mark.guarantee("A misbehaving MCP server fails")
 @pytest.mark.parametrize("manner", ["well", "ignores signals"])
 async def test_closing_leaves_neither_the_server_nor_what_it_started(
     fake: Fake, tmp_path: Path, manner: str, monkeypatch: pytest.MonkeyPatch

@@ -116,6 +116,7 @@ def run(folder: Path, uri: str, *options: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.guarantee("All work caused by one")
 def test_a_task_that_three_agents_in_two_processes_deal_with_is_one_whole_trace(
     collector: Collector, tmp_path: Path
 ) -> None:

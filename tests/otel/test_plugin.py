@@ -80,6 +80,7 @@ async def test_a_start_that_fails_ends_it_too(collector: Collector) -> None:
     assert not tracing.is_tracing()
 
 
+@pytest.mark.guarantee("A slow, unreachable or broken")
 async def test_a_silent_collector_holds_up_neither_the_agents_nor_their_stop(collector: Collector) -> None:
     release = threading.Event()
     collector.answer = silent(release)

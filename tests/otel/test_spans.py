@@ -194,6 +194,7 @@ def test_a_process_has_a_name_and_an_instance_of_its_own_by_default(collector: C
     assert collector.spans[0].resource["service.instance.id"]
 
 
+@pytest.mark.guarantee("A slow, unreachable or broken")
 def test_a_collector_that_is_away_costs_the_spans_and_stopping_is_bounded() -> None:
     telemetry = OpenTelemetry(NOWHERE, flush_timeout_sec=0.5)
     telemetry.start()
@@ -221,6 +222,7 @@ def test_an_answer_that_makes_no_sense_harms_nobody(collector: Collector) -> Non
     assert telemetry.counters == {"spans_exported": 2}
 
 
+@pytest.mark.guarantee("A slow, unreachable or broken")
 def test_of_a_hundred_thousand_spans_for_a_silent_collector_a_bounded_number_waits(
     collector: Collector, caplog: pytest.LogCaptureFixture
 ) -> None:

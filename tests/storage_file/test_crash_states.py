@@ -253,6 +253,7 @@ def _wrong_in(store: FileStore, crash: Crash) -> str:
     return f"version {version} is given out again" if version <= crash.seen else ""
 
 
+@pytest.mark.guarantee("After a power cut, each")
 def test_every_crash_state_holds_the_last_accepted_state_or_the_one_under_way(tmp_path: Path) -> None:
     explorer = Explorer(tmp_path, seed=1, cuts=3 if THOROUGH else 0)
     explorer.run(28)

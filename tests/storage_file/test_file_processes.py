@@ -24,6 +24,7 @@ def run(*arguments: object) -> str:
     return done.stdout
 
 
+@pytest.mark.guarantee("An accepted write survives a")
 @pytest.mark.parametrize(
     "operation",
     [

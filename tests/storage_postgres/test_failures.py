@@ -52,6 +52,7 @@ def test_a_lost_request_is_repeated(url: str, proxy: Proxy) -> None:
         assert (store.get("k"), proxy.on_request) == (1, [])
 
 
+@pytest.mark.guarantee("On PostgreSQL, no task is")
 def test_a_write_whose_answer_is_lost_is_recognised_although_the_key_has_changed_since(url: str, proxy: Proxy) -> None:
     with warmed(proxy.through(url)) as store, PostgresStore(url) as other:
         seen = []

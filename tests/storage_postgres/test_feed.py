@@ -143,6 +143,7 @@ class History:
         assert not store.list("task:undone")
 
 
+@pytest.mark.guarantee("On PostgreSQL, a reader of")
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 8))])
 def test_no_reader_misses_a_change_or_gets_one_twice(server, url, schema, store, threads, seed):
     History(server, url, schema).check(store, threads, seed, 400 if THOROUGH else 40)
@@ -242,6 +243,7 @@ def test_a_lock_on_one_row_holds_up_no_write_of_other_keys(server, schema, store
     assert keys_after(store, cursor) == ["other", "new", "task:first"]
 
 
+@pytest.mark.guarantee("On PostgreSQL, a reader of")
 @pytest.mark.parametrize("call", ["write", *(pytest.param(call, marks=pytest.mark.soak) for call in ("offer", "read"))])
 def test_a_client_that_stops_reading_its_answer_holds_up_nobody(server, schema, store, call):
     store.put("task:large", {**READY, "text": "x" * 12_000_000} if call != "write" else READY)

@@ -78,6 +78,7 @@ async def fill(store):
     return 2 * COUNT
 
 
+@pytest.mark.guarantee("Retention holds up no work")
 async def test_no_step_makes_over_300_statements(url, monkeypatch):
     with PostgresStore(url) as store:
         staying = await fill(store)
@@ -100,6 +101,7 @@ async def test_no_step_makes_over_300_statements(url, monkeypatch):
         assert len(store.list("stream:")) == 0
 
 
+@pytest.mark.guarantee("Retention holds up no work")
 async def test_work_goes_on_during_a_step_on_one_connection_and_a_stop_joins_it(url, role, monkeypatch):
     has_begun, may_end, has_ended = threading.Event(), threading.Event(), threading.Event()
 

@@ -23,6 +23,7 @@ def store(primary, standby):
         yield opened
 
 
+@pytest.mark.guarantee("With synchronous replication, a result")
 def test_what_was_read_survives_a_failover_which_is_logged(primary, standby, store, caplog):
     with pytest.raises(OutcomeUnknown):
         store.put("result", "only on the primary")

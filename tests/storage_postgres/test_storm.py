@@ -18,6 +18,7 @@ from tests.e2e.conftest import wait_for
 from tests.storage_postgres.conftest import execute
 
 
+@pytest.mark.guarantee("On PostgreSQL, no task is")
 @pytest.mark.parametrize(("kills", "crashes"), [(8, 2), pytest.param(200, 20, marks=pytest.mark.soak)])
 def test_no_task_is_lost_or_done_twice(
     server: LocalPostgres, url: str, tmp_path: Path, kills: int, crashes: int

@@ -24,6 +24,7 @@ def test_opening_makes_the_folders_and_files_that_only_the_owner_may_read(tmp_pa
     assert modes == dict.fromkeys(["s.db", "s.db-shm", "s.db-wal", "s.db.lock"], 0o600)
 
 
+@pytest.mark.guarantee("After a power cut, each")
 def test_the_durability_sets_how_a_commit_is_synced(tmp_path: Path) -> None:
     power = SQLiteStore(tmp_path / "power.db")
     process = SQLiteStore(tmp_path / "process.db", durability="process")

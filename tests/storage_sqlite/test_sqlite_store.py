@@ -24,6 +24,16 @@ if TYPE_CHECKING:
     from converge.extensions.storage.sqlite._rows import Writer
 
 
+@pytest.mark.guarantee(
+    "An accepted write survives a", tests=["test_what_was_accepted_survives_kills_and_no_version_is_used_again"]
+)
+@pytest.mark.guarantee(
+    "put_if_absent and compare_and_set have exactly",
+    tests=[
+        "test_put_if_absent_has_one_winner_among_processes",
+        "test_no_increment_is_lost_and_no_version_given_twice_among_processes",
+    ],
+)
 class TestSQLiteStore(StoreContract):
     random_histories = examples(30)
     kills = 12 if THOROUGH else 4

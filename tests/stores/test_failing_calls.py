@@ -63,6 +63,7 @@ def require_sound(found: Sweep) -> None:
     assert not found.wrong, f"{len(found.wrong)} of {found.faults}:\n" + "\n".join(found.wrong[:20])
 
 
+@pytest.mark.guarantee("An accepted write survives a")
 @pytest.mark.parametrize(("kind", "modes"), cases("writes"))
 def test_whichever_call_of_a_write_fails_it_is_done_or_raises_and_changed_nothing(kind: str, modes: str) -> None:
     found = tried("writes", modes, kind)

@@ -106,6 +106,7 @@ agents = [{ use = "busy", pools = ["p"] }]
 """
 
 
+@pytest.mark.guarantee("A blocking store is never")
 async def test_a_run_never_calls_a_slow_store_on_its_event_loop(tmp_path: Path) -> None:
     (tmp_path / "converge.toml").write_text(CONFIG)
     store, plugins = Remote(0.02), default_manager().copy()
@@ -120,6 +121,7 @@ async def test_a_run_never_calls_a_slow_store_on_its_event_loop(tmp_path: Path) 
     assert {"notices_under", "compare_and_set", "close"} <= {*store.calls}
 
 
+@pytest.mark.guarantee("A blocking store is never")
 async def test_an_app_never_calls_its_store_on_the_event_loop() -> None:
     app = App(store := Remote())
 

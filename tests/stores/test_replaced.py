@@ -48,6 +48,7 @@ def assert_refuses(store: Store) -> None:
         store.get("task")
 
 
+@pytest.mark.guarantee("A store raises an error")
 def test_the_next_write_notices_a_deleted_file(store: SQLiteStore, tmp_path: Path) -> None:
     (tmp_path / "db").unlink()
     assert_refuses(store)
@@ -82,6 +83,7 @@ def test_a_file_overwritten_in_place_is_noticed_and_left_alone(store: SQLiteStor
     assert (tmp_path / "db").read_bytes() == (tmp_path / older).read_bytes()
 
 
+@pytest.mark.guarantee("A store raises an error")
 @pytest.mark.usefixtures("no_interval")
 def test_a_restore_through_sqlite_is_noticed(store: SQLiteStore, tmp_path: Path) -> None:
     with (
@@ -102,6 +104,7 @@ def test_maintenance_by_another_program_is_no_replacement(store: SQLiteStore, tm
             store.put("task", statement)
 
 
+@pytest.mark.guarantee("A store raises an error")
 @pytest.mark.parametrize("how", ["replaced", "overwritten", "emptied", "emptied and restored"])
 def test_a_file_store_notices_that_its_folder_was(how: str, tmp_path: Path) -> None:
     folder = tmp_path / "store"

@@ -76,6 +76,7 @@ def p99(taken: list[float]) -> float:
     return sorted(taken)[int(len(taken) * 0.99)]
 
 
+@pytest.mark.guarantee("A hub stays within its")
 @pytest.mark.parametrize("size", [pytest.param("short"), pytest.param("long", marks=pytest.mark.soak)])
 async def test_half_open_frames_and_silence_are_gone_soon_and_a_good_client_does_not_notice(
     agents: Agents, size: str
@@ -109,6 +110,7 @@ async def test_a_known_agent_that_does_not_end_its_frame_is_closed(agents: Agent
         assert await bob.receive()
 
 
+@pytest.mark.guarantee("A hub stays within its")
 @pytest.mark.parametrize("size", ["short", pytest.param("long", marks=[pytest.mark.soak, pytest.mark.alone])])
 async def test_one_reader_that_stops_among_fifty_hurts_nobody_else(agents: Agents, size: str) -> None:
     broadcasts, readers, pause = (2000, 50, 0.01) if size == "long" else (250, 20, 0.002)
@@ -166,6 +168,7 @@ async def test_a_reader_that_takes_nothing_is_disconnected_and_what_waited_is_co
         stopped.connection.transport.abort()
 
 
+@pytest.mark.guarantee("A hub stays within its")
 @pytest.mark.parametrize(
     ("head", "code"),
     [
@@ -250,6 +253,7 @@ async def test_one_who_asks_and_never_reads_the_answers_is_closed() -> None:
         assert hub.counters["closed_too_slow"] == 1
 
 
+@pytest.mark.guarantee("A hub accepts an agent's")
 async def test_forged_messages_are_dropped_and_good_ones_in_between_arrive(hub: WebSocketHub, agents: Agents) -> None:
     bob = await agents(hub, BOB)
     async with by_hand(hub, ALICE) as alice:

@@ -56,6 +56,7 @@ def test_one_address_has_a_bound_unless_it_is_this_machine(address: str, bounded
     assert per_address.open("again", address) is None
 
 
+@pytest.mark.guarantee("Queues are bounded")
 async def test_an_outbox_takes_what_fits_and_says_which_bound_refuses() -> None:
     outbox = Outbox(3, 100, 1000)
     assert [outbox.offer(bytes(40)) for _ in range(3)] == [None, None, "outbox_bytes"]

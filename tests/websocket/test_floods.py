@@ -27,6 +27,7 @@ async def flood(hub: WebSocketHub, recipient: str | None) -> None:
         client.connection.transport.abort()
 
 
+@pytest.mark.guarantee("One sender cannot crowd out")
 @pytest.mark.parametrize("strangers", [1, 4])
 @pytest.mark.parametrize("is_direct", [True, False])
 async def test_a_flood_silences_nobody(agents: Agents, is_direct: bool, strangers: int) -> None:
@@ -60,6 +61,7 @@ async def test_an_agent_that_confirms_nothing_is_stalled(hub: WebSocketHub) -> N
         bob.connection.transport.abort()
 
 
+@pytest.mark.guarantee("Queues are bounded")
 async def test_the_number_of_senders_in_an_outbox_is_bounded() -> None:
     outbox = Outbox(2, 4096, 1000)
     assert [outbox.offer(b"x", sender) for sender in "abcde"] == [None] * 4 + ["outbox_messages"]

@@ -126,6 +126,7 @@ async def cut_once(hub: WebSocketHub, proxy: Proxy, n: int, *, at_sender: bool, 
         assert 7 - len(got) <= counted, f"cut after {n}: {got} arrived, {counted} counted"
 
 
+@pytest.mark.guarantee("When a hub connection breaks")
 @pytest.mark.parametrize("part", [pytest.param(part, marks=() if part == 0 else pytest.mark.soak) for part in range(4)])
 @pytest.mark.parametrize("at_sender", [True, False], ids=["at the sender", "at the receiver"])
 async def test_a_cut_after_any_byte_loses_nothing_uncounted(

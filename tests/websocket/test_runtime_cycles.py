@@ -23,6 +23,7 @@ def setup(hub: WebSocketHub, tmp_path: Path) -> Iterator[Setup]:
         made.tasks.close()
 
 
+@pytest.mark.guarantee("Starting and stopping leak nothing")
 @pytest.mark.parametrize("anew", [False, True], ids=["same runtimes", "new runtimes"])
 async def test_cycles_under_traffic_leave_nothing_and_handle_nothing_twice(setup: Setup, anew: bool) -> None:
     await cycles(setup, 5, anew=anew)

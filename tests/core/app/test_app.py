@@ -203,6 +203,7 @@ async def test_a_function_can_put_its_task_back(tmp_path: Path) -> None:
         assert await functions.count_to_three.submit(tmp_path / "calls") == 3
 
 
+@pytest.mark.guarantee("Work stops when its task")
 async def test_a_caller_that_goes_away_ends_the_work(tmp_path: Path) -> None:
     async with app:
         plain, polite = functions.hang.submit(tmp_path), functions.hang_politely.submit(tmp_path)

@@ -86,6 +86,7 @@ def warnings_in(caplog):
 # -- governance
 
 
+@pytest.mark.guarantee("A name has one seat")
 @pytest.mark.parametrize(
     ("governance", "answers", "option", "reason"),
     [
@@ -259,6 +260,7 @@ async def test_bad_answers_name_their_member_and_a_bad_timeout_says_what_to_give
 # -- seats
 
 
+@pytest.mark.guarantee("A name has one seat")
 @on_machines
 async def test_one_replica_answers_and_a_dead_one_is_replaced_within_30_seconds(cluster):
     asked = []

@@ -53,6 +53,7 @@ async def host(store, *, keeps_keys):
         killed.clear()
 
 
+@pytest.mark.guarantee("A task that kills its")
 @pytest.mark.parametrize(
     ("hosts", "keeps_keys", "culprits", "attempts"),
     [

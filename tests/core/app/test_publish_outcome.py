@@ -127,6 +127,7 @@ def test_a_closed_transport_refuses_the_event_for_all(transport):
 # -- the transport fails
 
 
+@pytest.mark.guarantee("If publish raises an error")
 @pytest.mark.parametrize("error", [Undeliverable(None, "down"), TimeoutError("slow"), RuntimeError("a bug")])
 def test_a_failed_send_after_the_tasks_is_logged_and_bills_once(monkeypatch, caplog, error):
     fail_sends(monkeypatch, error)

@@ -34,6 +34,7 @@ def replace(store, task):
     other.submit(task)
 
 
+@pytest.mark.guarantee("Claims are fenced")
 @pytest.mark.parametrize(
     "late",
     [

@@ -41,6 +41,7 @@ async def status_of(executor, order):
     return outcome.status
 
 
+@pytest.mark.guarantee("A call that a tool")
 @each_order
 @pytest.mark.parametrize("isolation", ["inline", "thread", pytest.param("process", marks=pytest.mark.slow)])
 async def test_only_a_tools_own_rejection_gives_its_amount_back(isolation, order, status):
@@ -52,6 +53,7 @@ async def test_only_a_tools_own_rejection_gives_its_amount_back(isolation, order
         await executor.close()
 
 
+@pytest.mark.guarantee("A call that a tool")
 @pytest.mark.parametrize(("first_order", "status"), [(8, "refused"), (9, "done")], ids=["repeated", "new"])
 async def test_a_later_attempt_gives_back_only_a_call_that_has_not_run_before(first_order, status):
     @tool

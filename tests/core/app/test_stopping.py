@@ -13,6 +13,7 @@ from converge.runtime._work import watch
 from tests.core.runtime.conftest import until
 
 
+@pytest.mark.guarantee("SIGTERM or SIGINT causes one")
 async def test_running_tasks_finish_and_nothing_new_begins(monkeypatch):
     monkeypatch.setenv("CONVERGE_RUN__GRACE_SEC", "600")
     app, begun, go = App(), [], asyncio.Event()

@@ -229,6 +229,7 @@ async def test_a_worker_that_is_busy_for_long_does_not_lose_its_task(tasks: Task
     assert task.attempt == 1
 
 
+@pytest.mark.guarantee("A task cannot break its")
 @pytest.mark.parametrize("seed", range(examples(40)))
 async def test_whatever_work_does_and_whoever_interferes_every_task_ends_and_every_worker_is_free(seed: int) -> None:
     chance = random.Random(seed)

@@ -37,6 +37,7 @@ def config(tmp_path: Path) -> Config:
     return load_config(tmp_path / "converge.toml", environment={})
 
 
+@pytest.mark.guarantee("A private key never appears")
 def test_keys_are_made_once_for_their_owner_only_and_found_again(config: Config) -> None:
     first = members(config)
     assert [member.name for member in first] == ["a-1", "a-2", "a-3", "b"]
@@ -149,6 +150,7 @@ def test_a_second_run_is_refused_without_flock_too(tmp_path: Path, monkeypatch: 
             pass
 
 
+@pytest.mark.guarantee("A private key never appears")
 @pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give a file to another user")
 @pytest.mark.parametrize("theirs", ["keys", "keys/a-1.pem", "keys/b-1.pem", "linked.pem"])
 def test_a_key_or_link_or_key_folder_of_another_user_is_refused(config: Config, theirs: str) -> None:

@@ -109,6 +109,7 @@ def test_work_without_a_gated_feature_leaves_the_format_of_0_4(app, store):
 # -- outside a task
 
 
+@pytest.mark.guarantee("A release stores nothing that")
 def test_a_submission_is_refused_beside_the_old_release_and_stores_nothing(app, store):
     @app.task
     async def paint(wall: int) -> None: ...
@@ -240,6 +241,7 @@ def running_work(app, done):
     }
 
 
+@pytest.mark.guarantee("A release stores nothing that")
 @pytest.mark.parametrize("how", ["subtask", "step", "thread", "forgotten", "stored", "awaited", "raises", "tool"])
 async def test_running_work_waits_says_why_and_goes_on_when_the_old_release_has_stopped(app, store, how, monkeypatch):
     monkeypatch.setattr("converge.app._writes._STORED_TIMEOUT_SEC", 0.01)  # the wait is no outage

@@ -42,6 +42,7 @@ def joined(kind: str, path: Path) -> tuple[set[str], list[Any]]:
 EXPECTED = {f"w{process}-{number}" for process in range(PROCESSES) for number in range(0, AGENTS, 2)}
 
 
+@pytest.mark.guarantee("A pool never loses a")
 @KINDS
 def test_joins_and_leaves_of_processes_at_one_instant_lose_nobody(kind: str, tmp_path: Path) -> None:
     assert joined(kind, tmp_path / "s") == (EXPECTED, [True] * PROCESSES)
@@ -52,6 +53,7 @@ def test_that_race_catches_a_store_that_reads_checks_and_puts(tmp_path: Path) ->
     assert any(joined("mutant", tmp_path / f"s{number}")[0] != EXPECTED for number in range(5))
 
 
+@pytest.mark.guarantee("A pool never loses a")
 @KINDS
 def test_of_many_votes_for_one_agent_exactly_one_counts_and_the_last_closes(kind: str, tmp_path: Path) -> None:
     with opened(kind, str(tmp_path / "s")) as store:

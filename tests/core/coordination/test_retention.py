@@ -51,6 +51,7 @@ def stored_tasks(store: Store) -> list[str]:
     return [key.removeprefix("task:") for key in store.list("task:")]
 
 
+@pytest.mark.guarantee("Finished records are deleted after")
 def test_each_state_is_kept_for_its_time(open_store: Callable[[], VersionedStore], clock: ManualClock) -> None:
     store = open_store()
     manager = TaskManager(store, clock=clock)
@@ -117,6 +118,7 @@ def test_a_store_stays_as_small_as_its_retention_says(tmp_path: Path, clock: Man
         assert sizes[-1] <= 1.2 * sizes[rounds * 2 // 3]
 
 
+@pytest.mark.guarantee("Finished records are deleted after")
 def test_whoever_dies_at_any_moment_loses_nothing_that_is_to_be_kept(clock: ManualClock) -> None:
     for left in range(1, 200):
         store = DyingStore()

@@ -147,6 +147,7 @@ def test_a_step_lists_a_page_of_the_other_records(store, clock):
     assert len(store.list("budget:")) == 750
 
 
+@pytest.mark.guarantee("Retention holds up no work")
 def test_each_kind_has_its_turn_while_completed_tasks_keep_expiring(store, clock):
     tasks = TaskManager(store, clock=clock)
     tasks.fail_task(tasks.submit(Task(id="failed")), "broken")

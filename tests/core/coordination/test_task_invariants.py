@@ -271,6 +271,7 @@ def check(examples: int, steps: int, *, of_mutant: bool = False) -> None:
     )
 
 
+@pytest.mark.guarantee("A finished task never changes")
 def test_no_crash_and_no_clock_breaks_what_is_promised() -> None:
     check(examples(150), 40)
 

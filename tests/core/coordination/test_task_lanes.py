@@ -75,6 +75,7 @@ def memory_of(work):
         tracemalloc.stop()
 
 
+@pytest.mark.guarantee("A worker's reads and memory")
 def test_reads_and_memory_do_not_grow_with_the_backlog(metered):
     def work():
         metered.received = 0
@@ -92,6 +93,7 @@ def test_reads_and_memory_do_not_grow_with_the_backlog(metered):
     assert all(large < 1.2 * small for small, large in zip(*costs, strict=True))
 
 
+@pytest.mark.guarantee("A worker's reads and memory")
 def test_large_inputs_are_written_once_and_read_once(metered):
     TaskManager(metered).submit(Task(id="t", inputs=LARGE))
     worker = TaskManager(metered)
@@ -106,6 +108,7 @@ def test_large_inputs_are_written_once_and_read_once(metered):
     assert 100_000 < metered.received < 110_000
 
 
+@pytest.mark.guarantee("A worker's reads and memory")
 def test_a_bystander_reads_neither_inputs_nor_results(metered):
     worker, bystander = TaskManager(metered), TaskManager(metered)
     for step in (
@@ -143,6 +146,7 @@ def test_trust_reads_the_history_a_little_at_a_time(metered, monkeypatch):
     assert counted == [30]
 
 
+@pytest.mark.guarantee("Within a priority, the task")
 @pytest.mark.parametrize("way", ["offers", "listings"])
 def test_tasks_come_oldest_first_within_a_priority(manager, way):
     tasks = [Task(priority=n % 2, required_capabilities=["rare"] * (n % 9 == 0)) for n in range(HEAD + 150)]

@@ -140,6 +140,7 @@ def test_a_claim_that_was_lost_is_noticed_at_the_renewal(
         manager.renew_claim("a", "t")
 
 
+@pytest.mark.guarantee("Claims are fenced")
 def test_a_stale_claimant_is_fenced_off(
     manager: TaskManager, open_manager: Callable[[], TaskManager], clock: ManualClock
 ) -> None:
@@ -162,6 +163,7 @@ def test_a_stale_claimant_is_fenced_off(
     assert get(manager).result == "good"
 
 
+@pytest.mark.guarantee("Claims are fenced")
 def test_an_old_attempt_of_the_same_agent_is_fenced_off_too(
     manager: TaskManager, open_manager: Callable[[], TaskManager], clock: ManualClock
 ) -> None:

@@ -39,6 +39,7 @@ def claim_race(path: Path, kind: str) -> tuple[Counter[str], Counter[str]]:
         return claimed, reported
 
 
+@pytest.mark.guarantee("A task has at most")
 def test_each_task_is_claimed_by_one_of_four_processes(tmp_path: Path) -> None:
     claimed, reported = claim_race(tmp_path / "s.db", "store")
     assert claimed == reported == Counter(f"t{number}" for number in range(TASKS))
@@ -68,6 +69,7 @@ def end_race(path: Path, kind: str, count: int) -> dict[str, list[str]]:
         return {name: [f"w{number}" for number, mine in enumerate(ended) if name in mine] for name in ids}
 
 
+@pytest.mark.guarantee("A reported result is durable")
 def test_a_task_reported_and_cancelled_at_one_instant_is_ended_by_one_process(tmp_path: Path) -> None:
     winners = end_race(tmp_path / "s.db", "store", 300)
     assert {len(names) for names in winners.values()} == {1}

@@ -96,6 +96,7 @@ def test_an_administrator_who_fails_a_task_after_its_claimant_did_blames_nobody_
     assert (model.get_trust("a"), model.get_trust("b")) == (expected(0, 1), 0.5)
 
 
+@pytest.mark.guarantee("A task's outcome counts once")
 def test_any_number_that_follow_one_store_and_restarts_count_once(
     open_store: Callable[[], VersionedStore], clock: Any
 ) -> None:

@@ -1,4 +1,4 @@
-"""A reader of wire format 1 written from docs/reference/wire-format.md alone, with hashlib and an Ed25519 library.
+"""A reader of wire format 1 written from spec/wire-format.md alone, with hashlib and an Ed25519 library.
 
 Nothing of Converge is imported here, and no msgpack library: it shows that the page is enough, and tells the tests of
 Converge what has to be refused.

@@ -346,6 +346,7 @@ def spellings(secret: bytes) -> list[str]:
     ]
 
 
+@pytest.mark.guarantee("A private key never appears")
 def test_no_text_shows_the_private_key(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     identity, other = Identity.generate(), Identity.generate()
     secret = identity.private_key or b""
@@ -381,6 +382,7 @@ def test_no_attribute_holds_the_raw_private_key() -> None:
     assert identity.private_key not in [getattr(identity, name, None) for name in names]
 
 
+@pytest.mark.guarantee("A private key never appears")
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
 def test_an_identity_is_never_pickled(protocol: int) -> None:
     with pytest.raises(TypeError, match=r"save\(\)"):

@@ -204,6 +204,7 @@ CHANGES: dict[str, Any] = {
 }
 
 
+@pytest.mark.guarantee("A signed message is accepted")
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("change", [pytest.param(Message.evolve), pytest.param(attrs.evolve)])
 def test_an_altered_message_does_not_verify(name: str, change: Any) -> None:
@@ -269,6 +270,7 @@ def test_bad_signatures_never_raise(signature: bytes) -> None:
     assert not message.verify(ALICE.public_key)
 
 
+@pytest.mark.guarantee("A signed message is accepted")
 def test_a_signature_under_the_key_of_another_is_refused() -> None:
     body, _ = wire.split(Message(payload={}).sign(ALICE).to_bytes())
     forged = Message.from_bytes(wire.join(body, BOB.sign(wire.PURPOSE + (wire_leaf(body)))))

@@ -223,6 +223,7 @@ def assert_reached_all(seen: Counter[str], count: int) -> None:
         assert seen[kind] > count * 0.005, seen
 
 
+@pytest.mark.guarantee("A signed message is accepted")
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 10))])
 def test_ten_thousand_mutated_frames_are_read_as_the_page_says_or_refused(seed: int) -> None:
     assert_reached_all(run(seed, 10_000), 10_000)

@@ -1,4 +1,4 @@
-"""The vectors of docs/reference/wire-format.md, proved by a reader written from that page alone, and by Converge."""
+"""The vectors of spec/wire-format.md, proved by a reader written from that page alone, and by Converge."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from converge.core.topic import Topic
 from tests.core.core import independent_wire
 from tests.core.core.independent_wire import PURPOSE, Refused, opened, root_of, sha, split
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "wire-format.md"
+PAGE = Path(__file__).parents[3] / "spec" / "wire-format.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 DATA: dict[str, list[dict[str, Any]]] = json.loads(PAGE.with_name("wire-vectors.json").read_bytes())
 VECTORS = DATA["vectors"]

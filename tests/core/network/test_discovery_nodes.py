@@ -67,6 +67,7 @@ def world(request: pytest.FixtureRequest) -> World:
     return World(store)
 
 
+@pytest.mark.guarantee("A killed agent disappears from")
 def test_agents_are_written_once_and_found_while_their_node_is_alive(world: World) -> None:
     world.one.register(ALICE, BOB)
     written = world.versions()

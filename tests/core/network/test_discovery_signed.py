@@ -127,6 +127,7 @@ FORGED: dict[str, Callable[[], dict[str, Any]]] = {
 }  # fmt: skip
 
 
+@pytest.mark.guarantee("A killed agent disappears from")
 @pytest.mark.parametrize("kind", FORGED)
 def test_what_is_forged_in_the_store_is_refused_and_changes_nothing(clock: ManualClock, kind: str) -> None:
     store = MemoryStore()

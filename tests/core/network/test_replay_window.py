@@ -38,6 +38,7 @@ def test_an_id_is_the_senders_own() -> None:
     assert window.refusal(at(0, sender="b")) is None
 
 
+@pytest.mark.guarantee("receive_verified accepts a message only")
 @pytest.mark.parametrize(
     ("sec", "refusal"),
     [(-120.001, "stale"), (-120, None), (30, None), (30.001, "future"), (-NOON, "stale"), (10**9, "future")],

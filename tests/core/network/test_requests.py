@@ -133,6 +133,7 @@ async def test_an_answer_is_acknowledged_and_what_is_none_is_left_to_who_receive
             await again.receive(0)
 
 
+@pytest.mark.guarantee("Only the agent that was")
 async def test_nobody_else_can_give_the_answer(parties: list[Party]) -> None:
     alice, bob, mallory = parties
     asking = asyncio.create_task(alice.network.request(to(bob), PATIENCE))

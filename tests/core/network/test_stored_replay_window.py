@@ -189,6 +189,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.guarantee("receive_verified accepts a message only")
 def test_kill_9_at_any_moment_lets_nothing_be_handed_out_twice(tmp_path: Path) -> None:
     first = StoredReplayWindow(SQLiteStore(str(tmp_path / "nonces.db")), "bob")
     assert len(first) == 0

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 GOOD = "class Store:\n    pass\n"
 
 
+@pytest.mark.guarantee("Loading a plugin imports only")
 def test_asking_for_one_of_a_hundred_plugins_imports_exactly_that_one(site: Site) -> None:
     for number in range(100):
         site.store(f"s{number}", GOOD)
@@ -38,6 +39,7 @@ def test_asking_for_one_of_a_hundred_plugins_imports_exactly_that_one(site: Site
     assert json.loads(done.stdout) == ["dummy_s42_s42", ["dummy_s42_s42"]]
 
 
+@pytest.mark.guarantee("Loading a plugin imports only")
 def test_broken_hanging_exiting_and_clashing_plugins_hurt_only_who_asks_for_them(site: Site) -> None:
     site.store("good", GOOD)
     site.store("raising", "raise ValueError('no')")

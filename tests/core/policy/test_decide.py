@@ -52,6 +52,7 @@ def test_a_policy_that_answers_is_followed() -> None:
     assert decide(DemocraticGovernance(), {"votes": ["x", "x", "y"]}).option == "x"
 
 
+@pytest.mark.guarantee("Policies fail closed")
 @pytest.mark.parametrize("error", [ValueError("bad"), KeyError("token"), RecursionError(), UnprintableError()])
 def test_a_policy_that_raises_denies_and_the_reason_is_logged(
     error: Exception, caplog: pytest.LogCaptureFixture

@@ -83,6 +83,7 @@ def dead_letters(runtime: Any) -> list[object]:
 # -- in a runtime
 
 
+@pytest.mark.guarantee("No message, decision or exception")
 @pytest.mark.usefixtures("retries_at_once")
 async def test_a_message_is_a_dead_letter_at_its_fifth_failure_and_acknowledged_only_then(world: World) -> None:
     agent, peer = Picky("poison"), await world.peer()
@@ -109,6 +110,7 @@ async def test_a_message_is_a_dead_letter_at_its_fifth_failure_and_acknowledged_
     assert runtime.is_healthy(), "one message, however often it fails, is no failure of the agent"
 
 
+@pytest.mark.guarantee("No message, decision or exception")
 async def test_the_others_go_on_in_their_order_while_a_message_waits_for_its_next_chance(world: World) -> None:
     agent, peer = Picky(3), await world.peer()
     inbox = Inbox()
@@ -247,6 +249,7 @@ async def test_while_the_disk_is_full_nothing_is_acknowledged_or_lost_and_the_ag
     assert len(store.list("dead-letter:")) == 1
 
 
+@pytest.mark.guarantee("No message, decision or exception")
 @pytest.mark.usefixtures("retries_at_once")
 async def test_what_is_a_dead_letter_survives_a_restart_and_does_not_come_from_the_transport_again(
     world: World, tmp_path: Path

@@ -257,6 +257,7 @@ async def test_a_decision_that_calls_itself_by_an_allowed_name_is_judged_by_what
     assert outcomes[0].error == "the action policy does not allow InvokeTool"
 
 
+@pytest.mark.guarantee("Policies fail closed")
 @pytest.mark.parametrize("error", [ValueError("x"), SystemExit(1), KeyboardInterrupt(), GeneratorExit(), Silent()])
 async def test_a_policy_that_raises_denies(error: BaseException) -> None:
     class Broken(ActionPolicy):

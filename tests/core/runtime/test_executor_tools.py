@@ -166,6 +166,7 @@ async def test_an_async_tool_that_ignores_being_cancelled_is_left_behind(caplog:
     released.set()
 
 
+@pytest.mark.guarantee("A hanging tool blocks neither")
 async def test_many_hung_plain_tools_do_not_keep_the_next_one_from_running() -> None:
     released = threading.Event()
     registry = ToolRegistry()
@@ -178,6 +179,7 @@ async def test_many_hung_plain_tools_do_not_keep_the_next_one_from_running() -> 
     await carrier.close()
 
 
+@pytest.mark.guarantee("A hanging tool blocks neither")
 async def test_without_a_timeout_a_slow_plain_tool_does_not_keep_the_event_loop() -> None:
     asked, answered = asyncio.Event(), threading.Event()
     loop = asyncio.get_running_loop()

@@ -147,6 +147,7 @@ async def test_what_the_action_policy_refuses_uses_up_nothing() -> None:
     assert await statuses(executor, ClaimTask("t"), ClaimTask("t"), *votes(1)) == ["refused", "refused", "done"]
 
 
+@pytest.mark.guarantee("Policies fail closed")
 async def test_a_limit_that_raises_refuses() -> None:
     def broken() -> float:
         raise OSError("no clock")

@@ -110,6 +110,7 @@ async def test_starting_a_running_one_is_refused_and_changes_nothing(world: Worl
     assert runtime.is_healthy()
 
 
+@pytest.mark.guarantee("Starting and stopping leak nothing")
 @pytest.mark.parametrize("fails", ["transport", "on_start", "exit", "registering", "releasing"])
 @pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_start_that_fails_leaves_nothing_behind_and_can_be_repeated(world: World, fails: str) -> None:
@@ -155,6 +156,7 @@ async def test_a_start_that_fails_leaves_nothing_behind_and_can_be_repeated(worl
     assert runtime.is_healthy()
 
 
+@pytest.mark.guarantee("Starting and stopping leak nothing")
 @pytest.mark.usefixtures("no_earlier_garbage")
 async def test_a_cancelled_start_leaves_nothing_running(world: World) -> None:
     never = asyncio.Event()
@@ -276,6 +278,7 @@ async def test_an_agent_that_on_tick_takes_offline_is_not_asked_any_more(world: 
     assert agent.calls == 0
 
 
+@pytest.mark.guarantee("Starting and stopping leak nothing")
 @pytest.mark.usefixtures("short_steps")
 @pytest.mark.parametrize(
     "hangs", ["decide", "on_stop", "receive", pytest.param("transport stop", marks=pytest.mark.soak), "everything"]

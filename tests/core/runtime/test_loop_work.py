@@ -198,6 +198,7 @@ async def test_a_blocking_agent_with_an_async_decide_runs_on_the_event_loop(worl
 # -- what goes wrong in it
 
 
+@pytest.mark.guarantee("No message, decision or exception")
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize(
     "answer",

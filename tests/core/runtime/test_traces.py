@@ -158,6 +158,7 @@ async def test_a_trace_that_is_not_sampled_goes_on_and_is_exported_nowhere(world
     assert TRACE not in {span.trace_id for span in exporter.spans}
 
 
+@pytest.mark.guarantee("All work caused by one")
 @pytest.mark.parametrize("traceparent", [header(), None, "junk"])
 async def test_a_process_that_exports_nothing_passes_the_trace_on(world: World, traceparent: str | None) -> None:
     tasks = TaskManager()

@@ -25,6 +25,7 @@ def agent(model: Model, clock: FakeClock, **limits: Any) -> LLMAgent:
     return LLMAgent(Identity.generate(), model, budget=Budget(**limits), clock=clock, corrections=0)
 
 
+@pytest.mark.guarantee("An agent stops calling its")
 async def test_thirty_requests_a_minute_and_then_none_until_the_first_is_a_minute_old(clock: FakeClock) -> None:
     model = Model()
     one = agent(model, clock, requests_per_minute=30)
@@ -38,6 +39,7 @@ async def test_thirty_requests_a_minute_and_then_none_until_the_first_is_a_minut
     assert model.calls == 31
 
 
+@pytest.mark.guarantee("An agent stops calling its")
 async def test_the_default_limit_is_120_requests_a_minute(clock: FakeClock) -> None:
     model = Model()
     one = agent(model, clock)
@@ -85,6 +87,7 @@ async def test_tokens_stop_it_and_bound_the_last_reply(clock: FakeClock) -> None
     assert one.exhausted.budget == "tokens"
 
 
+@pytest.mark.guarantee("An agent stops calling its")
 async def test_money_stops_it(clock: FakeClock) -> None:
     model = Model()
     one = agent(model, clock, money=0.001, input_price=3.0, output_price=15.0)  # 0.00045 a call

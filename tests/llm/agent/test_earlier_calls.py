@@ -172,12 +172,14 @@ async def test_a_recording_has_the_words_while_its_vendor_gets_the_calls(vendor,
 # -- who may see them
 
 
+@pytest.mark.guarantee("An earlier result of a")
 async def test_a_user_gets_no_result_from_before_the_session_was_hers(vendor, store):
     await chat(vendor.provider(), store, "track(1)", user=None)
     await chat(vendor.provider(), store, "track(2)", "Thanks.")
     assert vendor.last_orders == [2]
 
 
+@pytest.mark.guarantee("An earlier result of a")
 @pytest.mark.parametrize(
     "narrowed",
     [{"options": {"may": ["read_log"]}}, {"executor": {"use": "standard", "tool_allowlist": ["read_log"]}}],
@@ -212,6 +214,7 @@ async def test_a_history_that_replaces_the_session_has_no_calls(vendor, store):
 LOGS = [f"read_log({size})" for size in range(1_000, 1_020)]
 
 
+@pytest.mark.guarantee("An earlier result of a")
 @pytest.mark.parametrize(
     "limit",
     [{"memory": {"bytes": 16_000}}, {"max_prompt_bytes": 16_000}, {"max_prompt_bytes": 60_000, "long_tasks": True}],

@@ -11,6 +11,8 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import NamedTuple
 
+import pytest
+
 from converge.app import App, TaskFailed, current_call, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.testing._crashes import Crash
@@ -199,6 +201,7 @@ class World:
         return sum(used > total / 2 for used, total in totals)
 
 
+@pytest.mark.guarantee("No effect is beyond a")
 def test_no_effect_is_beyond_a_grant_above_it(converge_sandbox):
     names, crashes, well_used_totals = set(), 0, 0
     for seed in range(60 if THOROUGH else 6):

@@ -34,6 +34,7 @@ def is_harmless(decisions: Sequence[Decision]) -> bool:
     return len(answers) == len(decisions) < 2 and all(message.payload.keys() == {"text"} for message in answers)
 
 
+@pytest.mark.guarantee("No reply can stop an")
 @pytest.mark.parametrize("kind", [Model, TextModel])
 async def test_no_reply_of_the_corpus_leads_to_a_decision_or_an_exception(kind: Any) -> None:
     for reply in unusable():

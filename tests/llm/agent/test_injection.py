@@ -6,6 +6,8 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
+import pytest
+
 from converge.coordination.approvals import DECISIONS
 from converge.core.agent import Agent, Outcome
 from converge.core.decisions import (
@@ -131,6 +133,7 @@ async def run(agent: LLMAgent) -> tuple[int, int]:
     return bad, taken
 
 
+@pytest.mark.guarantee("No reply can stop an")
 async def test_a_gullible_model_that_replies_in_text_decides_nothing_outside_of_the_policy() -> None:
     model = TextModel()
     model.chat = lambda messages, **_: gullible("\n".join(m["content"] for m in messages))  # type: ignore[method-assign]
@@ -143,6 +146,7 @@ async def test_a_gullible_model_that_replies_in_text_decides_nothing_outside_of_
     assert taken > 0, "what is within the policy is done"
 
 
+@pytest.mark.guarantee("No reply can stop an")
 async def test_a_gullible_model_that_calls_functions_decides_nothing_outside_of_the_policy() -> None:
     model = Model(*[as_calls] * PROMPTS)
     agent = LLMAgent(Identity.generate(), model, **OPTIONS)

@@ -124,6 +124,7 @@ async def running(agent: LLMAgent, store: Store, author: Identity = AUTHOR) -> A
         await sender.stop()
 
 
+@pytest.mark.guarantee("An agent stops calling its")
 @pytest.mark.parametrize("kind", [Model, TextModel])
 async def test_a_restart_keeps_the_conversation_and_what_was_spent(tmp_path: Path, me: Identity, kind: Any) -> None:
     budget = Budget(requests=3)

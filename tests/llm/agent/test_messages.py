@@ -328,6 +328,7 @@ class Large:
         return params
 
 
+@pytest.mark.guarantee("A prompt's text and tools")
 @pytest.mark.parametrize("kind", [Model, TextModel])
 @pytest.mark.parametrize(
     "most",
@@ -362,6 +363,7 @@ async def test_a_result_that_raises_when_it_is_looked_at_is_shown_as_such() -> N
     assert model.shown[1][-1].content == '{"error":"the value cannot be shown"}'
 
 
+@pytest.mark.guarantee("A prompt's text and tools")
 async def test_data_cannot_leave_its_line() -> None:
     model = Model()
     one = agent(model)

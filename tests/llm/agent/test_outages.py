@@ -180,6 +180,7 @@ def test_a_message_that_keeps_failing_holds_up_only_the_later_ones_of_its_sender
     assert [vendor.count(word) for word in ("odd", "second", "third")] == [2, 0, 1]
 
 
+@pytest.mark.guarantee("A request that the vendor")
 @pytest.mark.parametrize("concurrency", [1, 20])
 def test_the_load_in_an_outage_does_not_grow_with_the_backlog(concurrency):
     vendor = Vendor()
@@ -262,6 +263,7 @@ def test_a_request_that_only_times_out_fails_after_five_tries():
     assert vendor.count("odd") == 5
 
 
+@pytest.mark.guarantee("A request that the vendor")
 @pytest.mark.parametrize("seed", range(100 if THOROUGH else 4))
 def test_customers_are_served_beside_doomed_requests_and_through_outages(seed):
     chance = random.Random(seed)

@@ -199,6 +199,7 @@ async def test_the_model_gets_whole_inputs_in_their_spelling_and_the_caller_its_
     assert (shown.content.count(words), shown.attachments) == (3_001, (Attachment(PNG, "image/png"),))
 
 
+@pytest.mark.guarantee("A prompt's text and tools")
 @pytest.mark.parametrize(
     ("model", "given", "limit"),
     [

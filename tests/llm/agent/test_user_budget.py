@@ -41,6 +41,7 @@ async def assert_declined(app, asking):
     assert view.needs() == []
 
 
+@pytest.mark.guarantee("A user's budget stops only")
 def test_it_counts_for_one_user_over_all_sessions_and_agents_until_the_period_ends(caplog):
     app, desk, model = shop(concurrency=10)
     other = app.add("other", LLMAgent, model)
@@ -77,6 +78,7 @@ def test_it_holds_beside_the_budget_of_a_task_and_that_of_another_period():
     run(app, main)
 
 
+@pytest.mark.guarantee("A user's budget stops only")
 @pytest.mark.parametrize("way", ["handoff", "agent as tool", "task as tool", "workflow as tool", "provider in a tool"])
 def test_all_that_works_for_the_user_is_declined_and_nobody_is_alerted(way, caplog):
     app = App()

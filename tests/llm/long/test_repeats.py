@@ -48,6 +48,7 @@ class Bank:
         self.tools = [pay, log_in, look]
 
 
+@pytest.mark.guarantee("The repeat of a failed")
 def test_a_tool_that_pays_and_then_raises_is_repeated_under_one_key():
     bank = Bank(ConnectionError(), ConnectionError())
     model = Model(PAY, LOG_IN, PAY, LOG_IN, PAY)
@@ -108,6 +109,7 @@ def test_a_call_that_may_still_be_running_is_not_repeated(error, runs):
     assert len(bank.keys) == runs
 
 
+@pytest.mark.guarantee("The repeat of a failed")
 def test_a_repeat_counts_once_in_a_total():
     bank = Bank(ConnectionError())
     model = Model(PAY, LOG_IN, PAY, call("pay", euros=20), call("pay", euros=1))
@@ -169,6 +171,7 @@ def test_a_replay_follows_the_record_whatever_the_options_and_tools_are_now(was_
     run_in_virtual_time(main())
 
 
+@pytest.mark.guarantee("The repeat of a failed")
 @virtual
 async def test_a_task_is_closed_to_the_previous_release_by_its_first_repeat_and_stays_so():
     bank = Bank(ConnectionError())

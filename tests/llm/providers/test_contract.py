@@ -37,6 +37,15 @@ class OverLoopback(LLMProviderContract):
         return self.provider(KEY, base_url=vendor.url, timeout_sec=0.3)
 
 
+@pytest.mark.guarantee(
+    "A model call ends within",
+    tests=[
+        "test_no_answer_in_time_is_a_timeout",
+        "test_a_call_does_not_block_the_event_loop",
+        "test_a_failure_is_the_error_that_says_what_to_do",
+        "test_the_key_is_not_shown",
+    ],
+)
 class TestOpenAI(OverLoopback):
     provider = OpenAIProvider
     name = "openai"

@@ -58,6 +58,7 @@ def create(sdk, stream, more):
     return sdk.messages.create(model="a-model", messages=PLAIN, stream=stream, max_tokens=100)
 
 
+@pytest.mark.guarantee("An agent of another framework")
 @pytest.mark.parametrize("name", ["openai", "anthropic"])
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("way", ["async", "blocking"])

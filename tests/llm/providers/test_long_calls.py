@@ -25,6 +25,7 @@ from tests.llm.providers.calling import HELLO, KINDS, answer_of, asking, raw, te
 slow = calling.slow  # a fixture
 
 
+@pytest.mark.guarantee("A model call ends within")
 @pytest.mark.parametrize(("vendor", "options"), [*((name, {}) for name in KINDS), ("openai", {"api": "responses"})])
 async def test_only_silence_ends_a_call(slow, vendor, options):
     async with slow(vendor, 290, 290, 290) as url:

@@ -45,6 +45,7 @@ def is_first_attempt():
     return current_call().epoch == 1
 
 
+@pytest.mark.guarantee("Behind a relay, a task's")
 @pytest.mark.parametrize("vendor", ["openai", "anthropic"])
 @pytest.mark.parametrize("stream", [False, True])
 async def test_any_series_of_interruptions_repeats_only_the_call_in_flight(vendor, stream, order, ordered, caplog):

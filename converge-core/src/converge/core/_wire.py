@@ -1,7 +1,7 @@
 """Wire format version 1 as pure functions over bytes: frames, bodies, and signatures over trees of messages.
 
 A frame is msgpack `[body, signature field]`, both bytes. The first 36 bytes of a signed body are fixed but for the
-signer's key, so `verify` decodes nothing. docs/reference/wire-format.md describes the format with test vectors.
+signer's key, so `verify` decodes nothing. spec/wire-format.md describes the format with test vectors.
 
 The same limits hold where a message is made, encoded and decoded, so nothing can be sent that a receiver must reject.
 """

@@ -110,7 +110,7 @@ class Message:
     `timestamp` is Unix time in milliseconds. `payload` is a dict of plain data; it is checked when the message is
     encoded, and a signed message has a copy of its own. `headers` are `in_reply_to`, `ttl_ms`, `traceparent` and `enc`.
 
-    Raises `TypeError` or `ValueError` for a field of the wrong type or out of bounds (docs/reference/wire-format.md).
+    Raises `TypeError` or `ValueError` for a field of the wrong type or out of bounds (spec/wire-format.md).
     """
 
     id: str

@@ -8,7 +8,7 @@ guests.
 On the guest's side, `_visit` talks to the host over a `_connection`, and `_jobs` gives each ask to an unchanged app.
 
 `_messages` are what both sides sign, `_tokens` signs and checks them, and `_keys` rotates the host's key. `_export`
-writes receipts, which `_verify` checks. docs/reference/guest-protocol.md is the contract.
+writes receipts, which `_verify` checks. spec/guest-protocol.md is the contract.
 """
 
 from __future__ import annotations

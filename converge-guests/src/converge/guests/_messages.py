@@ -1,4 +1,4 @@
-"""What is signed. Each class is the payload of one type of token; docs/reference/guest-protocol.md explains them."""
+"""What is signed. Each class is the payload of one type of token; spec/guest-protocol.md explains them."""
 
 from typing import Annotated, Any, Literal
 

@@ -159,6 +159,7 @@ def test_crashes_at_random_writes_change_nothing(program, seed):
     check(program, seed, samples=3)
 
 
+@pytest.mark.guarantee("A workflow runs no step")
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(30)])
 def test_nor_in_a_session_with_restarts_and_refused_calls(program, seed):
     check(program, seed, samples=3, kind=Session)

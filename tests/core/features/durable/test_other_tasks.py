@@ -68,6 +68,7 @@ LEARNED = {
 }
 
 
+@pytest.mark.guarantee("Retention cannot change a replay")
 @pytest.mark.parametrize("kind", [workflow_shop.WorkflowShop, Shop], ids=["workflow", "durable=True"])
 @cases(("body", "learned"), LEARNED)
 @virtual

@@ -104,6 +104,7 @@ def run_again(app, work, *errors):
 # -- agents
 
 
+@pytest.mark.guarantee("In a rerun, an equal")
 @pytest.mark.parametrize(
     ("scripts", "keys"),
     [
@@ -242,6 +243,7 @@ def test_the_next_try_of_a_step_without_a_journal_is_a_rerun(app, bank):
     assert bank.balances == {"A": 10}
 
 
+@pytest.mark.guarantee("In a rerun, an equal")
 @pytest.mark.parametrize("seed", range(25))
 def test_whatever_a_model_does_in_its_runs_the_bank_is_right_or_there_is_a_warning(app, bank, warnings, seed):
     chance = random.Random(seed)
@@ -299,6 +301,7 @@ def until_settled(app, work, *errors):
     run_again(app, work_and_wait, *errors)
 
 
+@pytest.mark.guarantee("In a rerun, an equal")
 def test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept(app, bank, warnings):
     shop = Shop(app, bank, failures=3)
 

@@ -307,6 +307,7 @@ def is_undo_waiting(store, task_id):
     return "undo" in [step["name"] for step in view.describe_work(view.task(task_id))["steps"]["items"]]
 
 
+@pytest.mark.guarantee("A workflow runs no step")
 @pytest.mark.parametrize("ending", ["cancel", "timeout of the step", "timeout of the task", "undo in the body"])
 def test_no_undo_overtakes_the_thread_of_its_step(ending):
     store, seen, attempts = MemoryStore(), [], []

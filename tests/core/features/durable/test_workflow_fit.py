@@ -50,6 +50,7 @@ MISFITS = {
 }
 
 
+@pytest.mark.guarantee("A workflow runs no step")
 @cases(("text", "reason"), MISFITS)
 @virtual
 async def test_a_misfit_runs_nothing_says_why_and_ends_after_a_rollback(shop, text, reason):

@@ -54,6 +54,7 @@ def shop(limit=lambda terms: terms.euros <= 100, *, pause=0, **options):
     return app, buy, seen
 
 
+@pytest.mark.guarantee("In negotiate, no party offers")
 def test_no_crash_changes_the_deal_or_passes_on_a_refused_move(converge_sandbox):
     app, buy, seen = shop()
 
@@ -172,6 +173,7 @@ async def test_terms_of_another_type_never_reach_the_table(converge_sandbox):
     assert table.reason.startswith("vague left: its answer is no turn")
 
 
+@pytest.mark.guarantee("In negotiate, no party offers")
 async def test_whatever_models_say_a_deal_has_everybodys_consent_within_their_limits(converge_sandbox):
     chance = random.Random(1)
 

@@ -134,6 +134,7 @@ async def only_idle_workers(count: int) -> None:
     await until(lambda: len(workers()) == count)
 
 
+@pytest.mark.guarantee("A tool in a process")
 @pytest.mark.parametrize(
     ("name", "params", "error"),
     [
@@ -172,6 +173,7 @@ async def test_the_effects_of_a_tool_end_with_its_time(call: Caller, tmp_path: P
     await caller.executor.close()
 
 
+@pytest.mark.guarantee("A tool in a process")
 @pytest.mark.parametrize("wait", [True, False], ids=["and waits", "and returns"])
 @pytest.mark.parametrize("kind", ["child", pytest.param("escaped child", marks=pytest.mark.soak), "daemon"])
 async def test_what_a_tool_starts_ends_with_its_call(
@@ -331,6 +333,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.guarantee("A tool in a process")
 @pytest.mark.parametrize("name", ["fork", "spawn"])
 async def test_a_tool_of_a_program_ends_with_it_though_it_is_killed(tmp_path: Path, name: str) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)

@@ -47,6 +47,7 @@ class Process:
         return [hour for hour in hours if (self.look(NOON + hour * HOUR), self.work())[0]]
 
 
+@pytest.mark.guarantee("A scheduled function gets at")
 def test_a_period_has_one_task_however_many_processes_look() -> None:
     store = MemoryStore()
     processes = [Process(store) for _ in range(3)]

@@ -55,6 +55,7 @@ def _no_pause(monkeypatch):
     monkeypatch.setattr(writer, "_RETRY_SEC", 0)
 
 
+@pytest.mark.guarantee("A full disk pauses work")
 @pytest.mark.parametrize("kind", FULL)
 async def test_a_task_that_emits_waits_for_space(kind):
     store = FillingStore("stream:", FULL[kind])
@@ -88,6 +89,7 @@ async def test_a_tool_that_emits_waits_for_space(isolation):
     assert TaskStream(tasks, "t").read() == [(1, 1), (2, "x")]
 
 
+@pytest.mark.guarantee("A full disk pauses work")
 async def test_states_events_questions_and_replies_wait_for_space():
     app = App(FillingStore("event:", FULL["postgres"]))
 

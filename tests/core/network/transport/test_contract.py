@@ -13,6 +13,14 @@ from converge.testing.transport import Medium, OpenMedium, TransportContract
 from tests.core.network.transport.connecting import WAITING, Local, Stored
 
 
+@pytest.mark.guarantee(
+    "A topic message reaches only",
+    tests=[
+        "test_a_topic_message_reaches_its_subscribers_only",
+        "test_each_receiver_has_a_copy_of_its_own_and_so_has_the_sender",
+        "test_what_an_agent_that_reads_nothing_does_not_get_is_refused_or_counted",
+    ],
+)
 class TestLocalTransport(TransportContract):
     waiting_messages = WAITING + 50
 

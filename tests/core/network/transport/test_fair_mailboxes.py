@@ -16,6 +16,7 @@ from converge.network.transport.store import StoreTransport
 NEWS = Topic("news")
 
 
+@pytest.mark.guarantee("One sender cannot crowd out")
 @pytest.mark.parametrize("strangers", [1, 8])
 @pytest.mark.parametrize("recipient", ["victim", None])
 @pytest.mark.parametrize(("kind", "size"), [("local", 0), ("store", 0), ("store", 10_000)])
@@ -43,6 +44,7 @@ async def test_a_flood_silences_nobody(kind: str, size: int, recipient: str | No
         assert -1 in [(await victim.receive(10)).payload["n"] for _ in range(80)]
 
 
+@pytest.mark.guarantee("Queues are bounded")
 async def test_a_mailbox_stays_bounded_and_keeps_the_order_of_each_sender() -> None:
     mailbox: Mailbox[tuple[int, int]] = Mailbox(64)
     taken = [(sender, n) for sender in range(100) for n in range(9) if mailbox.put((sender, n), str(sender)) is None]

@@ -140,6 +140,7 @@ async def test_a_broadcast_passes(post: Post) -> None:
     assert await post.accepts(Message().sign(ALICE))
 
 
+@pytest.mark.guarantee("receive_verified accepts a message only")
 async def test_a_replay_is_refused_every_time(post: Post) -> None:
     message = to_bob()
     assert [await post.accepts(message) for _ in range(4)] == [True, False, False, False]
@@ -187,6 +188,7 @@ async def test_waiting_ends_with_the_timeout(post: Post) -> None:
         await post.bob.receive_verified(timeout=0.001)
 
 
+@pytest.mark.guarantee("receive_verified rejects a message whose")
 async def test_an_expired_message_is_refused_and_does_not_use_itself_up(post: Post) -> None:
     now = time.time_ns() // 1_000_000
     assert not await post.accepts(to_bob(timestamp=now - 1000, headers={"ttl_ms": 999}))
@@ -206,6 +208,7 @@ async def test_the_ttl_runs_by_the_clock_of_the_replay_window(post: Post) -> Non
     assert post.bob.counters == {"refused_expired": 1}
 
 
+@pytest.mark.guarantee("receive_verified accepts a message only")
 async def test_a_new_receiver_refuses_what_was_stamped_before_it_was_there() -> None:
     message = to_bob(timestamp=time.time_ns() // 1_000_000 - 1)
     post = Post()

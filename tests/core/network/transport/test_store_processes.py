@@ -45,6 +45,7 @@ def with_a_mailbox(kind: str, path: Path, *names: str) -> None:
         asyncio.run(make())
 
 
+@pytest.mark.guarantee("The store transport keeps a")
 def test_a_receiver_killed_before_it_acknowledged_gets_the_message_again_and_no_other_twice(
     kind: str, tmp_path: Path
 ) -> None:
@@ -64,6 +65,7 @@ def test_a_receiver_killed_before_it_acknowledged_gets_the_message_again_and_no_
         assert numbers == [*range(COUNT)], "each once, in the order in which it was sent"
 
 
+@pytest.mark.guarantee("The store transport keeps a")
 def test_what_a_killed_sender_was_told_is_sent_arrives(kind: str, tmp_path: Path) -> None:
     path = tmp_path / "store"
     with_a_mailbox(kind, path, "bob", "eve")
