@@ -23,7 +23,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 # `make docs` writes a Markdown copy of each page into `_build`.
 MANUAL = [page for page in ROOT.glob("docs/**/*.md") if not page.is_relative_to(ROOT / "docs/_build")]
-PAGES = sorted([*MANUAL, *ROOT.glob("*.md"), *ROOT.glob("spec/*.md"), *ROOT.glob("converge-*/README.md")])
+RECIPES = sorted(ROOT.glob("examples/recipes/*.md"))
+PAGES = sorted([*MANUAL, *RECIPES, *ROOT.glob("*.md"), *ROOT.glob("spec/*.md"), *ROOT.glob("converge-*/README.md")])
 BLOCK = re.compile(
     r"^(?: *<!-- highlight: (?P<highlights>[^\n]*) -->\n)?(?: *<!-- (?P<note>[^\n]*) -->\n)?"
     r"(?P<indent> *)```(?P<language>[^\n]*)\n(?P<text>.*?)^(?P=indent)```",
