@@ -1,4 +1,4 @@
-"""Stored schedules wait for 0.4, which would neither run nor erase them, and then keep it out."""
+"""Stored schedules are refused beside 0.4, which would neither run nor erase them, and then keep it out."""
 
 import signal
 import sys
@@ -14,7 +14,6 @@ from tests.releases.side_by_side import (
     beside_0_4,
     effects_in,
     stored,
-    wait_until_why_says,
 )
 
 pytestmark = [*SIDE_BY_SIDE, beside_0_4, pytest.mark.parametrize("kind", ["sqlite", "postgres"])]
@@ -51,17 +50,19 @@ def wait_for_runs(file, count):
     return [at for at, _side in effects_in(file)]
 
 
-def test_schedules_wait_for_0_4_and_then_run_once_on_two_workers(old, new, address, tmp_path):
+def test_schedules_are_refused_beside_0_4_and_then_run_once_on_two_workers(old, new, address, tmp_path):
     new.add_to_program(SCHEDULES)
     old.start_worker()
     assert "stored schedules cannot be used while process" in new.run("-c", SET_OUTSIDE).stdout
     new.start_worker()
     for function in ("set_in_process", "set_in_step"):
-        assert new.converge("submit", function, "--id", function).returncode == 0
-        wait_until_why_says(new, function, "stored schedules cannot be used")
+        failed = new.run("-c", f"import jobs; jobs.{function}.submit().result({PATIENCE_SEC})")
+        assert "stored schedules cannot be used while process" in failed.stdout
     assert stored(address, "task-schedule") == {}
 
     old.end_worker()
+    for function in ("set_in_process", "set_in_step"):
+        assert new.converge("submit", function).returncode == 0
     for name in ("process", "step"):
         wait_for_runs(tmp_path / f"{name}.effects", 1)
     assert sorted(record["name"] for record in stored(address, "task-schedule:").values()) == ["process", "step"]

@@ -28,7 +28,6 @@ from tests.releases.side_by_side import (
     effects_in,
     format_of,
     stored,
-    wait_until_why_says,
 )
 
 pytestmark = SIDE_BY_SIDE
@@ -231,31 +230,28 @@ def test_the_previous_release_runs_sessions_and_erases_states_and_replies(old, n
 
 @beside_0_4
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-def test_a_gated_feature_waits_for_0_4_and_then_keeps_it_out(old, new, address, tmp_path):
+def test_a_gated_feature_is_refused_beside_0_4_and_then_keeps_it_out(old, new, address, tmp_path):
     names_the_release = "runs Converge 0.4."
     submit = "import jobs; jobs.paint_red.submit('wall').result(60)"
     new.add_to_program(USE_A_GATED_FEATURE)
     old.start_worker()
     old_format = format_of(address)
 
-    # Outside a task, the submission is refused.
+    # The submission is refused.
     tasks_before = stored(address, "task:").keys()
     refused = new.run("-c", submit)
     assert refused.returncode == 1
     assert names_the_release in refused.stdout
     assert stored(address, "task:").keys() == tasks_before
 
-    # Inside a workflow, it waits.
     new.start_worker()
-    assert new.converge("submit", "decorate", '{"name": "hall"}', "--id", "hall").returncode == 0
-    wait_until_why_says(new, "hall", names_the_release)
-    assert effects_in(tmp_path / "hall.effects") == [("pay", "new")]
     assert format_of(address) == old_format
 
-    # When the old worker has stopped, both go through.
+    # When the old worker has stopped, it goes through.
     old.end_worker()
     accepted = new.run("-c", submit)
     assert accepted.returncode == 0, accepted.stdout
+    assert new.converge("submit", "decorate", '{"name": "hall"}', "--id", "hall").returncode == 0
     ended = new.run("-c", "import jobs; jobs.decorate.handle('hall').result(60)")
     assert ended.returncode == 0, ended.stdout
     assert effects_in(tmp_path / "wall.effects") == [("paint", "new")]

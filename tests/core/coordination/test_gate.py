@@ -8,19 +8,18 @@ import pytest
 
 from converge._features.http.server import Address, HttpServer
 from converge._features.http.task_api import TaskApi
-from converge.app import App, NotStored, tool
+from converge.app import App, NotStored, TaskFailed, tool
 from converge.coordination._gate import ReleaseGate
 from converge.coordination.ballots import BallotBox
 from converge.coordination.task_io import admit_feature
 from converge.coordination.task_manager import TaskManager
 from converge.core._store.format import FORMAT, FORMAT_KEY, GATED_FORMAT, migrate
 from converge.core.errors import StoreError
-from converge.core.task import Task, TaskState
+from converge.core.task import Task
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
-from converge.inspection import StoreView, TaskSubmitter, rollback_ended_by
-from converge.network.nodes import NodeDirectory
+from converge.inspection import TaskSubmitter, rollback_ended_by
 from tests.cli.conftest import _same_log, converge  # noqa: F401  # fixtures
 from tests.core.coordination import made_up_feature
 from tests.core.coordination.conftest import ManualClock
@@ -34,8 +33,6 @@ REFUSAL = "colours cannot be used while process 77 on attic runs Converge 0.4.0;
 @pytest.fixture(autouse=True)
 def _colours(monkeypatch):
     made_up_feature.install(monkeypatch.setattr, monkeypatch.setitem)
-    monkeypatch.setattr("converge.runtime.node._HEARTBEATS_PER_TTL", 1_000)  # `why` reads the heartbeat
-    monkeypatch.setattr("converge.application.application.HEARTBEAT_SEC", 0.06)
 
 
 @pytest.fixture
@@ -59,20 +56,6 @@ def painted(store):
     return [key for key in store.list("task:") if CONSTRAINT in store.get(key).get("constraints", {})]
 
 
-def blocked_agents(store):
-    return [agent for node in NodeDirectory(store).nodes() for agent in node.agents if agent.blocked]
-
-
-async def says_why_it_waits(store, task_id):
-    async with asyncio.timeout(30):
-        while True:
-            view = StoreView(store)
-            task = view.task(task_id)
-            if task is not None and REFUSAL in view.why(task).text(view.now):
-                return
-            await asyncio.sleep(0.02)
-
-
 @pytest.mark.parametrize("feature", ["grants", "stored schedules", "shared notes"])
 def test_a_first_use_neither_waits_for_0_5_nor_shuts_it_out(app, store, feature, caplog):
     @app.task
@@ -90,7 +73,9 @@ def test_a_first_use_neither_waits_for_0_5_nor_shuts_it_out(app, store, feature,
     assert f"{feature} are in use from now on, so Converge 0.4 can no longer use this store" in caplog.messages
 
 
-def test_a_new_store_says_nothing_of_an_older_release(store, caplog):
+@pytest.mark.parametrize("earlier_tasks", [0, 1])
+def test_a_new_store_says_nothing_of_an_older_release(store, earlier_tasks, caplog):
+    TaskManager(store).submit_many([Task() for _ in range(earlier_tasks)])
     admit_feature(store, "shared notes")
     assert rollback_ended_by(store) == "shared notes"
     assert [record for record in caplog.records if record.levelname == "WARNING"] == []
@@ -221,8 +206,6 @@ def running_work(app, done):
             await handle.stored()
         elif how == "awaited":
             await handle
-        elif how == "raises":
-            raise OSError("after its submission")
 
     @tool
     async def decorate() -> str:
@@ -235,76 +218,63 @@ def running_work(app, done):
     decorator = app.add("decorator", LLMAgent, ScriptedProvider(model), tools=[decorate])
     return {
         **{how: lambda how=how: order.submit(how) for how in ("subtask", "step", "thread")},
-        **{how: lambda how=how: errand.submit(how) for how in ("forgotten", "stored", "awaited", "raises")},
+        **{how: lambda how=how: errand.submit(how) for how in ("forgotten", "stored", "awaited")},
         "tool": lambda: decorator.submit("Paint it."),
     }
 
 
-@pytest.mark.parametrize("how", ["subtask", "step", "thread", "forgotten", "stored", "awaited", "raises", "tool"])
-async def test_running_work_waits_says_why_and_goes_on_when_the_old_release_has_stopped(app, store, how, monkeypatch):
-    monkeypatch.setattr("converge.app._writes._STORED_TIMEOUT_SEC", 0.01)  # the wait is no outage
+@pytest.mark.parametrize("how", ["subtask", "thread", "stored", "awaited"])
+async def test_a_task_fails_if_it_learns_that_its_submission_was_refused(app, store, how):
     done = []
     submit = running_work(app, done)[how]
     start_old(store)
     async with app.workers():
-        task_id = submit().id
-        await says_why_it_waits(store, task_id)
-        assert app.tasks.get_task(task_id).state is TaskState.ASSIGNED
-        assert set(done) <= {"pay"}
-        assert painted(store) == []
-
-        stop_old(store)
-        ended = await app.tasks.wait_async(task_id, 30)
-        assert ended.state is (TaskState.FAILED if how == "raises" else TaskState.COMPLETED)
-        (key,) = painted(store)
-        await app.tasks.wait_async(key.removeprefix("task:"), 30)
-    assert done.count("paint") == 1
-    assert "refund" not in done
-
-
-@pytest.mark.parametrize("how", ["subtask", "step", "thread", "forgotten"])
-async def test_a_wait_at_the_gate_survives_a_restart_of_its_worker(app, store, how):
-    done = []
-    submit = running_work(app, done)[how]
-    start_old(store)
-    async with app.workers():
-        task_id = submit().id
-        await says_why_it_waits(store, task_id)
-    assert app.tasks.get_task(task_id).state is TaskState.PENDING
-
-    stop_old(store)
-    async with app.workers():
-        assert (await app.tasks.wait_async(task_id, 30)).state is TaskState.COMPLETED
-    assert len(painted(store)) == 1
-    assert done.count("pay") <= 1
-    assert "refund" not in done
-
-
-async def test_a_cancel_ends_the_wait_and_the_submission_is_never_stored(app, store):
-    submit = running_work(app, [])["forgotten"]
-    start_old(store)
-    async with app.workers():
-        handle = submit()
-        await says_why_it_waits(store, handle.id)
-        handle.cancel()
-        async with asyncio.timeout(30):
-            while blocked_agents(store):  # noqa: ASYNC110  # a heartbeat has no event
-                await asyncio.sleep(0.02)
-        stop_old(store)
+        with pytest.raises(TaskFailed, match=REFUSAL):
+            await submit()
+    assert "went on" not in done
     assert painted(store) == []
-    assert rollback_ended_by(store) is None
 
 
-async def test_a_function_in_a_process_waits_too(store):
+@pytest.mark.parametrize("how", ["step", "forgotten", "tool"])
+async def test_a_refused_submission_that_nobody_awaits_is_logged_and_raised_at_the_end(app, store, how, caplog):
+    submit = running_work(app, [])[how]
+    start_old(store)
+    with pytest.raises(NotStored, match=REFUSAL):
+        async with app.workers():
+            await submit()
+    assert any(REFUSAL in record.getMessage() for record in caplog.records if record.levelname == "ERROR")
+    assert painted(store) == []
+
+
+async def test_a_function_in_a_process_is_refused_too(store):
     from tests.core.coordination import gated_jobs
 
     start_old(store)
     async with gated_jobs.app.workers():
-        handle = gated_jobs.order.submit()
-        await says_why_it_waits(store, handle.id)
-        stop_old(store)
-        painted_id = await handle
-    assert painted(store) == [f"task:{painted_id}"]
+        with pytest.raises(TaskFailed, match=REFUSAL):
+            await gated_jobs.order.submit()
+    assert painted(store) == []
+
+
+# -- the start of a run
+
+
+@pytest.mark.parametrize("releases_behind", [-2, 0, 1, 2, 4])
+def test_a_run_warns_of_a_process_that_is_two_releases_older_and_goes_on(app, store, releases_behind, caplog):
+    @app.task
+    async def add(a: int, b: int) -> int:
+        return a + b
+
+    own = version("converge-core")
+    major, minor = own.split(".")[:2]
+    other = f"{major}.{int(minor) - releases_behind}.3"
+    start_previous(store, other)
+
+    assert app.run(add.submit(1, 2)) == 3
+
+    named = [message.partition(";")[0] for message in caplog.messages if "on cellar" in message]
+    warning = f"process 78 on cellar runs converge-core {other}, and this is {own}"
+    assert named == ([warning] if releases_behind >= 2 else [])
 
 
 # -- commands

@@ -418,15 +418,6 @@ def test_trust_does_not_count_a_migrated_task_again(manager):
     assert trust.poll() == 0
 
 
-def test_tasks_that_an_older_release_writes_after_the_migration_are_found(manager, clock, caplog):
-    manager.sync()
-    write_without_lanes(manager)
-    assert not manager.claim("a", "blocked")
-    clock.advance(1)
-    assert ids(manager.list_pending_tasks()) == ["z", "a", "free"]
-    assert "an older release has stored 6 tasks" in caplog.text
-
-
 @pytest.mark.parametrize("odd", [bytearray(), bytearray(b"x"), memoryview(b"x"), 2**63])
 def test_a_time_in_a_record_hides_nothing_that_is_not_plain(odd):
     with pytest.raises(TypeError):

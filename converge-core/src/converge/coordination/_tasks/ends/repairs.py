@@ -10,16 +10,15 @@ step, and meanwhile settle only the tasks whose end shows in the change feed.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from converge.coordination._tasks.store import id_of
 from converge.core._store.task_layout import ENDED
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection
 
     from converge.coordination._tasks.known.cache import TaskCache
     from converge.coordination._tasks.record import TaskRecord
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 
 _SLOW_STEP_SEC: Final = 20.0  # benchmarks/aged.py has the traffic of an idle worker
 _MAX_ENDED: Final = 200  # the round finds the others
-_log = logging.getLogger("converge.coordination._tasks.maintenance")
 
 
 class _Dependents(Protocol):
@@ -39,16 +37,6 @@ class _Dependents(Protocol):
 
     def settle(self, task_ids: Collection[str]) -> list[TaskRecord]: ...
     def sweep(self) -> list[TaskRecord]: ...
-
-
-class Repaired(NamedTuple):
-    """What one step of repairs has done."""
-
-    has_written: bool
-    moved: Sequence[TaskRecord]  # the dependents of ended tasks
-
-
-_NOTHING: Final = Repaired(has_written=False, moved=())
 
 
 class Repairs:
@@ -71,11 +59,14 @@ class Repairs:
         self._fast_rounds = 2 if is_within_round else 1
         self._round_generation = -1  # a round begins even if no task changes
 
-    def step(self) -> Repaired:
-        """Repair a few hundred tasks at most, unless a crash has left more. A new round begins only after a change."""
+    def step(self) -> list[TaskRecord]:
+        """Settle a few hundred tasks at most, unless a crash has left more. Return the dependents that this has moved.
+
+        A new round begins only after a change.
+        """
         is_new_round = not self._dependents.swept_to  # where the last step stopped; empty at the end of a round
         if is_new_round and self._round_generation == self._cache.generation:
-            return _NOTHING
+            return []
 
         generation = self._cache.generation
         moved = self._settle_ended() if self._ended_ids else []
@@ -83,7 +74,7 @@ class Repairs:
             moved += self._go_on_with_round()
         if is_new_round:
             self._round_generation = generation
-        return Repaired(has_written=bool(moved), moved=moved)
+        return moved
 
     def _go_on_with_round(self) -> list[TaskRecord]:
         """Settle the next tasks of the round, and return the tasks that this has moved."""

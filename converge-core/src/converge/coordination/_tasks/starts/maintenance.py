@@ -93,7 +93,7 @@ class TaskMaintenance:
                     changed |= cache.sync()
                 if now >= self._repair_at:
                     self._repair_at = now + _REPAIR_EVERY_SEC
-                    if self.repairs.step().has_written:
+                    if self.repairs.step():
                         changed |= cache.sync()
                 in_steps = self.is_polled and not needs_all
                 # A renewal syncs once for each agent. It takes no step if one was taken since it was requested.
@@ -174,7 +174,7 @@ class TaskMaintenance:
             handled = overdue
 
         moved = self._dependents.settle(changed)
-        moved += self.repairs.step().moved
+        moved += self.repairs.step()
         return changed + [record.id for record in moved if record.has_failed]
 
     def _end_leases_and_deadlines(self, due: list[TaskRecord], overdue: dict[str, str]) -> list[str]:
