@@ -6,7 +6,6 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from contextlib import suppress
 from typing import TYPE_CHECKING, cast
 
 from attrs import evolve
@@ -16,7 +15,7 @@ from converge._features.polls.feed import CallFeed
 from converge._features.polls.responder import start_answer
 from converge.coordination._membership.names import BY_MESSAGE, OWN, SILENT_SEC
 from converge.core._store.records import PAGE_RECORDS
-from converge.core._user_code import FailureStreak
+from converge.core._user_code import FailureStreak, wait_for_event
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -58,9 +57,7 @@ class Answering:
                     streak.failed()
                     _log.warning("taking votes and bids failed (%d in a row): %s", streak.failures, error)
                     pause = streak.pause
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
-                        await self._changed.wait()
+                await wait_for_event(self._changed, pause)
         finally:
             stop_listening()
             for _, job in self._jobs.values():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from uuid import UUID, uuid4
@@ -19,7 +18,7 @@ from converge._features.polls.poll_store import is_void, postpone, withdraw
 from converge.app._writes import outlast_outage
 from converge.coordination._membership.names import VOTE
 from converge.core._lineage import digest
-from converge.core._user_code import backoff
+from converge.core._user_code import backoff, wait_for_event
 from converge.core.message import Message
 from converge.core.text import shorten_ids
 from converge.core.tools import current_call
@@ -162,9 +161,7 @@ class PollCaller:
         return deadline
 
     async def _next_change(self, until: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(until - time.time()):
-                await self._changed.wait()
+        await wait_for_event(self._changed, until - time.time())
 
     # -- members that answer messages
 

@@ -114,8 +114,7 @@ class SeatAnswer:
         assert self._context._decisions is not None  # a runtime sets it
         streak = FailureStreak()
         while (outcome := await self._context._decisions.execute_for_job(decision, may_wait=True)).is_temporary:
-            streak.failed()
-            await asyncio.sleep(streak.pause)
+            await streak.back_off()
         if outcome.status == "waiting":
             await self._wait_for_approval(str(outcome.value))
         elif outcome.status != "done":

@@ -107,7 +107,6 @@ class AwaitedTasks:
                 return
             except Exception as error:  # noqa: BLE001  # the store may be down
                 _log.debug("cannot record what task %s awaits: %s", self._task_id, error)
-                streak.failed()
-                await asyncio.sleep(streak.pause)
+                await streak.back_off()
             await asyncio.sleep(_PAUSE_SEC)
         self._writing = None
