@@ -51,22 +51,26 @@ class Caller:
         if job is None:
             return None
         context = job.agent._context
+        # There is nothing to compare if the agent has no task manager, has that of this app, or the app names no store.
         if context is None or context.tasks is None:
             return job.agent
-        if context.tasks is self.app_store.tasks_if_open or not self._names_store():  # there is nothing to compare
+        if context.tasks is self.app_store.tasks_if_open or not self._names_store():
             return job.agent
         has_own_store = self.unlocated_job() is None and self._compare_stores(context)
         return job.agent if has_own_store else None
 
     def unlocated_job(self) -> AgentContext | None:
         """Return the context of the running job, if finding out whose store it has would block this event loop."""
+        # An app that names no store uses that of the job, whichever it is.
         job = AgentJob.current() if self._names_store() else None
         context = None if job is None else job.agent._context
         if context is None or context.tasks is None:
             return None
         own_tasks = self.app_store.tasks_if_open
-        if context.tasks is own_tasks or context.tasks in self._is_own:  # it is located
+        is_located = context.tasks is own_tasks or context.tasks in self._is_own
+        if is_located:
             return None
+        # Comparing blocks if the app's store has yet to be opened, or is on a disk or a network.
         may_block = own_tasks is None or own_tasks.blocking
         return context if may_block and in_event_loop() else None
 
@@ -81,7 +85,10 @@ class Caller:
                 await outlast_outage(attempt.held.id, compare)
 
     def drop_foreign_parents(self, moves: Sequence[Move]) -> None:
-        """Locate the jobs that made these moves. A task loses its parent if that is in another store. May block."""
+        """Take the `parent` from each new task whose submitting job turns out to have another store. May block.
+
+        `moves` are the submissions and cancels of a commit. Only the tasks in `unlocated` are checked, and leave it.
+        """
         for move in moves:
             if (context := self.unlocated.get(move.task_id)) is not None:
                 if not self._compare_stores(context):
@@ -98,7 +105,9 @@ class Caller:
             return self.unlocated_job() is None and self.job_agent() is None
         if not isinstance(current_job.get(), RemoteJob) or not self._names_store():
             return False
-        call = current_call()  # a task process does not know the store of its job, so it looks for the task
+        # A task process does not know the store of its job. So it looks for the job's task in the app's store, and
+        # remembers the answer for that agent.
+        call = current_call()
         if call.task_id is not None and call.agent_id not in self._is_own_agent:
             self._is_own_agent[call.agent_id] = self.app_store.tasks.get_task(call.task_id) is not None
         return not self._is_own_agent.get(call.agent_id, True)

@@ -61,7 +61,8 @@ class AppStore:
         self.forget()
 
     def forget(self) -> None:
-        """Drop what has connections or locks. A memory store stays, because it cannot be opened again."""
+        """Drop the connections and locks, as after a fork, so that the next use opens the store and its tasks anew."""
+        # A memory store is not shared. It stays, because opening it again would lose its content.
         if self._store is not None and getattr(self._store, "shared", False):
             self._open_store = reopener(self._store) or self._open_store
             self._store = None
@@ -101,7 +102,10 @@ class AppStore:
         with self._opening:
             if self.tasks_if_open is None:
                 tasks = TaskManager(store)
-                if isinstance(store, MemoryStore) and not store.shared and self.run_until_ended is None:
+                # Tasks in a memory store are lost unless this process runs them, so `StrandedTasks` logs those that
+                # are left. In a test's sandbox (`run_until_ended`), no workers are needed.
+                is_private = isinstance(store, MemoryStore) and not store.shared
+                if is_private and self.run_until_ended is None:
                     self.stranded = StrandedTasks(tasks, has_workers=lambda: bool(self._runs.with_workers))
                 self.tasks_if_open = tasks
             return self.tasks_if_open
@@ -123,7 +127,7 @@ class AppStore:
 
     def require_ended(self, task: Task, timeout: float | None = None) -> Task:
         """Read a task from a memory store that has no workers. Raises `NotOpen` unless it has ended."""
-        if self.run_until_ended is not None:
+        if self.run_until_ended is not None:  # a test's sandbox runs the task now, in place of a worker
             self.run_until_ended(task, timeout)
         found = self.tasks.get_task(task.id)
         if found is None or not found.state.is_final:

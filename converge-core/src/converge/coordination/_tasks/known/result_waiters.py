@@ -83,6 +83,7 @@ class TaskWaits:
             if not is_patient:
                 self._impatient.add(waiter)
 
+        # Have the background reader look at the new tasks at once, and start it if it does not run.
         self._direct_reads = _DIRECT_READS
         self._changed.set()
         if self._job is None or self._job.done():
@@ -102,7 +103,11 @@ class TaskWaits:
                 self._changed.set()
 
     async def _read_results(self) -> None:
-        """Deliver results, sleep until a change or the end of a pause, and repeat. Back off while the store fails."""
+        """Deliver results, sleep until a change or the end of a pause, and repeat. Back off while the store fails.
+
+        This ends with the last waiter. A reader that `watches` the store stays instead, and keeps its `Pace`, which
+        says when to look for the writes of other processes.
+        """
         streak = FailureStreak()
         pace = None
         with ExitStack() as stack:
@@ -115,24 +120,41 @@ class TaskWaits:
                 try:
                     if self._waiting:
                         if self._watches and pace is None:
-                            pace = Pace(self._loop, self._tasks.notices(), self._changed.set, store=self._tasks.store)
-                            stack.callback(pace.close)
+                            pace = self._start_pace(stack)
                         await self._deliver()
                         pause = self._next_pause(pace)
                 except Exception as error:  # noqa: BLE001  # the store may be down; retry
-                    if self._fail_impatient(error):
-                        await asyncio.sleep(0)  # lets the failed waiters leave
-                        continue
-                    streak.failed()
-                    _log.warning("reading results failed (%d in a row): %s", streak.failures, error)
-                    await asyncio.sleep(streak.pause)
+                    await self._back_off(error, streak)
                     continue
 
                 streak.succeeded()
-                await asyncio.sleep(0)  # `call` may not have yielded
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
-                        await self._changed.wait()
+                await self._wait_for_change(pause)
+
+    def _start_pace(self, stack: ExitStack) -> Pace:
+        """Begin to follow the store's signals of writes, until `stack` closes."""
+        pace = Pace(self._loop, self._tasks.notices(), self._changed.set, store=self._tasks.store)
+        stack.callback(pace.close)
+        return pace
+
+    async def _back_off(self, error: Exception, streak: FailureStreak) -> None:
+        """Give the error of a read to the impatient waiters. If others are left, log it and pause."""
+        for waiter in self._impatient:
+            if not waiter.done():
+                waiter.set_exception(error)
+        if not self._open_ids():
+            await asyncio.sleep(0)  # lets the failed waiters leave
+            return
+        streak.failed()
+        _log.warning("reading results failed (%d in a row): %s", streak.failures, error)
+        await asyncio.sleep(streak.pause)
+
+    async def _wait_for_change(self, seconds: float | None) -> None:
+        """Wait for a change in the store or among the waiters, but at most for `seconds`, if given."""
+        # A read that does not block has not yielded to the event loop, and neither does an event that is set.
+        await asyncio.sleep(0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._changed.wait()
 
     def _next_pause(self, pace: Pace | None) -> float | None:
         """Return the seconds until the next read, or None to wait for a change. `pace` times a reader that watches."""
@@ -153,13 +175,6 @@ class TaskWaits:
                     break
         return open_ids
 
-    def _fail_impatient(self, error: Exception) -> bool:
-        """Raise `error` in the waits that are not patient. Return whether no others are left."""
-        for waiter in self._impatient:
-            if not waiter.done():
-                waiter.set_exception(error)
-        return not self._open_ids()
-
     def _wake(self) -> None:
         """Tell the reader that tasks may have changed. For any thread."""
         if self._waiting and not self._changed.is_set():
@@ -169,9 +184,10 @@ class TaskWaits:
     async def _deliver(self) -> None:
         """Read the awaited tasks once, and give those that have ended to their waiters."""
         began = self._loop.time()
+        # Just after a wait has begun, its task may well have ended. Reading it directly saves the read of its version.
         if self._direct_reads and len(self._waiting) <= _FEW:
             self._direct_reads -= 1
-            self._open = {}
+            self._open = {}  # a direct read notes no versions, so the next comparison has to read all tasks
             ended = await self._call(self._tasks._ended_tasks, self._open_ids())
         else:
             ended = await self._call(self._ended_among, self._open_ids())
@@ -185,7 +201,10 @@ class TaskWaits:
             await asyncio.sleep(min(_REST_PER_READ * read_sec, NOTIFIED_INTERVAL_SEC))
 
     def _ended_among(self, task_ids: Sequence[str]) -> dict[str, Task | None]:
-        """Return the tasks that have ended, and None for those that do not exist. Reads only the changed ones."""
+        """Return the tasks that have ended, and None for those that do not exist.
+
+        It skips a task whose version is still the one in `_open`, and notes there the versions of all open tasks.
+        """
         found = versioned(self._tasks.store).versions_of(TASK + task_id for task_id in task_ids)
         versions = {task_id: found.get(TASK + task_id, 0) for task_id in task_ids}
         changed = [task_id for task_id in task_ids if versions[task_id] != self._open.get(task_id)]

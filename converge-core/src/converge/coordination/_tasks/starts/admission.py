@@ -150,7 +150,7 @@ class Admission:
 
     def _reload(self) -> None:
         """Load the limits again, and make each function due that has limits or queued tasks."""
-        self._limits = self.controls.limits()
+        self._limits = self.controls.load_limits()
         self._functions = {queues_of(name): name for name in self._limits}
         self._due = {name: -math.inf for name, limits in self._limits.items() if limits}
         self._holders = {}

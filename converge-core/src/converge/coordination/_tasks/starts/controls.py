@@ -4,8 +4,8 @@ A control (`converge.coordination.controls`) applies to the function `name`, to 
 and on a `host` or in a `build` (a version of the deployed code). None stands for any.
 
 A pause hides the ready tasks of a function from the agents. Changed limits, and the pause of an input value, go to
-`Admission`, in the form that `limits` describes. A *share* gives one build a fraction of the tasks: its processes earn
-*credit* as tasks start anywhere, and spend one credit for each claim.
+`Admission`, in the form that `load_limits` returns. A *share* gives one build a fraction of the tasks: its processes
+earn *credit* as tasks start anywhere, and spend one credit for each claim.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _KINDS = ("running", "per_second")  # of limits
 
 
 class Controls:
-    """Follows the controls. Hold the cache's lock for `update` and `limits`; the rest is for any thread."""
+    """Follows the controls. Hold the cache's lock for `update` and `load_limits`; the rest is for any thread."""
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, terms: AgentTerms, clock: AwakeClock) -> None:
         self._tasks = tasks
@@ -58,7 +58,7 @@ class Controls:
 
     @property
     def version(self) -> tuple[int, int]:
-        """The versions of the agents here (0 until one has run) and of the controls. `limits` depends on both."""
+        """The versions of the agents here (0 until one has run) and of the controls. The limits depend on both."""
         return self.terms.version, self._changes
 
     @property
@@ -85,20 +85,21 @@ class Controls:
         if self.active and self._clock.monotonic() >= self._share_at:
             self._earn_credit()
 
-    def limits(self) -> dict[str, Limits]:
-        """Return the limits, possibly none, of each capability that an agent here has.
+    def load_limits(self) -> dict[str, Limits]:
+        """Return the limits, possibly none, of each function of an agent here, as the controls have changed them.
 
-        It also notes for `try_start` which functions have a control that `Admission` applies.
+        `Admission` applies them from now on. So this also notes which functions have such a control: `try_start` lets
+        their tasks start only with a permit from `Admission`.
         """
-        found = self.terms.limits()
+        limits = self.terms.limits()  # as the code of each function declares them
         controls_of: dict[str, list[Control]] = {}
-        for name in found:
+        for name in limits:
             if own := [control for control in self.active if self._changes_limits(control, name)]:
                 controls_of[name] = own
         self._admitted = frozenset(controls_of)
         for name, own in controls_of.items():
-            found[name] = with_controls(found[name], own, self._defaults_of(name))
-        return found
+            limits[name] = with_controls(limits[name], own, self._defaults_of(name))
+        return limits
 
     def allows_function(self, required: Collection[str]) -> bool:
         """Return whether an agent here may start tasks that require this."""

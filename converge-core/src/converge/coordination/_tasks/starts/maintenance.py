@@ -1,7 +1,13 @@
 """The changes of tasks that time causes.
 
-`timers` tells which leases have expired, which tasks have *rested* (their pause is over), and which are overdue. A
-deadline has a side record, whose key holds the task's token.
+The `timers` of the cache tell which of these are over:
+
+- Pauses, as after a delay or a failure. A task whose pause is over has *rested*.
+- Leases, the times for which claims last without a renewal.
+- Deadlines. Each is stored in a side record, whose key is `DUE` and the task's random token.
+
+The cache learns of writes when it syncs, that is, reads the store's changes. A task that has ended is then settled: its
+dependents, the tasks that are tied to it, are released, failed, cancelled or woken.
 """
 
 from __future__ import annotations
@@ -40,8 +46,8 @@ class TaskMaintenance:
     """Ends pauses, leases and deadlines. Any number of processes may do so, since each write is conditional.
 
     `sync` also drives four other parts. `WakeUps` makes a waiting task ready when its news has come. `Admission` makes
-    tasks ready as the limits of their function allow. `Suspects` watches the trials of suspects. `Repairs` finishes
-    what a crashed process has left.
+    tasks ready as the limits of their function allow. `Suspects` watches the attempts of tasks that may have
+    killed a process. `Repairs` finishes what a crashed process has left.
     """
 
     def __init__(
@@ -66,80 +72,117 @@ class TaskMaintenance:
         """Whether the manager has listeners, such as a runtime, for whom somebody calls `sync` again and again."""
         self.has_backlog = False
         """Whether the last `sync` has left wake-ups, or pauses that are over, to the next."""
-        self._backlog_step = LastRead()  # when it did
+        self._backlog_step = LastRead()  # when it left them
         self._tried_deadlines: set[str] = set()  # the keys that `expire_page` has had since it last found no page
         self._repair_at = -math.inf  # the monotonic time of the next step of repairs
         self.repairs = Repairs(tasks, cache, dependents, clock)
 
     def sync(self, *, needs_all: bool = False) -> bool:
-        """Sync the cache, and make ready what is due. Return whether anything has changed.
+        """Read the store's changes into the cache, and make ready what is due. Return whether anything has changed.
 
-        After downtime, thousands of tasks may be due. If `is_polled`, a call makes one page of them ready, unless it
-        `needs_all`. It then sets `next_pause_end` so that the next poll comes at once.
+        After downtime, thousands of tasks may be due. If a runtime calls this again and again (`is_polled`), a call
+        makes only one page of them ready, unless it `needs_all`.
         """
         cache = self._cache
         with cache.lock:
-            ended = self._dependents.take_deferred()  # tasks that have ended here and are not settled yet
+            # These tasks have ended here and are not settled yet. They are taken before the cache syncs, so that the
+            # cache then knows all dependents that were stored before they ended.
+            ended_ids = self._dependents.take_deferred()
             changed = cache.sync()
             now = self._clock.monotonic()
             self._admission.controls.update()
 
-            # After a step has moved tasks, the cache syncs again, so that the next step sees them.
+            # Each step that has written syncs the cache again, so that the next step sees its writes.
             try:
-                if self._suspects.trials or self._suspects.keeps_others_out:
-                    self._suspects.review()
-                may_have_dependents = ended and self._dependents.may_exist
-                if may_have_dependents and self._dependents.settle(ended):
-                    changed |= cache.sync()
-                if now >= self._repair_at:
-                    self._repair_at = now + _REPAIR_EVERY_SEC
-                    if self.repairs.step():
-                        changed |= cache.sync()
-                in_steps = self.is_polled and not needs_all
-                # A renewal syncs once for each agent. It takes no step if one was taken since it was requested.
-                is_too_soon = in_steps and self.has_backlog and self._backlog_step.is_recent
-                if not is_too_soon:
-                    if self._wake_ups.deliver():
-                        changed |= cache.sync()
-                    if self._wake_ups.has_more or now >= cache.timers.next_pause_end:
-                        changed |= self._end_waits(now, in_steps=in_steps)
+                self._review_suspects()
+                changed |= self._settle(ended_ids)
+                changed |= self._repair_if_due(now)
+                in_pages = self.is_polled and not needs_all
+                if not (in_pages and self._has_just_done_page):
+                    changed |= self._deliver_wake_ups()
+                    changed |= self._end_waits(now, in_pages=in_pages)
                 if self._admission.run():
                     changed |= cache.sync()
-                self._writer.failures.take_left()  # reports the failures that processes without agents have stored
-            except (StoreError, OSError) as error:  # a full disk must not keep agents from listing
+                # Processes without agents store their tasks' failures for a process like this one to report.
+                self._writer.failures.take_left()
+            except (StoreError, OSError) as error:
+                # A full disk must not keep agents from listing tasks. So only ask for another poll in a moment.
                 cache.timers.next_pause_end = now + _REPAIR_EVERY_SEC
                 _log.warning("waiting tasks could not be made ready, and will be later: %s", error)
             return changed
 
-    def _end_waits(self, now: float, *, in_steps: bool) -> bool:
-        """Deliver further wake-ups, and end the pauses that are over. Return whether anything has changed."""
+    def _review_suspects(self) -> None:
+        """Let `Suspects` review the tasks that may have killed a process, if any of them runs here."""
+        if self._suspects.trials or self._suspects.keeps_others_out:
+            self._suspects.review()
+
+    def _settle(self, ended_ids: list[str]) -> bool:
+        """Move the dependents of these ended tasks, and return whether the cache has changed."""
+        may_have_dependents = ended_ids and self._dependents.may_exist
+        if may_have_dependents and self._dependents.settle(ended_ids):
+            return self._cache.sync()
+        return False
+
+    def _repair_if_due(self, now: float) -> bool:
+        """Take a step of `Repairs`, at most once a second, and return whether the cache has changed."""
+        if now < self._repair_at:
+            return False
+        self._repair_at = now + _REPAIR_EVERY_SEC
+        moved = self.repairs.step()
+        return self._cache.sync() if moved else False
+
+    @property
+    def _has_just_done_page(self) -> bool:
+        """Whether a page of the backlog was made ready since the running call of the manager was requested.
+
+        One renewal of claims syncs once for each agent, and would otherwise do as many pages.
+        """
+        return self.has_backlog and self._backlog_step.is_recent
+
+    def _deliver_wake_ups(self) -> bool:
+        """Make ready one page of the parked tasks whose news has come, and return whether the cache has changed."""
+        return self._cache.sync() if self._wake_ups.deliver() else False
+
+    def _end_waits(self, now: float, *, in_pages: bool) -> bool:
+        """Deliver the remaining wake-ups, and end the pauses that are over. Return whether the cache has changed.
+
+        With `in_pages`, it ends at most one page of pauses, and sets `has_backlog` if wake-ups or pauses are left.
+        """
         cache = self._cache
+        is_any_due = self._wake_ups.has_more or now >= cache.timers.next_pause_end
+        if not is_any_due:
+            return False
+
         changed = False
-        while self._wake_ups.has_more and not in_steps:
-            if self._wake_ups.deliver():
-                changed |= cache.sync()
+        while self._wake_ups.has_more and not in_pages:
+            changed |= self._deliver_wake_ups()
         self.has_backlog = self._wake_ups.has_more
 
         while rested := cache.timers.rested(now):
             self._apply([Change(record.id, _end_pause, (record,)) for record in rested[:_PAUSES_AT_ONCE]])
-            if not cache.sync():
+            if not cache.sync():  # nothing was stored, so the same tasks would come up again
                 break
             changed = True
-            if in_steps and len(rested) >= _PAUSES_AT_ONCE:
+            if in_pages and len(rested) >= _PAUSES_AT_ONCE:
                 self.has_backlog = True
                 break
 
         if self.has_backlog:
+            # The runtime polls at `next_pause_end`, so this makes it come back at once for the next page.
             cache.timers.next_pause_end = -math.inf
             self._backlog_step.began_at = time.perf_counter()
         return changed
 
     def expire_page(self, now: float) -> list[str] | None:
-        """Like `expire`, for one page of the deadlines that are over. Return None if `expire` has no more than that."""
+        """Fail one page of the tasks whose deadline is over at the monotonic time `now`. Return the changed ids.
+
+        If no more than a page is overdue, this changes no task and returns None: the caller then uses `expire`.
+        """
         with self._cache.lock:
             self._cache.sync()
             overdue = self._cache.timers.overdue(now)
-            # The deadline of a running task may stay in the lane, and must not fill each page.
+            # A running task may outlive its deadline for starting, which then stays overdue. Skip the deadlines that
+            # earlier pages have had, or those would fill each page.
             untried = [key for key in overdue if key not in self._tried_deadlines]
             if len(untried) <= _DEADLINES_AT_ONCE:
                 self._tried_deadlines.clear()
@@ -154,21 +197,23 @@ class TaskMaintenance:
     def expire(self, now: float) -> list[str]:
         """End the leases and deadlines that are over at the monotonic time `now`. Return the ids of changed tasks.
 
-        It also settles them and takes a step of repairs. The tasks that this fails or cancels are returned too.
+        It also settles them and takes a step of repairs. The dependents that this fails or cancels are returned too.
         """
         cache = self._cache
         changed: list[str] = []
         handled: dict[str, str] = {}
-        while True:  # only the head of the deadlines is known at a time
+        # The cache knows only the earliest deadlines. As those are handled, it learns the next ones.
+        while True:
             with cache.lock:
                 cache.sync()
-                due = cache.timers.expired(now)
+                expired = cache.timers.expired(now)
                 overdue = cache.timers.overdue(now)
-                # Go on only while new ones appear: the deadline of a running task may stay in the lane.
+                # The deadline of a running task may stay overdue, so go on only while new ones appear.
                 has_more = not cache.heads.is_whole(DEADLINES) and overdue.keys() - handled.keys()
-            if due:  # their worker may have died between ending another task and settling it
+            if expired:
+                # Their worker may have died between ending another task and settling it.
                 self.repairs.hurry()
-            changed += self._end_leases_and_deadlines(due, overdue)
+            changed += self._end_leases_and_deadlines(expired, overdue)
             if not has_more:
                 break
             handled = overdue
@@ -177,27 +222,35 @@ class TaskMaintenance:
         moved += self.repairs.step()
         return changed + [record.id for record in moved if record.has_failed]
 
-    def _end_leases_and_deadlines(self, due: list[TaskRecord], overdue: dict[str, str]) -> list[str]:
-        """Expire the leases that are `due`, fail the tasks that are `overdue`, and return the ids of changed tasks.
+    def _end_leases_and_deadlines(self, expired: list[TaskRecord], overdue: dict[str, str]) -> list[str]:
+        """End the `expired` leases, fail the `overdue` tasks, and return the ids of the changed tasks.
 
         `overdue` has task ids by the key of their deadline's side record. Side records that have served are deleted.
         """
-        found = {record.id: record for record, _ in self._tasks.read_each([*overdue.values()]) if record.is_open}
-        late: dict[str, TaskRecord] = {}
-        for key, task_id in overdue.items():
-            if task_id in found and key == f"{DUE}{found[task_id].token}":  # not a later task with the same id
-                late[key] = found[task_id]
-
-        changes = {record.id: Change(record.id, _expire_lease, (record,)) for record in due}
+        late = self._open_tasks_of(overdue)
         now = self._clock.time()
         # A running attempt goes on after the deadline for starting, but not after that for finishing.
         failing = {key: record for key, record in late.items() if record.is_pending or record.is_out_of_time(now)}
+
+        # A task gets one change. If both its lease and its deadline are over, the deadline wins.
+        changes = {record.id: Change(record.id, _expire_lease, (record,)) for record in expired}
         changes |= {record.id: Change(record.id, _miss_deadline, (record,)) for record in failing.values()}
         changed = self._apply([*changes.values()])
 
+        # A deadline has served once its task has ended: earlier, or just now.
         missed = {key for key, record in failing.items() if record.id in changed}
         self._tasks.remove_sides([key for key in overdue if key not in late or key in missed])
         return changed
+
+    def _open_tasks_of(self, deadlines: dict[str, str]) -> dict[str, TaskRecord]:
+        """Read the tasks of `deadlines`, which has ids by the key of a deadline. Return the open ones by that key."""
+        found = {record.id: record for record, _ in self._tasks.read_each([*deadlines.values()]) if record.is_open}
+        tasks: dict[str, TaskRecord] = {}
+        for key, task_id in deadlines.items():
+            # The id of a deleted task may be used again. The token shows whether this deadline is that task's.
+            if task_id in found and key == f"{DUE}{found[task_id].token}":
+                tasks[key] = found[task_id]
+        return tasks
 
     def _apply(self, changes: list[Change]) -> list[str]:
         """Store the changes, and return the ids of the tasks that were written. Deleted tasks are skipped."""
