@@ -485,13 +485,13 @@ def test_a_foreign_record_spoils_nothing_but_itself(
         good,
     ]
     for number, value in enumerate(odd):
-        store.put_many({f"open:odd{number}": 0, f"task:odd{number}": value})
+        store.put(f"task:odd{number}", value)
     manager.submit(Task(id="u"))
     clock.advance(1)
     for one in (manager, open_manager()):
         assert ids(one.list_pending_tasks()) == ["t", "u"]
         assert one.counters["foreign_records"] == len(odd) - 1  # 7 is in no lane
-        assert "'task:odd0' cannot be migrated" in caplog.text
+        assert "'task:odd1' holds no record that this version can use" in caplog.text
         for number in range(len(odd)):
             with pytest.raises(ForeignRecord, match="use the version that wrote it"):
                 one.claim("a", f"odd{number}")
