@@ -95,7 +95,7 @@ class TaskMaintenance:
             # Each step that has written syncs the cache again, so that the next step sees its writes.
             try:
                 self._review_suspects()
-                changed |= self._settle(ended_ids)
+                changed |= self._settle_ended(ended_ids)
                 changed |= self._repair_if_due(now)
                 in_pages = self.is_polled and not needs_all
                 if not (in_pages and self._has_just_done_page):
@@ -116,7 +116,7 @@ class TaskMaintenance:
         if self._suspects.trials or self._suspects.keeps_others_out:
             self._suspects.review()
 
-    def _settle(self, ended_ids: list[str]) -> bool:
+    def _settle_ended(self, ended_ids: list[str]) -> bool:
         """Move the dependents of these ended tasks, and return whether the cache has changed."""
         may_have_dependents = ended_ids and self._dependents.may_exist
         if may_have_dependents and self._dependents.settle(ended_ids):
