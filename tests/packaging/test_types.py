@@ -41,7 +41,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "only core a wheel": dict.fromkeys(NAMES, EDITABLE) | {CORE: WHEEL},
 }
 PROGRAM = Path(__file__).with_name("user_program.py")
-NO_GUIDES = ("docs/reference", "docs/design", "docs/contributing")
+NO_GUIDES = ("spec", "docs/spec", "docs/reference", "docs/design", "docs/contributing")
 NOT_INSTALLED = re.compile(
     r'Import "(agno|crewai|deepagents|google\.adk|pydantic_ai_harness|smolagents|converge_(feature|tool)_\w+)\b'
 )
