@@ -224,15 +224,9 @@ def running_work(app, done):
     }
 
 
-<<<<<<< HEAD
 @pytest.mark.guarantee("A release stores nothing that")
-@pytest.mark.parametrize("how", ["subtask", "step", "thread", "forgotten", "stored", "awaited", "raises", "tool"])
-async def test_running_work_waits_says_why_and_goes_on_when_the_old_release_has_stopped(app, store, how, monkeypatch):
-    monkeypatch.setattr("converge.app._writes._STORED_TIMEOUT_SEC", 0.01)  # the wait is no outage
-=======
 @pytest.mark.parametrize("how", ["subtask", "thread", "stored", "awaited"])
 async def test_a_task_fails_if_it_learns_that_its_submission_was_refused(app, store, how):
->>>>>>> house
     done = []
     submit = running_work(app, done)[how]
     start_old(store)
