@@ -1,7 +1,7 @@
 """The short tasks that a worker claims before it has a slot for them. No I/O; times are given.
 
-The worker wants as many tasks ahead as it has ended short jobs in its last `AHEAD_SEC` of work. A task that has waited
-too long for a slot is released as overdue.
+The worker wants as many tasks ahead as it has ended short jobs in its last `AHEAD_SEC` of work. It begins after a
+*warm-up* of some short jobs. A task that has waited too long for a slot is released as overdue.
 
 Without these tasks, a worker with two slots pays for a commit every two tasks: see the plain functions in
 docs/reference/capacity.md.
@@ -36,15 +36,15 @@ _task_of = itemgetter(0)
 
 
 def can_wait(record: TaskRecord) -> bool:
-    """Return whether a pending task may be claimed ahead.
-
-    After a crash nobody knows whether it ran, so it must have an attempt to spare, and is claimed ahead only once.
-    """
+    """Return whether a pending task may be claimed ahead, and so wait for a slot while the worker holds it."""
     rules = record.rules
     return (
+        # After a crash nobody knows whether the task ran. So it needs an attempt to spare, and waits only in its first.
         not record.attempt
         and rules.max_attempts > 1 + rules.max_retries
-        and record.queue is None  # a rate counts its claim as its start
+        # A task with a queue is under a limit, and a rate would count its claim as its start.
+        and record.queue is None
+        # The wait must not make it miss a deadline, or use up its lease.
         and rules.start_by == math.inf
         and record.finish_by is None
         and rules.lease_sec >= _MIN_LEASE_SEC
@@ -64,9 +64,9 @@ class ClaimsAhead:
         """When the worker asked for the tasks that it is claiming."""
         self._busy_sec = 0.0  # a clock that runs only while a job does, so that waits for the store do not count
         self._ends: deque[float] = deque(maxlen=MAX_AHEAD)  # of the latest short jobs, by that clock
-        self._ended_at = -math.inf
-        self._short_jobs = 0
-        self._warm_up = _WARM_UP
+        self._ended_at = -math.inf  # of the latest job
+        self._short_jobs = 0  # since the start, or since `give_up`
+        self._warm_up = _WARM_UP  # how many of those it takes before anything is claimed ahead
 
     @property
     def is_stocked(self) -> bool:
@@ -85,17 +85,27 @@ class ClaimsAhead:
         """Return how many more tasks to claim ahead: none during the warm-up, or if no job has ended lately."""
         if self._short_jobs < self._warm_up or now - self._ended_at > MAX_WAIT_SEC:
             return 0
-        return max(0, len(self._ends) - len(self.queue))
+        wanted = len(self._ends)  # one for each short job in the last `AHEAD_SEC` of work
+        return max(0, wanted - len(self.queue))
 
     def begin_wait(self, now: float) -> float:
-        """Record that claims are stored, and return when they are overdue: sooner if their commit has stalled."""
+        """Record that the claims which were asked for are stored, and return the time at which their tasks are overdue.
+
+        That is `MAX_WAIT_SEC` from now. It is sooner if the commit was slow, since the leases may have begun at
+        `asked_at`.
+        """
         asked_at = self.asked_at
         self.asked_at = math.inf
         return min(now + MAX_WAIT_SEC, asked_at + _MIN_LEASE_SEC)
 
     def note_job(self, began_at: float, now: float) -> None:
-        """Record that a job has ended, and keep in `_ends` the short jobs of the last `AHEAD_SEC` of work."""
+        """Record that a job has ended, and so update how many tasks the worker wants ahead.
+
+        That number is the length of `_ends`, which has the end of each short job in the last `AHEAD_SEC` of work. Work
+        is measured by `_busy_sec`, a clock that runs only while a job does.
+        """
         seconds = now - max(began_at, self._ended_at)  # jobs overlap, and their common time counts once
+        # A busy host delays any job a little now and then. Counted in full, one such delay would empty `_ends`.
         is_hiccup = AHEAD_SEC <= seconds < _HICCUP_SEC
         self._busy_sec += AHEAD_SEC / 4 if is_hiccup else seconds
         self._ended_at = now
@@ -113,15 +123,19 @@ class ClaimsAhead:
         return list(map(_task_of, entries))
 
     def put_first(self, tasks: list[Held], overdue_at: float) -> None:
-        """Undo `pop` for tasks that have not started after all."""
+        """Put tasks that have not started after all back at the front of the queue. This undoes `pop`."""
         if tasks:
+            # A dict cannot insert at its front, so it is filled anew. Callers may hold it, so it stays the same object.
             others = self.queue.copy()
             self.queue.clear()
             self.queue.update({task.id: (task, overdue_at) for task in tasks} | others)
             self.ids.update(self.queue)
 
     def give_up(self) -> None:
-        """Empty the queue, and wait longer before claiming ahead again: a released task loses its place in line."""
+        """Empty the queue, whose tasks the caller releases, and begin a warm-up that is four times as long.
+
+        A released task loses its place in line, so a worker that has claimed too many should not soon do so again.
+        """
         self.queue.clear()
         self._short_jobs = 0
         self._warm_up = min(4 * self._warm_up, _MAX_WARM_UP)

@@ -1,5 +1,9 @@
 """The slots of jobs that await other tasks, and the tasks that may borrow them. No I/O.
 
+A worker may start an awaited task beyond its concurrency, in place of a job that only waits. Otherwise jobs that await
+subtasks for the same worker could take all of its slots, and no subtask would ever run.
+
+`_awaited` has the tasks that each waiting job awaits, by the asyncio task of its slot.
 A task is *limited* if its capability has limits, such as a rate.
 """
 
@@ -36,7 +40,10 @@ class Lending:
         return len(self._running) - self.waiting()
 
     def open_to_any(self) -> int:
-        """Return how many jobs await limited tasks. Any task may borrow their slots, as the limit decides the order."""
+        """Return how many slots any task may borrow: those whose jobs await a limited task.
+
+        The limit decides in which order its tasks start, so other tasks may have to run before the awaited one can.
+        """
         if not self._limited or not self._awaited:
             return 0
         count = 0
@@ -50,6 +57,7 @@ class Lending:
         """Yield the tasks awaited in this process that a worker with `capabilities` could start, newest first."""
         for waits in reversed([*self._awaited.values()]):
             for task in waits.values():
+                # A task that this worker has claimed ahead is no longer pending, but still waits for a slot.
                 is_available = task.state is TaskState.PENDING or task.id in claimed_ahead
                 if is_available and all(name in capabilities for name in task.required_capabilities):
                     yield task
