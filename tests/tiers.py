@@ -251,6 +251,10 @@ MAIN_PATHS = {
         "agent_contract/test_llm_agent.py::TestLLMAgent::test_no_request_begins_past_the_budget",
         "chat/test_budgets.py::test_a_users_budget_counts_over_all_threads_and_protocols",
     ],
+    "workflow-tools": [
+        "agent_contract/test_workflow_tools.py::test_the_stream_shows_the_call_once[pydantic-ai]",
+        "core/app/test_handle_by_key.py::test_each_method_follows_a_retry",
+    ],
     "long-tasks": [
         "llm/long/test_long_tasks.py::test_old_results_are_cleared_at_once_and_stay_readable",
         "llm/long/test_long_tasks.py::test_a_summary_is_charged_and_not_streamed_and_the_effects_follow_it",
