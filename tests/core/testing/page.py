@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 _FILE = re.compile(r"`([\w./]+\.(?:py|toml))`[^`]*:\n\n```(?:python|toml)\n(.*?)```", re.DOTALL)
+_EXAMPLE = re.compile(r"`(examples/acme-\w+)`")
+_ROOT = Path(__file__).parents[3]
 
 
 class Page:
     """The page `docs/reference/<name>.md`."""
 
     def __init__(self, name: str) -> None:
-        self.text = (Path(__file__).parents[3] / "docs/reference" / f"{name}.md").read_text("utf-8")
+        self.text = (_ROOT / "docs/reference" / f"{name}.md").read_text("utf-8")
         self.files: dict[str, str] = dict(_FILE.findall(self.text))
 
-    @property
-    def listed(self) -> set[str]:
-        """The files in the tree that the page draws."""
-        return {line.split("── ")[1] for line in self.text.splitlines() if "── " in line}
-
     def install(self, folder: Path) -> Path:
-        """Write the files into `folder`, and install them into its folder `site`."""
+        """Put the page's files, or the example that it names, into `folder`, and install them into its `site`."""
+        if example := _EXAMPLE.search(self.text):
+            shutil.copytree(_ROOT / example[1], folder, dirs_exist_ok=True)
         for name, text in self.files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_text(text)

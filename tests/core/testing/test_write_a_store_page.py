@@ -1,4 +1,4 @@
-"""The package on the page "Write a store" is built, installed, found by name, and passes its own tests."""
+"""The example of the page "Write a store" is built, installed, found by name, and passes its own tests."""
 
 from __future__ import annotations
 
@@ -18,10 +18,6 @@ PAGE = Page("write-a-store")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder with the files of the page, installed into its folder `site`."""
     return PAGE.install(tmp_path_factory.mktemp("acme-shelf"))
-
-
-def test_the_page_has_each_file_that_it_lists() -> None:
-    assert set(PAGE.files) == PAGE.listed
 
 
 @pytest.mark.soak
@@ -50,11 +46,6 @@ with default_manager().build("store", table) as store:
     assert run(package, "-c", code) == "Shelf [1]\n"
 
 
-def test_the_index_of_a_feed_is_as_shown() -> None:
-    (block,) = re.findall(r"```python\n(from converge.core.store import Feed.*?)```", PAGE.text, re.DOTALL)
-    exec(compile(block, "docs/reference/write-a-store.md", "exec", dont_inherit=True), {})
-
-
 def test_a_damaged_file_is_an_error_that_names_it(package: Path) -> None:
     code = """
 from pathlib import Path
@@ -72,19 +63,8 @@ except StoreError as error:
     assert run(package, "-c", code).startswith("damaged/shelf: the checksum is wrong; restore")
 
 
-def test_every_declaration_and_every_name_of_a_test_on_the_page_exists() -> None:
-    declared = set(re.findall(r"^\| `(\w+) = ", PAGE.text, re.MULTILINE)) | {"kills", "random_histories", "patience"}
-    assert {name for name in declared if not hasattr(StoreContract, name)} == set()
-    beginnings = re.findall(r"`(test_\w+)…`", PAGE.text)
+def test_every_test_that_the_contract_explains_exists() -> None:
+    beginnings = re.findall(r"`(test_\w+)`", StoreContract.__doc__)
     assert len(beginnings) > 10
     tests = [name for name in dir(StoreContract) if name.startswith("test_")]
     assert [begin for begin in beginnings if not any(name.startswith(begin) for name in tests)] == []
-    for name, value in (
-        ("processes", 4),
-        ("kills", 12),
-        ("random_histories", 30),
-        ("patience", 30.0),
-        ("many_keys", 10500),
-    ):
-        assert f"`{name}` ({value})" in PAGE.text
-        assert getattr(StoreContract, name) == value

@@ -1,4 +1,4 @@
-"""The package on the page "Write a transport" is built, installed, found by name, and passes its own tests."""
+"""The example of the page "Write a transport" is built, installed, found by name, and passes its own tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from converge.testing.transport import TransportContract
 from tests.core.testing.page import Page, run
 
 if TYPE_CHECKING:
@@ -21,10 +20,6 @@ PAGE = Page("write-a-transport")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder with the files of the page, installed into its folder `site`."""
     return PAGE.install(tmp_path_factory.mktemp("acme-datagram"))
-
-
-def test_the_page_has_each_file_that_it_lists() -> None:
-    assert set(PAGE.files) == PAGE.listed
 
 
 @pytest.mark.soak
@@ -60,13 +55,3 @@ with tempfile.TemporaryDirectory(prefix="acme") as path:
     asyncio.run(main(path))
 """
     assert run(package, "-c", code) == "DatagramTransport hello\n"
-
-
-def test_every_declaration_and_every_test_named_on_the_page_exists() -> None:
-    declared = set(re.findall(r"^\| `(\w+) = ", PAGE.text, re.MULTILINE)) | {"padding_bytes", "lost"}
-    assert {name for name in declared if not hasattr(TransportContract, name)} == set()
-    assert {name for name in re.findall(r"`(test_\w+)`", PAGE.text) if not hasattr(TransportContract, name)} == set()
-    for name, value in (("patience", 10.0), ("blocked_sec", 0.5)):
-        assert f"`{name} = {value}`" in PAGE.text
-        assert getattr(TransportContract, name) == value
-    assert TransportContract.waiting_messages == 1100

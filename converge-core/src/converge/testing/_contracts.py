@@ -40,7 +40,10 @@ _PAYLOADS: tuple[dict[str, Any], ...] = ({}, {"text": None}, {"data": b"\xff", "
 
 
 class PluginContract:
-    """The base class of these contracts."""
+    """The base class of these contracts.
+
+    They find the plugin through its entry point, so install it first, or register it in the fixture `plugin`.
+    """
 
     kind: ClassVar[Kind]
     patience: ClassVar[float] = 30.0
@@ -77,7 +80,11 @@ def _in_threads(function: Callable[[_T], object], items: Sequence[_T]) -> list[o
 
 
 class GovernanceContract(PolicyContract):
-    """Tests a governance model. Override the fixture `plugin`, and set `examples`."""
+    """Tests a governance model. Override the fixture `plugin`, and set `examples`.
+
+    The winner must be an option, or else the `fallback`, or else None. A recount after a restart must agree, and the
+    context must stay unchanged. Set `options` if your model accepts only certain votes.
+    """
 
     kind = "governance"
     examples: ClassVar[Sequence[tuple[Context, object]]] = ()
@@ -136,7 +143,11 @@ class GovernanceContract(PolicyContract):
 
 
 class AdmissionContract(PolicyContract):
-    """Tests an admission policy. Override the fixture `plugin`, and set `examples`."""
+    """Tests an admission policy. Override the fixture `plugin`, and set `examples`.
+
+    The policy must return True or False for any id and token, and the same when asked again, even after a restart. Its
+    `depends_on_members` must be right, and it may store no token.
+    """
 
     kind = "admission"
     examples: ClassVar[Sequence[tuple[str, Context, bool]]] = ()
@@ -181,7 +192,10 @@ class AdmissionContract(PolicyContract):
 
 
 class TrustContract(PolicyContract):
-    """Tests a trust model. Override the fixture `plugin`."""
+    """Tests a trust model. Override the fixture `plugin`.
+
+    Trust must stay between 0 and 1, an outcome must count once, and the processes of a pool must share the scores.
+    """
 
     kind = "trust"
 
@@ -307,7 +321,11 @@ class _FailsToStart(Agent):
 
 
 class HooksContract(PluginContract):
-    """Tests a lifecycle listener, whose errors a runtime would only log. Override the fixture `plugin`."""
+    """Tests a lifecycle listener, whose errors a runtime would only log. Override the fixture `plugin`.
+
+    Every hook must exist and be marked. None may raise or change a payload, also with two agents at once or after a
+    failed start.
+    """
 
     kind = "hooks"
 
@@ -354,7 +372,10 @@ class HooksContract(PluginContract):
 
 
 class AgentContract(PluginContract):
-    """Tests an agent in a runtime. Override the fixture `plugin`, and set `examples` if the agent works on tasks."""
+    """Tests an agent in a runtime. Override the fixture `plugin`, and set `examples` if the agent works on tasks.
+
+    Unexpected messages must do no harm. The agent must survive a restart, and leave no asyncio task running.
+    """
 
     kind = "agent"
     examples: ClassVar[Sequence[tuple[Task, object]]] = ()
@@ -383,7 +404,10 @@ class AgentContract(PluginContract):
 
 
 class HandlersContract(PluginContract):
-    """Tests the handlers of custom decisions. Override the fixture `plugin`, and set `examples`."""
+    """Tests the handlers of custom decisions. Override the fixture `plugin`, and set `examples`.
+
+    The decisions in `refused` must be refused with a reason.
+    """
 
     kind = "handlers"
     examples: ClassVar[Sequence[tuple[Decision, object]]] = ()
@@ -428,7 +452,10 @@ class HandlersContract(PluginContract):
 
 
 class CommandContract(PluginContract):
-    """Tests a subcommand of `converge`; needs click. Override the fixture `plugin` to return its name."""
+    """Tests a subcommand of `converge`; needs click. Override the fixture `plugin` to return its name.
+
+    The plugin must be a click command with a help text.
+    """
 
     kind = "command"
     examples: ClassVar[Sequence[tuple[str, str]]] = ()

@@ -1,0 +1,3 @@
+from acme_shelf.shelf import Shelf, ShelfOptions
+
+__all__ = ["Shelf", "ShelfOptions"]
