@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/reference/workers.md").read_text()
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/workers.md").read_text() + PAGE, re.DOTALL)
-LLM_BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/llm.md").read_text(), re.DOTALL)
 EXAMPLES = ROOT / "examples/first_steps"
 PEERS = ROOT / "benchmarks/peers/first_steps"
 
@@ -70,14 +69,9 @@ def test_the_first_steps_print_their_result(program: str, printed: str) -> None:
     assert (done.stdout, done.stderr) == (printed, "")
 
 
-@pytest.mark.parametrize(
-    "program",
-    [(EXAMPLES / "model.py").read_text(), LLM_BLOCKS[0]],
-    ids=["example", "page"],
-)
 @pytest.mark.soak
 def test_the_agent_with_a_model_uses_its_tool(
-    program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def reply(messages: Sequence[ChatMessage]) -> str | Reply:
         if messages[-1].role == "tool":
@@ -85,7 +79,7 @@ def test_the_agent_with_a_model_uses_its_tool(
         return Reply("", (ToolCall("1", "weather", {"city": "Paris"}),), finish="tool_calls")
 
     monkeypatch.setattr(converge.extensions.llm.OpenAIProvider, "from_options", lambda _: ScriptedProvider(reply))
-    (tmp_path / "model.py").write_text(program)
+    (tmp_path / "model.py").write_text((EXAMPLES / "model.py").read_text())
     runpy.run_path(str(tmp_path / "model.py"), run_name="__main__")
     assert capsys.readouterr().out == "It is sunny in Paris.\n"
 

@@ -14,17 +14,18 @@ from tests.llm.providers.loopback import LoopbackVendor
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[3] / "docs/reference/llm-providers.md"
+ROOT = Path(__file__).parents[3]
+RECIPE = "examples/recipes/own-provider.md"
 
 
-def class_of_the_page(name: str) -> type[Any]:
+def class_of_the_page(name: str, page: str) -> type[Any]:
     (block,) = (
         block
-        for block in re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+        for block in re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
         if f"class {name}" in block
     )
     names: dict[str, Any] = {}
-    exec(compile(block, str(PAGE), "exec"), names)
+    exec(compile(block, page, "exec"), names)
     made: type[Any] = names[name]
     return made
 
@@ -32,7 +33,7 @@ def class_of_the_page(name: str) -> type[Any]:
 class TestEcho(LLMProviderContract):
     @pytest.fixture
     def subject(self) -> Any:
-        return class_of_the_page("Echo")()
+        return class_of_the_page("Echo", "docs/reference/llm-providers.md")()
 
 
 @pytest.mark.soak
@@ -46,8 +47,8 @@ class TestOllama(LLMProviderContract):
 
     @pytest.fixture
     def subject(self, vendor: LoopbackVendor) -> Any:
-        return class_of_the_page("OllamaProvider")(base_url=vendor.url, timeout_sec=50)
+        return class_of_the_page("OllamaProvider", RECIPE)(base_url=vendor.url, timeout_sec=50)
 
     @pytest.fixture
     def impatient(self, vendor: LoopbackVendor) -> Any:
-        return class_of_the_page("OllamaProvider")(base_url=vendor.url, timeout_sec=0.3)
+        return class_of_the_page("OllamaProvider", RECIPE)(base_url=vendor.url, timeout_sec=0.3)

@@ -31,6 +31,20 @@ class Skills:
     """The tool plugin `skills`, which gives an agent one read-only tool for each skill in the folder `path`.
 
     A relative `path` is relative to `config_folder`. `only` names the skills to offer; by default, all are offered.
+
+    `config_folder` is that of the config file, or else of the program. `only` takes the names of skills, not of their
+    tools. For two folders, name the plugin twice; the limit on skills applies to each, after `only`.
+
+    Each folder directly under `path` is a skill if it has a `SKILL.md`, in upper or lower case. It may be a link, or a
+    mounted ConfigMap of Kubernetes. Hidden folders are ignored. Any other folder is left out with a warning, and is not
+    searched further.
+
+    These stop the start:
+
+    - a `path` that does not exist, or has no skill;
+    - an empty `only`, or an unknown name in it;
+    - an invalid `SKILL.md`, even if `only` leaves it out;
+    - a skill whose tool has the name of another tool.
     """
 
     converge_options = _Options

@@ -31,6 +31,13 @@ def relay(base_url: str, *, prices: Budget | None = None, ignore: str | None = _
     apart. `prices` override the list prices. Outside a task, the value is `base_url` itself.
 
     Leaving the block raises `OverBudget` if a call was refused, and `ProviderError` if the last call has failed.
+
+    A request is known by its JSON body, and by how many equal ones came before it. If parallel requests differ only in
+    a timestamp, give `ignore=None`, or they may swap replies. A call is charged once, even if an adapter, a provider or
+    a guarded client sends it here.
+
+    The server listens on 127.0.0.1 under a secret path, forwards only to `base_url`, and follows no redirect. If you
+    set `HTTP_PROXY`, add 127.0.0.1 to `NO_PROXY`. It cannot serve a client that signs its requests for AWS.
     """
     parts = urlsplit(str(base_url))
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
