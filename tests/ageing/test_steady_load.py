@@ -13,7 +13,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.testing.simulation import run_in_virtual_time
 from tests.ageing.shop import DAY, Shop
 
-MANUAL = Path(__file__).parents[2] / "docs/reference/tasks.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/retention.md"
 KEPT_IN_30_DAYS = {
     "event:": 10,  # of the workflow that never ends, which gets one every third day
     "stream:": 10,  # and emits one item for it
@@ -82,6 +82,6 @@ def test_the_load_leaves_records_of_each_feature(counts):
 
 
 def test_the_manual_lists_each_kind_that_is_kept():
-    section = MANUAL.read_text(encoding="utf-8").partition("### What is kept for good")[2].partition("\n#")[0]
+    section = MANUAL.read_text(encoding="utf-8").partition("## What is kept for good")[2].partition("\n#")[0]
     listed = set(re.findall(r"`([a-z-]+:)", section))
     assert KEPT_IN_30_DAYS.keys() - listed == set()

@@ -22,8 +22,7 @@ if TYPE_CHECKING:
     from converge.extensions.llm import ChatMessage
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/reference/workers.md").read_text()
-BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/workers.md").read_text() + PAGE, re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/workers.md").read_text(), re.DOTALL)
 EXAMPLES = ROOT / "examples/first_steps"
 PEERS = ROOT / "benchmarks/peers/first_steps"
 
@@ -85,7 +84,8 @@ def test_the_agent_with_a_model_uses_its_tool(
 
 
 def test_the_lines_of_the_table_are_those_of_the_programs() -> None:
-    rows = re.findall(r"^\| ([^|]+) \| (?:the same )?(\d+) \|([^|]+)\|([^|]*)\|$", PAGE, re.MULTILINE)
+    table = (PEERS.parent / "README.md").read_text()
+    rows = re.findall(r"^\| ([^|]+) \| (?:the same )?(\d+) \|([^|]+)\|([^|]*)\|$", table, re.MULTILINE)
     counted = [
         (lines(EXAMPLES / "worker.py"), lines(PEERS / "autogen_worker.py"), lines(*PEERS.glob("huey_*.py"))),
         (lines(EXAMPLES / "talk.py"), lines(PEERS / "autogen_talk.py"), None),

@@ -44,6 +44,13 @@ class Limit:
     `per`, the name of a parameter, each of its values has a limit of its own. Raises `ValueError` for an invalid field.
 
     A task that awaits its own descendants lends them its place among those `running`, one at a time.
+
+    An unrelated task never gets that place, so `running=1` stays a lock. A task that stops waiting, as after a timeout,
+    runs beside its subtask.
+
+    Each attempt counts as a start. With `per`, the values take turns, and the tasks of each start by priority, then by
+    age. An interrupted task gets the next free place out of turn, unless its value has a task of higher priority. Order
+    and rates assume that the hosts' clocks agree.
     """
 
     running: int | None = None

@@ -49,6 +49,13 @@ def submit_in(
     - `objective`: what an agent is asked.
 
     Raises `TypeError` or `ValueError` for an invalid argument, before the INSERT. Errors of the database pass through.
+
+    SQLAlchemy's scoped sessions work too. An engine, a pool or a cursor raises `TypeError`. A rollback to a savepoint
+    removes the rows that were inserted after it.
+
+    Inputs travel as JSON, and the function's type hints restore decimals, UUIDs, dates, times, paths, enums, sets,
+    dataclasses, and models of attrs, msgspec and pydantic. Without a hint, a decimal, UUID or date arrives as text. A
+    time zone arrives as its offset. Any other object, such as a model of an ORM or a `SecretStr`, raises `TypeError`.
     """
     insert, is_async = _find_insert(connection)
     task_id, request = encode_request(name, inputs, options)

@@ -81,6 +81,8 @@ async def check_workflows(
     imports the program. `on_progress` gets how many open tasks were looked at, and their total.
 
     Raises `ConfigError` for a name that the program does not have, and for a store that no other process can see.
+
+    `converge check --json` prints the items that do not fit as `misfits`, and the number of workflows as `checked`.
     """
     with closing(_Checker(program, store, only)) as checker, ExitStack() as stack:
         view = StoreView(checker.store)
