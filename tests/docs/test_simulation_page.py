@@ -1,7 +1,8 @@
-"""The programs of "Simulate a thousand agents" print what the page shows."""
+"""The programs of the page on simulations, and of examples/traders, print what is shown."""
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from typing import TYPE_CHECKING
@@ -9,28 +10,31 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.core.testing.page import Page, run
+from tests.docs.reader import ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 PAGE = Page("simulation")
+TRADERS = ROOT / "examples/traders"
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
+    shutil.copytree(TRADERS, tmp_path, dirs_exist_ok=True)
     for name, text in PAGE.files.items():
         (tmp_path / name).write_text(text)
     return tmp_path
 
 
 @pytest.mark.soak
-def test_a_thousand_traders_end_as_on_the_page(folder: Path) -> None:
-    assert f"```text\n{run(folder, 'simulate.py')}```" in PAGE.text
+def test_a_thousand_traders_end_as_in_the_readme(folder: Path) -> None:
+    assert f"```text\n{run(folder, 'simulate.py')}```" in (TRADERS / "README.md").read_text()
 
 
 @pytest.mark.soak
 def test_a_small_market_accounts_for_every_coin(folder: Path) -> None:
-    (folder / "market.toml").write_text(PAGE.files["market.toml"].replace("1000", "20"))
+    (folder / "market.toml").write_text((TRADERS / "market.toml").read_text().replace("1000", "20"))
     *_, more, total = run(folder, "simulate.py").splitlines()
     left, lost = (int(word) for word in total.split() if word.isdigit())
     assert (more, left + lost) == ("... and 10 more", 200)

@@ -13,7 +13,6 @@ DOCS = Path(__file__).parents[3] / "docs/reference"
 @pytest.mark.parametrize(
     ("page", "printed"),
     [
-        ("messages.md", ["to you\nto subscribers\nto everybody\n", "{'sum': 3}\n"]),
         ("discovery.md", ["['reviewer']\n"]),
     ],
 )

@@ -13,7 +13,7 @@ TEXT = (Path(__file__).parents[3] / "docs/reference/plugins.md").read_text("utf-
 
 def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:
     blocks = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
-    assert len(blocks) >= 4
+    assert len(blocks) == 2
     namespace: dict[str, object] = {"__name__": "page"}
     for block in blocks:
         exec(compile(block, "docs/reference/plugins.md", "exec", dont_inherit=True), namespace)
@@ -21,14 +21,14 @@ def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:
 
 def test_the_page_names_each_kind_with_its_group() -> None:
     for kind in KINDS:
-        assert f"| `{kind}` | `{GROUPS[kind]}` |" in TEXT
+        assert f"|`{kind}`|`{GROUPS[kind]}`|" in TEXT
 
 
 def test_the_error_shown_on_the_page_is_what_one_gets() -> None:
     namespace: dict[str, object] = {"__name__": "page"}
     exec(
         compile(
-            re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)[1],
+            re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)[0],
             "docs/reference/plugins.md",
             "exec",
             dont_inherit=True,
@@ -37,7 +37,7 @@ def test_the_error_shown_on_the_page_is_what_one_gets() -> None:
     )
     manager = PluginManager()
     manager.override("store", "shelf", namespace["Shelf"])
-    table = {"use": "shelf", "path": "p", "durabilty": "power", "size": "5"}
+    table = {"use": "shelf", "path": "p", "pasword": "x", "size": "5"}
     with pytest.raises(PluginOptionsError) as caught:
         manager.build("store", table, where="converge.toml [store]")
     assert f"```text\n{caught.value}\n```" in TEXT

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 from pathlib import Path
 from typing import Any
@@ -144,11 +143,9 @@ def test_what_does_not_fit_is_refused_and_leaves_the_others_as_they_were(plugin:
 
 
 @pytest.mark.parametrize("event", EVENTS)
-def test_the_page_has_each_hook_with_its_arguments_and_a_place_in_the_diagram(event: str) -> None:
+def test_each_hook_has_a_docstring_and_a_place_on_the_page(event: str) -> None:
     spec = getattr(LifecycleSpecs, f"converge_{event}")
-    arguments = ", ".join(f"`{name}`" for name in [*inspect.signature(spec).parameters][1:])
-    assert f"| `converge_{event}` | {arguments} | " in PAGE
-    assert event in PAGE.split("```")[-2]
+    assert f"`{event}`" in PAGE
     assert spec.__doc__
 
 

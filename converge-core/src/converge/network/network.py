@@ -204,6 +204,8 @@ class AgentNetwork:
 
         In a runtime, the answer is returned here and never passed to `decide`. Without a runtime, this reads the
         transport while it waits, and queues other messages for `receive`.
+
+        While the agent's inbox is full, the answer waits behind the other messages.
         """
         if not is_tracing():
             return await self._ask(message, timeout)

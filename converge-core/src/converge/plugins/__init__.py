@@ -1,6 +1,20 @@
 """Plugins: drivers chosen by name, found through entry points and built from options.
 
 Only the driver that is asked for is imported.
+
+An entry point's target is `module:attribute`: a class, a factory, or an object that is used as it is. An object with a
+`run` method is a tool, never a factory. Use your own top-level package, not `converge`. `converge_api = 1` states the
+plugin API, and is the default.
+
+A driver without `converge_options` takes no options. With a classmethod `from_options(cls, options, **context)`, it
+gets the options object instead of its fields. An option may have these types:
+
+- `bool`, `int`, `float` (also an int that converts exactly), `str`, `bytes`, `Path`, `date`, `time` and `datetime`;
+- `Literal`, enums (by value), unions, `list`, `tuple`, `set`, `dict` and their abstract forms;
+- attrs classes (as tables), `Secret`, `Callable` (from Python only) and `object`. See also `plugin_field`.
+
+Annotations are resolved at run time, so do not import their types under `TYPE_CHECKING`. Any exception during an
+import, even `SystemExit`, becomes `PluginBroken`.
 """
 
 from __future__ import annotations

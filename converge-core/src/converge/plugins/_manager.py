@@ -163,6 +163,10 @@ class PluginManager:
 
         `plugin` has methods such as `converge_find_store(name)` marked with `hookimpl`. One that raises is logged,
         counted in `failures` and skipped.
+
+        Such a method returns a driver, or None for a name that it does not provide. `describe` does not find these
+        drivers. With `hookimpl(wrapper=True)` the method is a generator, which sees the driver that others have found
+        and may replace it.
         """
         return self._hooks().register(plugin, name)
 

@@ -69,6 +69,8 @@ class GovernanceModel(ABC):
 
     To be found by name and restored after a restart, a model also needs `converge_options`, an attrs class whose
     fields are the arguments of the constructor, `to_options()`, and an entry point in the group `converge.governance`.
+
+    List the options that refer to members in `member_options`. A ballot then replaces the names in them by ids.
     """
 
     member_options: ClassVar[tuple[str, ...]] = ()

@@ -86,6 +86,10 @@ class Limits:
     `decisions` counts every decision, `decisions_per_turn` those that one call of `decide` returned. `messages` counts
     those sent, `tool_calls` those of all tools, and `tools` has a limit for each tool by its name. `tasks` counts those
     submitted, `claims` the attempts to claim one.
+
+    `ReportTask`, `FailTask`, `ReleaseTask` and incoming messages are never limited or counted. An allowed decision
+    counts even if it fails later. A decision that waits for approval counts once, when it is held back. The outcome of
+    a refused decision gives the seconds until one more is allowed.
     """
 
     decisions: Limit | None = None

@@ -22,7 +22,11 @@ def _check_limit(limits: object, attribute: Attribute[Any], value: object) -> No
 
 @frozen
 class ResourceLimits:
-    """The most that one task may ask for. 1.0 CPU token is one core by convention."""
+    """The most that one task may ask for. 1.0 CPU token is one core by convention.
+
+    Each limit is finite and not negative. Converge does not count network requests: that limit is for your own tools to
+    check.
+    """
 
     max_cpu_tokens: float = field(default=1.0, validator=_check_limit)
     max_memory_mb: float = field(default=512, validator=_check_limit)

@@ -82,6 +82,9 @@ class TrustModel:
     threshold is therefore above `default_trust`. Agents whose trust differs from the default are never dropped, because
     forgetting a distrusted agent would raise its trust. So do not call `update_trust` forevery agent that sends a
     message.
+
+    A pool's model without a `name` uses the pool's id. The keys of one agent name have one score. Setting the clock
+    back neither freezes nor resets the decay.
     """
 
     converge_options: ClassVar[type] = TrustOptions
@@ -140,6 +143,9 @@ class TrustModel:
         """Add `delta`, which may be negative, and return the new trust, 0 to 1.
 
         Raises `TrustError` (ValueError), with nothing changed, when `delta` is not a finite number.
+
+        It changes the agent's base rate. If that would leave the range, successes are converted to failures, or the
+        reverse.
         """
         if not _is_number(delta) or not -math.inf < delta < math.inf:
             raise TrustError(f"trust cannot change by {delta!r}; give a finite number")

@@ -28,6 +28,8 @@ class DecisionLimits:
     """The limits on the decisions of one agent: its own and those of its pools. For one executor; thread-safe.
 
     A pool's `Limiter` is given to each of its members, who share it. If a limit raises, the decision is refused.
+
+    Give a runtime `executor_kwargs={"limits": DecisionLimits([own, pool])}`, with a `Limiter` and a `SharedLimiter`.
     """
 
     def __init__(self, limiters: Iterable[Limiter]) -> None:

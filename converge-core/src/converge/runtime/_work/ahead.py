@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 AHEAD_SEC = 0.02
 """How much work is claimed ahead. A job that takes less than this is short."""
 
+# A released task, also at a stop, goes to the end of its priority unless it was interrupted before. The release does
+# not count towards `max_attempts`. An agent with approvals claims nothing ahead.
 MAX_WAIT_SEC = 0.5
 """Tasks that have waited this long for a slot are released."""
 

@@ -24,6 +24,8 @@ class NatsOptions:
 
     Log in with `user` and `password`, with a `token`, or with a `credentials` file. `ca` is a PEM file of authorities
     to trust; `cert` and `key` are those of a client certificate. `ca`, `cert` and a `tls://` URL each require TLS.
+
+    The namespace `staging` uses the subjects `converge.staging.>`, and streams such as `MAIL_staging`.
     """
 
     url: str = "nats://127.0.0.1:4222"

@@ -46,6 +46,9 @@ _SIZE_REQUIRED = 10113
 _NO_STORAGE = {10002, 10047}  # in the account; in the account or on the server
 _NANOSECONDS = 10**9
 _log = logging.getLogger("converge.network.transport.nats")
+# For an account that requires sizes: the streams together reserve this, or their share of its storage divided by
+# `replicas` if that is less. MAIL gets five eighths, READ two and BOXES one, each within the account's limit for one
+# stream.
 _MAX_TOTAL_BYTES = 512 * 1024 * 1024
 _SHARE_OF_ACCOUNT = 1 / 4  # NATS reserves a stream's size, and other namespaces and programs need room too
 _SHARE_OF_TOTAL = {"mail": 5 / 8, "read": 2 / 8, "box": 1 / 8}

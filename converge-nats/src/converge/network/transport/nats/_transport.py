@@ -39,6 +39,9 @@ class NatsTransport(Transport):
 
     The transports of a run share one connection in each process. When NATS is not available for `timeout_sec`, `send`
     raises `Undeliverable`, and the other methods `ConnectionError`.
+
+    A mailbox outlives its agent by at most 1.5 times `retention_sec`. If no process runs for twice `retention_sec`,
+    NATS deletes old messages without a count.
     """
 
     converge_options: ClassVar[type[NatsOptions]] = NatsOptions
