@@ -201,22 +201,23 @@ class TaskMaintenance:
         """
         cache = self._cache
         changed: list[str] = []
-        handled: dict[str, str] = {}
+        overdue_before: dict[str, str] = {}  # in the previous round
         # The cache knows only the earliest deadlines. As those are handled, it learns the next ones.
         while True:
             with cache.lock:
                 cache.sync()
                 expired = cache.timers.expired(now)
                 overdue = cache.timers.overdue(now)
-                # The deadline of a running task may stay overdue, so go on only while new ones appear.
-                has_more = not cache.heads.is_whole(DEADLINES) and overdue.keys() - handled.keys()
+                has_later_deadlines = not cache.heads.is_whole(DEADLINES)
             if expired:
                 # Their worker may have died between ending another task and settling it.
                 self.repairs.hurry()
             changed += self._end_leases_and_deadlines(expired, overdue)
-            if not has_more:
+            # The deadline of a running task may stay overdue, so go on only while new ones appear.
+            has_new_overdue = bool(overdue.keys() - overdue_before.keys())
+            if not (has_later_deadlines and has_new_overdue):
                 break
-            handled = overdue
+            overdue_before = overdue
 
         moved = self._dependents.settle(changed)
         moved += self.repairs.step()
