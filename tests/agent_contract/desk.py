@@ -48,7 +48,7 @@ class Desk(LoopbackServer):
         request = content if isinstance(content, str) else content[0]["text"]
         word = [*request.splitlines()[0].split(), "end"][roles[start:].count("assistant")]
         if word == "rejected":
-            return Raw(b'{"error": {"message": "bad content"}}', status=400)
+            return Raw(b'{"error": {"message": "bad content"}}', status=400, headers={"Connection": "close"})
         asked = [call.split(":") for call in word.split("+") if ":" in call]
         # Like some local models, it uses the same ids in each reply. The Agents SDK does not allow that.
         prefix = len(roles) if "Agents/" in str(seen.headers) else ""
