@@ -61,6 +61,10 @@ class RunConfig:
     tasks `grace_sec` seconds to finish; by default 5 after a signal, and none when a program leaves its block.
     `task_processes` is a table for the processes of plain functions. `app` names a program, as `jobs`, `jobs:app` or
     `shop/jobs.py`: all that is registered on it runs too, without an entry.
+
+    `processes` is from 1 to 256, and more than one needs a store that processes share. Agent number n runs in process n
+    modulo `processes`. The `count` of `task_processes` is divided among them, with at least one each. Concurrent runs
+    need separate `state` folders.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
@@ -164,6 +168,17 @@ class AgentConfig:
     replaces that of `[run]`; `tools` are names of tool plugins, or `use` tables. `name` is for keys, logs and `until`;
     by default the class or plugin name in lower case. With `identity = "deployment"` the agent keeps its key and its
     name however it is started; with `"machine"` also, but each machine's copy is an agent of its own.
+
+    A module is found in the folder of the file, or installed. A key of the entry overrides the same key in `options`;
+    your own class declares its options as `converge_options`. Each agent joins the `pools` with these ids. `limits`
+    replaces `[limits]`, and `limits = {}` removes them. `approvals` overrides keys of `[approvals]`.
+
+    `capabilities` are added to those that the agent declares. The default is its `name`, unless it is a `function` or
+    another entry lists that name. In a pool, an entry with its name among them also takes the tasks for its numbered
+    agents, such as `van-2`.
+
+    `count` is at most 10,000. Each agent has its own key, `<state>/keys/<name>-<n>.pem`, made once with mode 0600. A
+    key or key folder is refused if another user than root owns it or may write to it.
     """
 
     name: str

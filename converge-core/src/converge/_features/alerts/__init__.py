@@ -48,6 +48,10 @@ class Options:
     `webhook` gets each notice, with a link that begins with `dashboard`. An agent that has spent over `money_per_hour`
     in the last hour is a need. `heartbeat_url` is called while workers run. One process looks for needs every
     `interval_sec`, and holds back those that a deploy can cause until they have lasted for `settle_sec`.
+
+    Both URLs are secrets. `dashboard` is its address without the key; without it, a notice has no link.
+    `money_per_hour` is in the unit of your prices, and stops nothing. `settle_sec` applies to the kinds `stuck`,
+    `agent`, `schedule` and `transport`.
     """
 
     webhook: Secret | None = field(default=None, validator=_check_url)

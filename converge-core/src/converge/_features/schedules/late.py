@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.inspection import StoreView, TaskSummary
 
+# A time is missed if no worker submits its task, or if it is skipped.
 _MISSED_TIMES: Final = 3
 _GRACE_SEC: Final = 10.0  # for a schedule that is due every second
 _GIVEN_UP_SEC: Final = 30 * 86_400.0  # a program that was deleted cannot say that its schedules are gone

@@ -53,6 +53,14 @@ class OpenTelemetryOptions:
     `queue_size`: the maximum number of queued spans (`OTEL_BSP_MAX_QUEUE_SIZE`, 2,048); further ones are dropped and
     counted. `flush_timeout_sec`: how long the last agent's stop may wait for the collector to accept the remaining
     data.
+
+    `flush_timeout_sec` is at most 4.5. `endpoint` defaults to `OTEL_EXPORTER_OTLP_ENDPOINT`, then
+    `http://localhost:4318`. `headers` come only from the environment, by default from `OTEL_EXPORTER_OTLP_HEADERS`.
+    `instance_id` sets `service.instance.id`, which `OTEL_RESOURCE_ATTRIBUTES` can give too. The SDK's variables for
+    timeouts, compression, certificates, batches, span limits and sampling apply, and so does `OTEL_SDK_DISABLED`.
+
+    Metrics are pushed as cumulative counters and gauges, under their Prometheus names without `_total`. A config allows
+    one collector; for more, create `OpenTelemetry` objects in code.
     """
 
     endpoint: str | None = field(default=None, validator=_check_endpoint)
@@ -104,6 +112,10 @@ class OpenTelemetry:
     When the collector is slow, unreachable or broken, spans are lost, and agents do not wait: only stopping waits for
     the collector, at most `flush_timeout_sec`. `counters` has the numbers of `spans_exported`, `spans_dropped` (the
     queue was full) and `spans_failed`. Several instances with different collectors are independent.
+
+    After `lifecycle.add(telemetry, "otel")`, it follows the runtimes of that `Lifecycle`; give them the same
+    `metrics_collector`. The counters are metrics too, such as `converge_otel_spans_exported_total`. A request that the
+    collector holds open outlasts a stop in a daemon thread, until the SDK's timeout.
     """
 
     converge_options: ClassVar[type[OpenTelemetryOptions]] = OpenTelemetryOptions
