@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from converge.coordination.task_manager import TaskManager
 
 _OWN_STEPS: Final = frozenset({"check_answer", "check_question", "giving up", "instructions", "model", "summarize"})
@@ -23,7 +25,7 @@ def rule_out_tools(tasks: TaskManager, task_id: str) -> bool:
     return tasks._seals.seal(task_id, unless=_has_begun_tool)
 
 
-def _has_begun_tool(entries: list[dict[str, Any]]) -> bool:
+def _has_begun_tool(entries: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a journal has a call that may have acted. A handoff counts, since its specialist may have."""
     tool_names: set[str] = set()  # a tool may be named like a step of the agent
     for entry in entries:
@@ -41,7 +43,7 @@ def _has_begun_tool(entries: list[dict[str, Any]]) -> bool:
     return False
 
 
-def _offered_tools(step: dict[str, Any]) -> set[str]:
+def _offered_tools(step: Mapping[str, Any]) -> set[str]:
     match step:
         case {"name": "model", "result": {"tools": dict(tools)}}:
             return {*tools.values()}
