@@ -37,7 +37,7 @@ FOUND_MARK: Final = MARK + "found"
 """Has the fingerprints of the `state` and the `notes` that a turn has found, and who had saved them (`after`)."""
 _EARNED_BY_TURN: Final = 400  # bytes; a fifth of what the shortest turn stores (benchmarks/backtest.py)
 _COMMIT_BYTES: Final = 2_000  # stands for the processor time of a snapshot, so that even tiny ones are occasional
-_LARGE_NOTE_BYTES: Final = 16_384
+_LARGE_NOTE_BYTES: Final = 16_384  # a larger file is in at most one completed turn's snapshot at a time
 _SNAPSHOTS_PER_RETENTION: Final = 7
 _DEFAULT_RETENTION_SEC: Final = 7 * 86_400.0
 _YOUNG_SEC: Final = 60.0  # a younger base saves the read of the retention times

@@ -31,6 +31,7 @@ def present_state(graph: Graph, records: Iterable[Record]) -> list[Record]:
     thread = GraphThread(records)
     serde = serde_of(graph)
     _complete_last_checkpoint(thread, serde, "", graph.channels)
+    # A subgraph that this search misses, as in a tool, keeps each write since its last snapshot.
     for namespace, subgraph in graph.get_subgraphs(recurse=True):
         if isinstance(subgraph, Pregel) and subgraph.checkpointer is True:  # the others start empty in each call
             _complete_last_checkpoint(thread, serde, namespace, subgraph.channels)

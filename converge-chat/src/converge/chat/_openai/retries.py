@@ -38,6 +38,7 @@ RETRY_HEADER: Final = "x-stainless-retry-count"
 DISCONNECTED: Final = "the client has disconnected"
 """The reason of a cancel."""
 _JOIN_SEC: Final = 600.0
+# So at most 8,000 requests are kept for one user and agent, until `sessions_sec` or `forget --user` deletes them.
 _MAX_RUNS: Final = 500  # in each of a user's 16 notes; each request rewrites one of them
 _MAX_FOLLOWERS: Final = 10  # a web process that is killed never takes its own off the list
 _MAY_HAVE_ACTED: Final = (

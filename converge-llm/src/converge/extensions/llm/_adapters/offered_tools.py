@@ -20,7 +20,11 @@ from converge.extensions.llm._providers.unchecked import (
 
 @frozen(kw_only=True)
 class OfferedTools:
-    """The tools that one request offers to a model, for `Guard.call`. A wrong type raises `TypeError`."""
+    """The tools that one request offers to a model, for `Guard.call`. A wrong type raises `TypeError`.
+
+    Under `may`, `Guard.call` raises `GiveUp` for tools that nothing would check: `functions` outside of `ask_model`,
+    `hosted` tools that are not listed without limits, and `settings` that add a function or such a hosted tool.
+    """
 
     functions: Sequence[str] = ()
     """The names of the tools that the framework runs."""
