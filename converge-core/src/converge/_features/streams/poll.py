@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 Items: TypeAlias = "list[tuple[int, Plain]]"
 Result: TypeAlias = "Items | Exception | None"
+# While other tasks keep the store busy with hints, the readers still share about 40 polls a second.
 POLL_SEC: Final = 0.025
 MAX_POLL_SEC: Final = 0.25
 _MAX_SKIP_SEC: Final = 3.0  # a writer that is stuck can hold the feed back

@@ -5,4 +5,7 @@
 - `tasks`: the jobs for ended tasks.
 - `records`: the jobs for all other kinds of records. `notes` spares them the download of a chat's files.
 - `late_writes`: the job for what workers have stored for tasks that were forgotten meanwhile.
+
+A worker's first pass runs at full speed. Later passes slow down while they find nothing to delete, so among 100,000
+sleeping workflows a record may outlast its time by hours.
 """

@@ -70,6 +70,8 @@ class ExpiredRecords:
 
     def delete_expired(self, kind: RecordKind) -> Job:
         """List the keys of a kind, and read those records that are new or due."""
+        # The file store and a user's own store cannot list a page of keys, or tell the size and age of a record. There,
+        # one step lists all keys of the kind, and each worker reads each history once.
         pages = KeyPages(self._store, kind.prefix)
         notes = NoteFilter()
         known = self._due_at.get(kind.prefix, {})
@@ -103,6 +105,7 @@ class ExpiredRecords:
         later_notes = self._delete_if_expired(kind, page[:readable])
         return [*page[readable:], *later_notes, *unread[STEP_UNITS:]]
 
+    # So a file is downloaded only just before its deletion, and only if it is in a history or no answer has followed.
     def _without_young_ranks(self, kind: RecordKind, keys: list[str]) -> list[str]:
         """Leave out the histories and notes whose rank shows that they are not due. They may hold files."""
         now = self._clock.time()

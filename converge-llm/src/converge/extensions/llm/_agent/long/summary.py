@@ -1,4 +1,9 @@
-"""Asking a model for a summary of its earlier rounds, and showing that summary in their place."""
+"""Asking a model for a summary of its earlier rounds, and showing that summary in their place.
+
+If the old rounds do not fit into one request, as after a change of the model, the oldest are summarized first. A prompt
+that turns out too long within a round is summarized at once. That round is charged, and `converge task` does not list
+the summary.
+"""
 
 from __future__ import annotations
 
