@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _SWEEP_SEC = 30.0
 _PROBE_SEC = 2.0  # so that an idle process too notices a server that hangs, or has lost data
+# After a reconnect, events and broadcasts wait this long.
 _REJOIN_SEC = 3.0  # by then, the other processes have reconnected and renewed their mailboxes
 _RETRY_SEC = 1.0
 _log = logging.getLogger("converge.network.transport.nats")
