@@ -9,11 +9,12 @@ pytestmark = [*SIDE_BY_SIDE, beside_the_previous_release, pytest.mark.parametriz
 # The model pays for two orders, one after the other. With "pause", the worker stops inside the first payment.
 CLERK = """
 import asyncio, sys
-from langchain.agents import create_agent
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import StructuredTool
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
 from converge.app import App, Retry, current_call
 
 class Model(BaseChatModel):
@@ -39,7 +40,16 @@ async def pay(order: int) -> str:
         raise Retry("the bank is closed", after=3)
     return "paid"
 
-clerk = app.add("clerk", create_agent(Model(), [StructuredTool.from_function(coroutine=pay)]))
+async def ask_model(state):
+    return {"messages": [await Model().ainvoke(state["messages"])]}
+
+graph = StateGraph(MessagesState)
+graph.add_node("model", ask_model)
+graph.add_node("tools", ToolNode([StructuredTool.from_function(coroutine=pay)]))
+graph.add_edge(START, "model")
+graph.add_conditional_edges("model", tools_condition)
+graph.add_edge("tools", "model")
+clerk = app.add("clerk", graph.compile())
 
 async def main():
     handle = await clerk.options(key="pay").submit("Go.").stored()

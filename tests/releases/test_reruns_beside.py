@@ -308,6 +308,10 @@ def test_an_older_release_erases_all_that_reruns_have_stored(old_python, address
     usual_records, _ = records_left_by(old_python, tmp_path / "alone", f"sqlite:{tmp_path / 'alone.db'}")
     records, erased_ids = records_left_by(sys.executable, tmp_path / "mixed", address)
 
+    # 0.8 does not know this list, so it must hold no data of a user.
+    for warning in records.pop("effect-warnings:recent", []):
+        assert warning.keys() <= {"function", "at", "task_id", "submitted_at"}
+
     # A worker of either release stores figures once a minute, so only some runs have them.
     usual_prefixes = {key.partition(":")[0] for key in usual_records} | {"figures"}
     assert [key for key in records if key.partition(":")[0] not in usual_prefixes] == []
