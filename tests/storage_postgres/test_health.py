@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from local_postgres import LocalPostgres
 
-from converge.application._health import ProcessMonitor
+from converge.application._health import ProcessMonitor, _asked_path
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreError
 from converge.extensions.storage.postgres import PostgresStore
@@ -16,19 +16,20 @@ ONLY_SHOP_NEEDS_A_PASSWORD = "host all shop 127.0.0.1/32 scram-sha-256\nhost all
 
 
 async def test_health_fails_only_while_the_password_is_refused():
+    _asked_path.set("/health")  # the other paths would probe the store in a thread
     with LocalPostgres() as server:
         (server.folder / "data/pg_hba.conf").write_text(ONLY_SHOP_NEEDS_A_PASSWORD)
         execute(server, "CREATE ROLE shop SUPERUSER LOGIN PASSWORD 'first'")
         store = PostgresStore(server.url.replace("postgres@", "shop:first@"), timeout_sec=3)
         with store, closing(ProcessMonitor(MetricsCollector(), {}, [], [], tasks=TaskManager(store))) as monitor:
             store.put("key", 1)
+            execute(server, "ALTER ROLE shop PASSWORD 'second'")  # an open connection goes on
             server.crash()
             with pytest.raises(StoreError):
                 store.get("key")
             assert (await monitor.report()).health.ok
 
             server.start()
-            execute(server, "ALTER ROLE shop PASSWORD 'second'")
             with pytest.raises(StoreError, match="authentication failed"):
                 store.get("key")
             health = (await monitor.report()).health

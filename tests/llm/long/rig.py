@@ -146,7 +146,11 @@ def ask(model, tools=(), *, options=None, inputs=None, app_options=None, **agent
 
 def virtual(test):
     """Run an async test without parameters in virtual time."""
-    return lambda: run_in_virtual_time(test())
+
+    def run():  # pytest cannot put a marker on a lambda
+        run_in_virtual_time(test())
+
+    return run
 
 
 class Auditor(Model):
