@@ -1,10 +1,15 @@
 """The routes of the web guides can be tested under `converge_sandbox`, with their framework's usual client."""
 
 import asyncio
+import threading
+import time
 from contextlib import asynccontextmanager
 
+import anyio.from_thread
+import anyio.to_thread
+import httpx
 import pytest
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 from fastapi.responses import StreamingResponse
 from fastapi.testclient import TestClient
 from flask import Flask
@@ -64,6 +69,27 @@ async def preview():
 @api.post("/slow")
 def wait_in_a_thread():
     return slow.submit(30).result()
+
+
+def look_up_user():
+    time.sleep(0.05)  # a real sleep, as of a query
+    return "ann"
+
+
+@api.get("/user")
+async def who(user=Depends(look_up_user)):  # noqa: B008
+    return user
+
+
+@api.get("/user-in-a-thread")
+def who_in_a_thread():
+    anyio.from_thread.run(asyncio.sleep, 0.01)
+    return look_up_user()
+
+
+@api.post("/export-in-a-thread")
+def export_in_a_thread():
+    return export.submit(3).result()
 
 
 @site.post("/export")
@@ -132,3 +158,26 @@ def test_an_app_that_a_lifespan_opens_does_not_get_its_real_transport(converge_s
 
     with TestClient(FastAPI(lifespan=lifespan)) as client:
         assert client.get("/docs").status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "answer"),
+    [("GET", "/user", "ann"), ("GET", "/user-in-a-thread", "ann"), ("POST", "/export-in-a-thread", "export-3.csv")],
+)
+async def test_the_clock_does_not_jump_while_a_plain_route_or_dependency_works(converge_sandbox, method, path, answer):
+    client = httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://test")
+    async with app, client:
+        began_at = time.time()
+        assert (await client.request(method, path)).json() == answer
+        assert time.time() - began_at < 3
+
+
+async def test_a_thread_that_waits_for_ever_does_not_hold_the_clock_for_ever(converge_sandbox):
+    released = threading.Event()
+    waiting = asyncio.create_task(anyio.to_thread.run_sync(released.wait, abandon_on_cancel=True))
+    try:
+        async with app:
+            assert await slow.submit(30) == "late"
+        assert not waiting.done()
+    finally:
+        released.set()

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from converge._features.streams import handles as _streams
 from converge.coordination.task_manager import TaskManager
+from converge.testing._anyio_threads import AnyioThreads
 from converge.testing.simulation._loop import _STEP_SEC, SkippingLoop, VirtualLoop
 
 if TYPE_CHECKING:
@@ -29,7 +30,9 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
+_REAL_PAUSE_SEC = 0.001  # how often the loop looks for the result of a real thread
 _real_monotonic = time.monotonic
+_real_sleep = time.sleep
 
 
 class SandboxLoop(SkippingLoop):
@@ -44,6 +47,7 @@ class SandboxLoop(SkippingLoop):
         super().__init__()
         self._time_of_loop = 0.0  # while a plain function runs, and `time()` is that function's clock
         self._requests: set[Future[Any]] = set()  # the unfinished coroutines that plain functions have given the loop
+        self._anyio_threads = AnyioThreads()
 
     def replacements(self) -> list[tuple[object, str, Callable[..., object]]]:
         """Return the arguments of `replaced` for the calls by which a plain function would wait for this loop."""
@@ -55,7 +59,17 @@ class SandboxLoop(SkippingLoop):
             (_streams, "_add_from_thread", partial(self._emit, _streams._add_from_thread)),
             # A loop that the function makes and keeps is a real one. By the virtual clock its sleeps would never end.
             (asyncio.BaseEventLoop, "time", lambda _loop: _real_monotonic()),
+            *self._anyio_threads.replacements(),
         ]
+
+    def _skip(self) -> float | None:
+        if not self._anyio_threads.hold_clock():
+            return super()._skip()
+        # The clock goes at its real speed, and does not stand still, since the thread may wait for a short task.
+        until_next_timer = max(0.0, self._scheduled[0].when() - self.time())
+        pause = min(until_next_timer, _REAL_PAUSE_SEC)
+        _real_sleep(pause)
+        return pause
 
     def simulate_thread(self, work: Callable[[], object]) -> None:
         """Call `work` without a running loop, as Django's ORM and `asyncio.run` demand."""
