@@ -10,6 +10,7 @@ import pytest
 from converge._features.durable.attempt.journal_writer import JournalWriter
 from converge.app import GiveUp, Worker
 from converge.chat import _thread_list, chat_api
+from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._retention.sweep import Sweep
 from converge.coordination._tasks.ends.journal_seals import JournalSeals
 from converge.coordination.task_io import SessionNotes
@@ -472,8 +473,12 @@ def test_a_specialist_is_retried_only_through_its_turn(page, shop):
         shop.app.tasks.requeue(specialist.id)
 
 
+@pytest.mark.parametrize("page_size", [1, STEP_UNITS])  # with 1, retention reaches the specialist before its turn
 @pytest.mark.parametrize("is_retry", [False, True])
-def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(page, shop, is_retry):
+def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(
+    page, shop, is_retry, page_size, monkeypatch
+):
+    monkeypatch.setattr("converge.coordination._retention.tasks.STEP_UNITS", page_size)
     if is_retry:
         task_id = shop.app.tasks.requeue(stop_before_approval(page, shop, "BILLING CALL refund:A"))
     else:
@@ -483,10 +488,12 @@ def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(pa
     shop.app.tasks.wait(task_id, 30)
     # A `Sweeper` would store these times, and the tests of this file share their store.
     kept_sec = dict.fromkeys(("completed_tasks_sec", "cancelled_tasks_sec", "failed_tasks_sec"), 0)
-    sweep = Sweep(shop.app.tasks, SystemClock(), (), kept_sec, 0, Counter())
-    while sweep.step():
-        pass
+    for _ in range(2):  # a specialist is kept until its turn has gone
+        sweep = Sweep(shop.app.tasks, SystemClock(), (), kept_sec, 0, Counter())
+        while sweep.step():
+            pass
     assert shop.app.tasks.get_task(task_id) is None
+    assert [task for task in shop.app.tasks.list_tasks() if task.parent_id == task_id] == []
     assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]
 
 

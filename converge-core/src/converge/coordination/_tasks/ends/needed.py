@@ -1,6 +1,7 @@
 """Whether an ended task is still needed by its parent, or by a workflow that has joined it.
 
-All parents of a page of tasks are read together, so the number of statements does not grow with the page.
+All parents of a page of tasks are read together, so the number of statements does not grow with the page. Only
+the task of a specialist, which a chat's turn was handed to, takes statements of its own.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from converge.coordination._journal import restart_in
+from converge.coordination._tasks.ends.chat_turns import was_handed_unread_turn
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.starts.joiners import joiners_of
 from converge.core._lineage import Parent, first_id, journal_id, parent_of
@@ -59,7 +61,8 @@ def still_needed(tasks: TaskStore, ended: Sequence[TaskRecord], going: Collectio
             is_needed = any(task.ended_at >= restarted_at[journal] for journal in journals[parent.id])
         else:
             is_needed = parents.may_run_again(parent.id, has_once_key=has_once_key)
-        if is_needed:
+        # The calls of an unread turn are noted when it is deleted, and some are in the journals of its specialists.
+        if is_needed or was_handed_unread_turn(tasks, task):
             needed.add(task.id)
     return needed
 
