@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import tempfile
+import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,7 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
+from converge.app._stranded import StrandedTasks
 from tests.thorough import THOROUGH, examples
 from tests.tiers import THINNED_CASES, TIERS, has_only_slow_tests, is_slow
 from tests.workers import worker_count
@@ -127,6 +129,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if tiers[id_of(item)] == tier]
     if WORKER:
         items.sort(key=lambda item: (not item.nodeid.startswith(SHARED_FOLDERS), item.path.parts))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Cancel the reports of tasks that earlier tests have left in a memory store. Each would log an error in 5 s."""
+    for thread in threading.enumerate():
+        if isinstance(thread, threading.Timer) and getattr(thread.function, "__func__", None) is StrandedTasks.report:
+            thread.cancel()
 
 
 def pytest_runtest_teardown() -> None:
