@@ -138,6 +138,13 @@ async def test_a_released_task_is_asked_anew_and_the_old_answer_is_refused(host)
         app.tasks.revoke_claim(handle.id, by="carol")  # as `converge release` does
         new = await lab.next_ask([old.said.id])
         assert new.said.once == old.said.once
+
+        # The new ask may arrive before the old one is withdrawn.
+        _, news = await lab.poll([old.said.id, new.said.id])
+        async with asyncio.timeout(30):
+            while not news["drop"]:
+                _, news = await lab.poll([old.said.id, new.said.id])
+        assert news["drop"] == [old.said.id]
         assert (await lab.answer(old, value="old"))[0] == 404
         assert (await lab.answer(new, value="new"))[0] == 200
         assert await handle == "new"

@@ -37,3 +37,20 @@ async def until(is_true: Callable[[], object]) -> None:
     async with asyncio.timeout(30):
         while not is_true():  # noqa: ASYNC110  # there is no event to wait for
             await asyncio.sleep(0.01)
+
+
+@asynccontextmanager
+async def restarted_after_a_panic(server) -> AsyncIterator[None]:
+    """NATS 2.9.10 can panic if one client reads a stream while another creates it. Restart it, as systemd would."""
+
+    async def supervise() -> None:
+        while True:
+            if server._process.poll() == 2:  # Go's exit code for a panic
+                server.start()
+            await asyncio.sleep(0.05)
+
+    supervisor = asyncio.create_task(supervise())
+    try:
+        yield
+    finally:
+        supervisor.cancel()

@@ -16,7 +16,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.network.errors import Undeliverable
 from converge.network.transport.nats import NatsOptions
-from tests.nats.connecting import party, started, until
+from tests.nats.connecting import party, restarted_after_a_panic, started, until
 
 pytestmark = pytest.mark.usefixtures("needs_nats")
 NEWS = Topic("news")
@@ -36,7 +36,7 @@ def account(limits: str) -> str:
 @pytest.mark.parametrize("loss", ["rewind", "wipe"])
 async def test_after_a_loss_a_message_in_hand_neither_hides_nor_deletes_a_new_one(loss, caplog):
     with LocalNats() as server:
-        async with started(*[NatsOptions(url=server.url)] * 2) as (alice, bob):
+        async with started(*[NatsOptions(url=server.url)] * 2) as (alice, bob), restarted_after_a_panic(server):
             shutil.copytree(server.folder / "data", server.folder / "copy")
             await alice.send(0, bob)
             in_hand = await bob.transport.receive(30)

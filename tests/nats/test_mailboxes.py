@@ -16,7 +16,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.network.errors import Undeliverable
 from converge.network.transport.nats import NatsOptions
-from tests.nats.connecting import party, started, until
+from tests.nats.connecting import party, restarted_after_a_panic, started, until
 
 NEWS = Topic("news")
 
@@ -107,7 +107,7 @@ async def test_an_heir_with_a_full_mailbox_inherits_the_rest_later(options):
 @pytest.mark.soak
 async def test_agents_go_on_after_the_server_has_lost_its_data(needs_nats):
     with LocalNats() as server:
-        async with started(*[NatsOptions(url=server.url)] * 2) as (alice, bob):
+        async with started(*[NatsOptions(url=server.url)] * 2) as (alice, bob), restarted_after_a_panic(server):
             await bob.subscribe(NEWS)
             for number in range(3):
                 await alice.send(number, bob)

@@ -11,7 +11,7 @@ from local_nats import LocalNats
 
 from converge.app import AnswerFailed, App, Member
 from converge.network.errors import Undeliverable
-from tests.nats.connecting import until
+from tests.nats.connecting import restarted_after_a_panic, until
 
 pytestmark = pytest.mark.usefixtures("needs_nats")
 
@@ -59,7 +59,7 @@ async def test_a_workflow_waits_for_nats_and_does_everything_once(failure, caplo
             *results, sale = await asyncio.gather(stock.ask("late"), sold.publish("event"), vote, auction)
             return [*results, sale.price]
 
-        async with app.workers(), asyncio.timeout(60):
+        async with app.workers(), restarted_after_a_panic(server), asyncio.timeout(60):
             first = early.submit()
             await until(lambda: seen)
             if failure == "hang":
