@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 import threading
 from contextlib import closing
@@ -98,6 +99,14 @@ def test_without_a_server_nothing_is_written_and_the_store_works_again_when_it_i
             store.put("k", 1)
         proxy.refuses = False
         assert store.put_if_absent("k", 2)
+
+
+def test_reconnecting_leaves_the_random_numbers_of_the_program_alone(url, proxy):
+    with warmed(proxy.through(url), timeout_sec=1) as store:
+        before = random.getstate()
+        with proxy.outage(), pytest.raises(StoreUnavailable):
+            store.get("warm")
+        assert random.getstate() == before
 
 
 def test_holders_get_time_to_renew_after_an_outage_that_no_caller_has_seen(url: str, proxy: Proxy) -> None:

@@ -36,7 +36,8 @@ def test_a_role_with_these_grants_runs_a_workflow(role_url):
     async def quadruple(number: int) -> int:
         return await double(await double(number))
 
-    assert app.run(quadruple.submit(3)) == 12
+    with app.tasks.store:
+        assert app.run(quadruple.submit(3)) == 12
 
 
 def test_the_usual_grant_on_sequences_is_not_enough(server, schema, role_url):

@@ -123,8 +123,9 @@ async def test_thinking_blocks_stay_valid_through_cuts_summaries_and_a_restart(a
         async with aclosing(AnthropicProvider("key", "claude-sonnet-4-5", **settings)) as model:
             app = App(address)
             author = app.add("author", LLMAgent, model, "Write.", tools=[source, write, publish], long_tasks=True)
-            async with app.workers():
-                return await wait(author.options(key="the book", budget={"money": 5}).submit("Write the book."))
+            with app.tasks.store:
+                async with app.workers():
+                    return await wait(author.options(key="the book", budget={"money": 5}).submit("Write the book."))
 
     with Claude(hangs_at=30) as claude:
         await serve(claude, lambda _: asyncio.to_thread(claude.hangs.wait, 60))
