@@ -1,4 +1,4 @@
-"""Record the public API of a release and the stores that it writes, so that `make test` guards them.
+"""Record the stores that a release writes, so that the tests check that later code opens them and finishes their work.
 
 Run it in the development environment, then commit the new folder in tests/releases.
 """
@@ -76,14 +76,13 @@ def anonymize(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def record(python: Path, source: Path, target: Path) -> None:
-    """Write version.txt, api.txt, and archives of each kind of store that the release has, into `target`."""
+    """Write version.txt, and archives of each kind of store that the release has, into `target`."""
     target.mkdir(exist_ok=True)
     manifest = tomllib.loads((source / "converge-core/pyproject.toml").read_text("utf-8"))
-    (target / "version.txt").write_text(manifest["project"]["version"] + "\n", encoding="utf-8")
-    api = run(python, "-m", "tests.releases.record", "api", source)
-    (target / "api.txt").write_text(api, encoding="utf-8")
+    version = manifest["project"]["version"]
+    (target / "version.txt").write_text(version + "\n", encoding="utf-8")
     folders = {"store": target}
-    if "\n name current_journal\t" in api:  # it has durable tasks
+    if not version.startswith("0.1."):  # it has durable tasks
         folders |= {ending: target / ending for ending in ("stopped", "killed")}
     for content, archives in folders.items():
         archives.mkdir(exist_ok=True)

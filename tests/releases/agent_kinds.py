@@ -2,6 +2,7 @@
 
 That function, `decide`, gets the results of this turn's tool calls as texts. It returns the answer, or the name and the
 arguments of the next call. Each framework is imported only when it is used, since that takes seconds.
+`workflows` are further tools, which a framework gets as they are.
 """
 
 import json
@@ -13,7 +14,7 @@ def this_turn(messages, is_from_user):
     return [*takewhile(lambda message: not is_from_user(message), reversed(messages))][::-1]
 
 
-def add_llm_agent(app, name, decide, tools, **options):
+def add_llm_agent(app, name, decide, tools, workflows=(), **options):
     from converge.app import tool
     from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 
@@ -24,10 +25,10 @@ def add_llm_agent(app, name, decide, tools, **options):
             return decision
         return Reply("", (ToolCall(f"call-{len(messages)}", *decision),), finish="tool_calls")
 
-    return app.add(name, LLMAgent, ScriptedProvider(reply), tools=[*map(tool, tools)], **options)
+    return app.add(name, LLMAgent, ScriptedProvider(reply), tools=[*map(tool, tools), *workflows], **options)
 
 
-def add_pydantic_ai(app, name, decide, tools, **options):
+def add_pydantic_ai(app, name, decide, tools, workflows=(), **options):
     from pydantic_ai import Agent, ModelResponse, TextPart, ToolCallPart
     from pydantic_ai.models.function import FunctionModel
 
@@ -39,10 +40,10 @@ def add_pydantic_ai(app, name, decide, tools, **options):
             return ModelResponse([TextPart(decision)])
         return ModelResponse([ToolCallPart(*decision, f"call-{len(messages)}")])
 
-    return app.add(name, Agent(FunctionModel(reply), tools=tools), **options)
+    return app.add(name, Agent(FunctionModel(reply), tools=[*tools, *workflows]), **options)
 
 
-def add_openai_agent(app, name, decide, tools, **options):
+def add_openai_agent(app, name, decide, tools, workflows=(), **options):
     from agents import Agent, Model, ModelResponse, Usage, function_tool, set_tracing_disabled
     from openai.types import responses
 
@@ -79,10 +80,10 @@ def add_openai_agent(app, name, decide, tools, **options):
             yield responses.ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
 
     set_tracing_disabled(True)  # or the SDK sends its traces to OpenAI
-    return app.add(name, Agent(name, model=Scripted(), tools=[*map(function_tool, tools)]), **options)
+    return app.add(name, Agent(name, model=Scripted(), tools=[*map(function_tool, tools), *workflows]), **options)
 
 
-def add_graph(app, name, decide, tools, **options):
+def add_graph(app, name, decide, tools, workflows=(), **options):
     from langchain_core.language_models import BaseChatModel
     from langchain_core.messages import AIMessage
     from langchain_core.outputs import ChatGeneration, ChatResult
@@ -109,7 +110,7 @@ def add_graph(app, name, decide, tools, **options):
     async def think(state):
         return {"messages": [await model.ainvoke(state["messages"])]}
 
-    graph = StateGraph(MessagesState).add_node(think).add_node("tools", ToolNode(tools))
+    graph = StateGraph(MessagesState).add_node(think).add_node("tools", ToolNode([*tools, *workflows]))
     graph.add_edge(START, "think").add_conditional_edges("think", tools_condition).add_edge("tools", "think")
     return app.add(name, graph.compile(), **options)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 FOLDER = Path(__file__).parent
 ROOT = FOLDER.parents[1]
 FIRST_RELEASE = "f3a8d3c"
-RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/api.txt"))
+RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/version.txt"))
 STORES = sorted((file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*.tar.xz"))
 DURABLE_STORES = sorted(
     (file.parents[1].name, file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*/*.tar.xz")

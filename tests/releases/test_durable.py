@@ -16,12 +16,13 @@ from converge.app import App, BallotReport, BiddingReport, Sale, TaskFailed
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.clock import SystemClock
+from converge.extensions.llm import Blocked
 from converge.inspection import StoreView
 from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases import durable_programs_0_4 as programs_0_4
-from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8
+from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_9
 from tests.releases.durable_programs import QUOTE
 from tests.releases.recorded import DURABLE_STORES, RELEASES, since, version_of
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
@@ -195,8 +196,9 @@ async def test_controls_hold_until_they_are_ended_and_stay_in_the_audit_trail(up
     controls = {(control.name, control.where, control.running, control.by) for control in StoreView(store).controls()}
     assert controls == {(name, ("tenant", "acme"), None, "erin"), (name, None, 1, "erin")}
     redo = [("retry", None)] if version_of(written.release) >= (0, 7) else []  # of programs_0_7.py
+    submit = [("submit", None)] if version_of(written.release) >= (0, 9) else []  # of programs_0_9.py
     trail = [(entry.action, entry.reason) for entry in read_audit(store)]
-    assert trail == [*redo, ("limit", None), ("pause", "unpaid")]
+    assert trail == [*submit, *redo, ("limit", None), ("pause", "unpaid")]
     async with billing.app.workers():
         await billing.invoice.submit("late")
         assert billing.effects == ["early", "late"]
@@ -205,9 +207,11 @@ async def test_controls_hold_until_they_are_ended_and_stay_in_the_audit_trail(up
     assert billing.effects == ["early", "late", "acme"]
 
 
-async def test_a_subscriber_handles_each_event_once(upgrade, store):
+async def test_a_subscriber_handles_each_event_once(upgrade, written, store):
     post = upgrade(programs_0_3.Parcels)
-    assert [subscription["topic"] for subscription in StoreView(store).describe_subscriptions()] == ["parcels"]
+    signups = ["signups"] if version_of(written.release) >= (0, 9) else []  # of programs_0_9.py
+    topics = sorted(subscription["topic"] for subscription in StoreView(store).describe_subscriptions())
+    assert topics == ["parcels", *signups]
     async with post.app.workers():
         handle = post.ship.handle(post.saved("ship"))
         await handle.send("next", 2)
@@ -386,7 +390,9 @@ def test_the_release_has_closed_the_tasks_that_0_6_or_0_7_would_replay_wrongly(w
     view = StoreView(store)
     counts = [len(view._closed_task_ids(release)) for release in ("0.6", "0.7")]
     # The docstrings in programs_0_7.py and programs_0_8.py say which tasks these are.
-    if version_of(written.release) < (0, 8):
+    if version_of(written.release) >= (0, 9):
+        assert view._closed_task_ids("0.8")
+    elif version_of(written.release) < (0, 8):
         assert counts == [6, 0]
     elif "killed" in request.node.callspec.params["written"]:
         assert counts == [14, 7]
@@ -572,3 +578,269 @@ async def test_a_thread_keeps_the_answer_of_a_page_that_has_come_with_a_new_mess
     assert "mauve" in repr(shop.saved("thread"))
     assert programs_0_5.text_of(answer) == "mauve wool thanks"
     assert shop.effects == ["model"] * 3
+
+
+def without_keys(effects):
+    return [effect.partition(": ")[0] for effect in effects]
+
+
+@since(0, 9)
+async def test_each_undo_runs_once_and_a_retry_repeats_the_undone_charge_under_a_new_key(upgrade):
+    shop = upgrade(programs_0_9.Undos)
+    assert without_keys(shop.effects_of("cancelled")) == ["charge"]
+    async with shop.app.workers():
+        await shop.sell.handle(shop.saved("waiting")).send("packed")
+        assert await shop.sell.handle(shop.saved("waiting")) == "receipt of waiting"
+        assert await shop.sell.handle(shop.app.tasks.requeue(shop.saved("refunded"))) == "receipt of refunded"
+        with pytest.raises(TaskFailed, match="the carrier is closed"):
+            await shop.sell.handle(shop.saved("refunding"))
+        await until(lambda: shop.has_ended(f"{shop.saved('cancelled')}~cleanup"))
+    assert {name: without_keys(shop.effects_of(name)) for name in shop.NAMES} == {
+        "waiting": ["charge", "send"],
+        "refunded": ["charge", "refund", "charge", "send"],
+        "refunding": ["charge", "refund", "refund"],
+        "cancelled": ["charge", "refund"],
+    }
+    assert [len(set(shop.effects_of(name))) for name in ("refunded", "refunding")] == [4, 2]
+
+
+@since(0, 9)
+@pytest.mark.parametrize("form", ["workflow", "durable"])
+async def test_a_step_in_except_is_not_repeated_and_a_retry_warns_of_it(upgrade, form, caplog):
+    shop = upgrade(programs_0_9.Handlers)
+    waiting, failed = f"{form} waiting", f"{form} failed"
+    async with shop.app.workers():
+        handle = shop.functions[waiting].handle(shop.saved(waiting))
+        await handle.send("apology", "sorry")
+        assert await handle == "sorry"
+        assert await shop.functions[failed].handle(shop.app.tasks.requeue(shop.saved(failed))) == f"receipt of {failed}"
+    assert without_keys(shop.effects_of(waiting)) == ["collect", "give back"]
+    assert without_keys(shop.effects_of(failed)) == ["collect", "give back", "install"]
+    assert "give_back" in caplog.text
+
+
+@since(0, 9)
+async def test_a_durable_task_that_has_left_out_a_step_goes_on(upgrade, store):
+    house = upgrade(programs_0_9.Detours)
+    assert "'omitted'" in repr(store.get_many(store.list("journal:")))
+    async with house.app.workers():
+        handle = house.renovate.handle(house.saved("renovate"))
+        await handle.send("signed", "by ann")
+        assert await handle == "by ann"
+    assert house.effects == ["paint", "varnish"]
+
+
+@since(0, 9)
+async def test_a_rerun_pays_under_the_key_of_an_equal_call_and_warns_of_any_other(upgrade, caplog):
+    school = upgrade(programs_0_9.Callees)
+    async with school.app.workers():
+        await asyncio.gather(*(school.enrol.handle(school.saved(name)) for name in school.NAMES))
+    effects = {name: school.effects_of(name) for name in school.NAMES}
+    assert {name: (without_keys(paid), len(set(paid))) for name, paid in effects.items()} == {
+        "same": (["pay 10"] * 2, 1),
+        "amount": (["pay 10", "pay 20"], 2),
+        "arguments": (["pay 10"] * 2, 2),
+        "polling": (["pay 10"] * 3, 1),
+    }
+    assert "its calls of pay_fee differ" in caplog.text
+    assert "its arguments differ" in caplog.text
+
+
+@since(0, 9)
+async def test_an_agent_that_a_task_runs_itself_keeps_the_key_of_that_task(upgrade):
+    shop = upgrade(programs_0_9.OwnAgents)
+    async with shop.app.workers():
+        for name in shop.NAMES:
+            assert await shop.placate.handle(shop.saved(name)) == "Done."
+    for name, orders in (("one", [1, 1]), ("two", [1, 1, 2])):
+        assert shop.effects_of(name) == [f"refund {order}: {shop.saved(name)}" for order in orders]
+
+
+@since(0, 9)
+async def test_an_interrupted_publisher_warns_of_its_second_event_and_a_workflow_makes_none(upgrade, store, caplog):
+    club = upgrade(programs_0_9.Publishers)
+    async with club.app.workers():
+        await asyncio.gather(*(club.sign_up.handle(club.saved(name)) for name in club.NAMES))
+        await until(lambda: len(club.effects) > len(club.NAMES))
+    assert [without_keys(club.effects_of(name)) for name in club.NAMES] == [["bonus", "bonus"], ["bonus"]]
+    assert "signups" in caplog.text
+
+
+@since(0, 9)
+async def test_a_session_keeps_its_fields_and_an_interrupted_turn_its_changes(upgrade):
+    agency = upgrade(programs_0_9.KeptFields)
+    async with agency.app.workers():
+        for name, desk in agency.desks.items():
+            assert await desk.handle(agency.saved(name)) == "Oslo Rome after 1 attempt"
+            assert await desk.ask("Book it.", city="Bern") == "Oslo Rome Bern after 1 attempt"
+    for name in agency.NAMES:
+        effects = agency.effects_of(name)
+        calls = ["book Oslo", "pay Oslo", "book Rome", "pay Rome", "pay Rome", "book Bern", "pay Bern"]
+        assert without_keys(effects) == calls
+        assert effects[3] == effects[4]
+
+
+@since(0, 9)
+async def test_the_result_of_an_output_function_is_replayed_as_its_class(upgrade):
+    agency = upgrade(programs_0_9.OutputFunction)
+    async with agency.app.workers():
+        handle = agency.travel.handle(agency.saved("task"))
+        await handle.send("boarded")
+        await handle
+    assert agency.ticket == programs_0_9.flight_to("Bern")
+    assert agency.effects == ["issue Bern"]
+
+
+@since(0, 9)
+@pytest.mark.parametrize("kind", programs_0_9.Requests.KINDS)
+async def test_a_waiting_request_is_answered_and_an_approved_call_is_not_asked_about_again(upgrade, kind):
+    shop = upgrade(programs_0_9.Requests)
+    asked, approved = f"{kind} asked", f"{kind} approved"
+    async with shop.app.workers():
+        await shop.approve(asked)
+        for name in (asked, approved):
+            assert await shop.callers[name].handle(shop.saved(name)) == "Done."
+    model = [] if kind == "step" else ["model"]
+    assert without_keys(shop.effects_of(asked)) == [*model, "rebate 40 True", *model]
+    interrupted = shop.effects_of(approved)[len(model)]
+    assert interrupted.startswith("rebate 40 True: ")
+    assert shop.effects_of(approved) == [*model, interrupted, interrupted, *model]
+
+
+@since(0, 9)
+@pytest.mark.parametrize(
+    ("name", "effects"),
+    [("calls", ["model", "waive 5", "waive 7"]), ("question", ["pay 40"]), ("middleware", ["model", "write off 9"])],
+    ids=["calls", "question", "middleware"],
+)
+async def test_the_waiting_question_of_a_graph_is_answered(upgrade, name, effects):
+    bank = upgrade(programs_0_9.GraphRequests)
+    async with bank.app.workers():
+        await bank.approve(name)
+        assert await bank.callers[name].handle(bank.saved(name)) == "Done."
+    assert without_keys(bank.effects_of(name)) == effects
+
+
+def with_types(value):
+    """Equality alone takes a tuple for a named one, and a set field for an unset one."""
+    return value, type(value), getattr(value, "model_fields_set", None)
+
+
+@since(0, 9)
+async def test_values_of_each_form_arrive_as_they_were_sent(upgrade):
+    post = upgrade(programs_0_9.Values)
+    async with post.app.workers():
+        for name, (hint, value) in programs_0_9.VALUES.items():
+            handle = post.flows[name].handle(post.saved(name))
+            state = await asyncio.to_thread(handle.state, hint)
+            await handle.send("late", value, key="once")  # the release has stored this one
+            await handle.send("continue")
+            results = [await handle, await post.tasks[name].handle(post.saved(f"unbegun {name}"))]
+            arrived = [state, *results, *post.arrived[name]]
+            assert [*map(with_types, arrived)] == [with_types(value)] * 8, name
+            assert post.effects_of(name) == ["step", "task", "task"], name
+
+
+@since(0, 9)
+async def test_a_replay_gets_what_a_validator_and_a_factory_have_made_of_json(upgrade):
+    shop = upgrade(programs_0_9.MarkedValues)
+    (reserved,) = shop.effects
+    async with shop.app.workers():
+        handle = shop.use_voucher.handle("voucher")
+        await handle.send("continue")
+        await handle
+    assert reserved.startswith("reserve 2500 ")
+    assert shop.effects == [reserved, reserved.replace("reserve", "redeem")]
+
+
+@since(0, 9)
+async def test_the_open_calls_of_a_session_go_on_from_its_state(upgrade):
+    shop = upgrade(programs_0_9.SessionStates)
+    async with shop.app.workers():
+        await shop.add_to_list.handle(shop.saved("jam")).send("in stock")
+        assert await shop.add_to_list.handle(shop.saved("fig")) == ["tea", "jam", "fig"]
+    assert shop.effects == ["tea", "jam", "fig"]
+
+
+@since(0, 9)
+async def test_a_compensation_from_before_a_restart_stays_owed(upgrade):
+    club = upgrade(programs_0_9.Restarts)
+    async with club.app.workers():
+        handle = club.subscribe.handle(club.saved("kept"))
+        await handle.send("notice")
+        assert await handle == 2
+        club.app.tasks.cancel_task(club.saved("cancelled"))
+        await until(lambda: club.has_ended(f"{club.saved('cancelled')}~cleanup"))
+    assert club.effects_of("kept") == ["bill 1", "bill 2"]
+    assert club.effects_of("cancelled") == ["bill 1", "bill 2", "credit 2", "credit 1"]
+
+
+@since(0, 9)
+async def test_the_retry_of_a_failed_cleanup_compensates(upgrade):
+    shop = upgrade(programs_0_9.FailedCleanup)
+    async with shop.app.workers():
+        retry_id = shop.app.tasks.requeue(f"{shop.saved('lend')}~cleanup")
+        await until(lambda: shop.has_ended(retry_id))
+    assert shop.effects == ["lock", "unlock"]
+
+
+@since(0, 9)
+async def test_a_workflow_that_has_skipped_an_event_takes_the_next(upgrade):
+    shop = upgrade(programs_0_9.UnfitEvents)
+    async with shop.app.workers():
+        handle = shop.await_payment.handle(shop.saved("task"))
+        await handle.send("paid", 40)
+        assert await handle == 40
+
+
+@since(0, 9)
+async def test_an_agent_and_a_user_keep_what_an_ended_and_an_open_task_have_spent(upgrade, store):
+    office = upgrade(programs_0_9.Bills)
+    assert office.effects == ["model"] * 3
+    assert await office.finish() == "Done."
+    assert office.effects == ["model"] * 4
+    async with office.app.workers():
+        for _ in range(2):
+            assert await office.chat.ask("Advise me once more.") == "Done."
+        with pytest.raises(TaskFailed) as declined:
+            await office.chat.ask("And again.")
+    assert declined.value.raised(Blocked)
+    calls = len(office.effects)
+    (row,) = [row for row in StoreView(store).spending() if row["name"] == "adviser"]
+    assert (calls, row["requests"], row["money"]) == (8, 8, pytest.approx(0.032))
+
+
+@since(0, 9)
+async def test_each_kind_of_agent_gets_the_result_of_the_workflow_that_it_has_called(upgrade):
+    office = upgrade(programs_0_9.WorkflowTools)
+    async with office.app.workers():
+        for kind, agent in office.agents.items():
+            await office.reviews[kind].handle(office.saved(f"{kind} review 2")).send("verdict", "refused")
+            assert await agent.handle(office.saved(kind)) == "accepted refused accepted", kind
+            effects = ["model", "file 1", "model", "file 2", "model", "file 3", "model"]
+            assert without_keys(office.effects_of(kind)) == effects, kind
+
+
+@since(0, 9)
+async def test_a_tool_beside_a_workflow_runs_again_under_its_key(upgrade):
+    office = upgrade(programs_0_9.ToolBesideWorkflow)
+    (receipt,) = office.effects
+    await office.countersign.handle(office.saved("subtask")).send("signature", "signed")
+    assert await office.finish() == "Done."
+    assert office.effects == [receipt, receipt]
+
+
+@since(0, 9)
+async def test_a_workflow_inside_its_tool_call_keeps_the_keys_of_its_steps(upgrade):
+    bank = upgrade(programs_0_9.InlineWorkflow)
+    first, second = bank.effects
+    assert await bank.finish() == "Done."
+    assert bank.effects == [first, second, first, second]
+
+
+@since(0, 9)
+async def test_each_inferred_call_keeps_its_own_key(upgrade):
+    shop = upgrade(programs_0_9.InferredCalls)
+    assert await shop.finish() == "Done."
+    assert shop.effects_without_keys == [*"12123"]
+    assert len(set(shop.effects)) == len({effect.partition(": ")[2] for effect in shop.effects}) == 3

@@ -1,6 +1,7 @@
 """Leaves the programs of durable_programs.py half done, with the installed release. record.py runs it."""
 
 import asyncio
+import importlib.metadata
 import importlib.util
 import os
 from pathlib import Path
@@ -11,6 +12,8 @@ from converge.app import App
 from converge.core.clock import SystemClock
 from converge.plugins import default_manager
 from tests.releases.durable_programs import PROGRAMS
+
+VERSION = tuple(int(number) for number in importlib.metadata.version("converge-core").split(".")[:2])
 
 if importlib.util.find_spec("converge.ops"):  # new in 0.3
     from tests.releases import durable_programs_0_3
@@ -36,6 +39,25 @@ if importlib.util.find_spec("converge.adapters"):  # new in 0.8
     from tests.releases import programs_0_8
 
     PROGRAMS = [*PROGRAMS, *programs_0_8.PROGRAMS]
+if VERSION >= (0, 9):
+    from tests.releases import programs_0_9
+
+    PROGRAMS = [*PROGRAMS, *programs_0_9.PROGRAMS]
+
+
+def let_tools_hang():
+    """Lengthen the timeout of tools, or the first ones would time out while the later programs begin.
+
+    The option `tool_timeout_sec` cannot do that, because an app with graphs refuses it.
+    """
+    from converge.runtime._tools.calls import ToolCalls
+
+    initialize = ToolCalls.__init__
+
+    def initialize_with_long_timeout(self, *arguments, **options):
+        initialize(self, *arguments, **options | {"timeout_sec": 3600})
+
+    ToolCalls.__init__ = initialize_with_long_timeout
 
 
 async def begin_all(store, ending):
@@ -53,5 +75,7 @@ def write_durable(table, ending):
     """Fill the store that `table` configures. The workers end as `ending` says: "stopped" or "killed"."""
     os.environ["CONVERGE_RUN__STATE"] = str(Path.cwd() / "state")  # the agents' keys are archived with the store
     os.environ["STORE_ADDRESS"] = table.get("url") or f"{table['use']}:{table['path']}"  # for commands
+    if VERSION >= (0, 4):
+        let_tools_hang()
     with patch.object(SystemClock, "origin", "elsewhere"), default_manager().build("store", table) as store:
         asyncio.run(begin_all(store, ending))
