@@ -138,7 +138,7 @@ def _read_with_versions(store: Store) -> dict[str, tuple[Control, int]]:
 def _parse_control(stored: dict[str, Any]) -> Control:
     """Return a stored control. Raises one of `UNREADABLE`, also for a kind that a later release has added.
 
-    Such a kind sets none of our limits, so it would pass for a pause. A control of 0.4 does not name its kind.
+    Such a kind sets none of our limits, so it would pass for a pause. The field `kind` may be missing.
     """
     known = known_fields(Control, stored)
     control = Control(**known)

@@ -4,7 +4,7 @@ BLOCKED = "converge.extensions.llm.Blocked"
 """The first error type, and the cause, of a task that a check has blocked, or whose user's budget is used up.
 
 Such a task is counted as "declined", since the state "blocked" is that of a task which waits for others. Its stored tag
-says "failed", or the searches of 0.4 would miss it. Arrivals lose their cause, so it has a bucket, unlike a failure.
+says "failed". Arrivals lose their cause, so it has a bucket, unlike a failure.
 """
 
 USER_OVER_BUDGET = "converge.extensions.llm._budgets.share.UserOverBudget"

@@ -100,7 +100,7 @@ def is_built_in_feature(plugin: PluginInfo) -> bool:
 
 def gives_way(plugin: PluginInfo) -> bool:
     """Return whether another distribution's plugin of the same name replaces `plugin`, instead of clashing with it."""
-    # Programs have providers of their own under these names, which earlier releases of converge-llm left free.
+    # These are the names of vendors, under which a program may well have a provider of its own.
     is_shared_name = plugin.name in ("deepseek", "gemini", "groq", "ollama", "openrouter")
     return is_shared_name and _normalized(plugin.distribution) == "converge-llm"
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from attrs import Attribute, field, fields, frozen
 
+from converge.core._migrations.old_forms import present_limit_entry
 from converge.core._store.records import update
 from converge.core.clock import SystemClock
 from converge.core.store import Store, versioned
@@ -364,9 +365,8 @@ class SharedLimiter(Limiter):
         entry = record.get(name, {})
         if not isinstance(entry, dict):
             raise ValueError(f"limits:{self.owner} holds no dict for {name}; delete the record to start again")
+        entry = present_limit_entry(entry, repr(limit), own)
         counts = entry.get("counts", {})
-        if entry.get("limit") == repr(limit):  # the earlier format, which had the counts of one limit only
-            counts = dict(zip(own, entry["meters"], strict=True))
         meters = {key: _stored_meter(key) for key in counts if key not in own} | own
         for key, state in counts.items():
             meters[key].restore(state)
@@ -383,6 +383,5 @@ class SharedLimiter(Limiter):
                 meter.take(now)
             taken += 1
         if taken or new:
-            kept = {key: value for key, value in entry.items() if key not in ("limit", "meters")}
-            record[name] = kept | {"counts": {key: meter.state() for key, meter in meters.items()}, "latest": [*own]}
+            record[name] = entry | {"counts": {key: meter.state() for key, meter in meters.items()}, "latest": [*own]}
         return taken, wait

@@ -42,7 +42,7 @@ _SHAPES: dict[str, type[GuestRequest]] = {
     "get": Get,
     "put": Put,
 }
-_CAN = ["free", "pieces"]  # what a gateway of 0.4 would refuse
+_CAN = ["free", "pieces"]  # the optional parts of the protocol; see spec/guest-protocol.md
 _log = logging.getLogger("converge.guests")
 
 
@@ -111,7 +111,6 @@ class Gateway:
             if said.leaving or guest is None:  # the copy does not have this guest yet
                 return {"asks": [], "drop": [], "rotations": self._keys()[0].rotations}
             news = await self._poll(said, key, capacity)
-            # A guest that has joined through a gateway of 0.4 learns of the upgrade here.
             return news | {"can": _CAN}
 
     def _parse(self, kind: str, payload: bytes, began_at: float) -> GuestRequest:

@@ -80,7 +80,7 @@ class Presence(Struct):
     seen_at: float | None = None
     offers: list[str] = []
     deaths: int = 0
-    capacity: dict[str, int] = {}  # see `capacity_of`. A gateway of 0.4 drops it, and then only the slots count
+    capacity: dict[str, int] = {}  # see `capacity_of`. Where it is missing, only the slots count
 
     @property
     def is_connected(self) -> bool:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 MAX_REQUEST_BYTES = 1024 * 1024
 MAX_REQUEST_VALUES = 50_000
 _ALGORITHM = "EdDSA"
-_NEWER_NAME = "Ed25519"  # of the same algorithm, by RFC 9864. It is only accepted, because 0.4 would refuse it
+_NEWER_NAME = "Ed25519"  # of the same algorithm, by RFC 9864. It is accepted, but not sent
 _JWS = jwt.PyJWS(algorithms=[_ALGORITHM])
 _JWS.register_algorithm(_NEWER_NAME, _JWS.get_algorithm_by_name(_ALGORITHM))
 # The last character of a signature has four spare bits. They must be 0, or one signature would have 16 spellings.

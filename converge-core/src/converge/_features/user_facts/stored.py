@@ -1,6 +1,6 @@
 """The facts about one user: a note in a session of that user which never has a task. All functions block.
 
-So 0.5, which knows no facts, erases them with their user. The note has no `used_at`, so 0.5 never expires it.
+So they are erased with their user's sessions. The note has no `used_at`, since facts do not expire like a history.
 
 A call that is repeated after a crash has to tell its model what the first one has done. So the field `losses` has a
 `_Loss` for each of the latest calls of models that have replaced a fact, or have found none to delete.
@@ -80,7 +80,7 @@ def write_fact(
         has_replaced = bool(fact and removed)
         if is_of_model and (has_replaced or removed is None):
             losses.append(_Loss(call, about, removed))
-        if record is None:  # first, so that no crash leaves facts which 0.5 cannot find
+        if record is None:  # first, so that no crash leaves facts which the erasure of their user cannot find
             update(store, user_session_key(user, session), lambda listed: with_turn(listed, session, None, time.time()))
         return {
             **known,  # with the fields of a later release

@@ -111,7 +111,7 @@ class ExpiredRecords:
         now = self._clock.time()
         due_at = self._due_at[kind.prefix]
         for key, used_at_ms in self._store._ranks_of(keys).items():
-            if used_at_ms:  # facts have their own time, and 0.7 stores no rank
+            if used_at_ms:  # facts have their own time, and the rank may be missing
                 due_at[key] = used_at_ms / 1000 + self._kept_sec[kind.retention]
         return [key for key in keys if due_at.get(key, now) <= now]
 

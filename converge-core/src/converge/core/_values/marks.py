@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def split_marks(data: Plain) -> tuple[Plain, list[int]]:
-    """Return `data` as release 0.8 stores it, and the numbers of the objects in its exact forms that had the mark."""
+    """Return `data` without marks, and the numbers of the objects in its exact forms that had the mark."""
     marked = []
     numbers = count()
 

@@ -1,8 +1,7 @@
 """The spare exact form: one that a value does not need when it is sent, but may need when it is read.
 
 Reading the plain form runs the validators of its classes, which may ask the clock or the disk. It also chooses among
-the members of a union, which a deploy may change. Release 0.8 does not know the tag of a spare, and reads the plain
-form.
+the members of a union, which a deploy may change.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ def _item_key(agent_id: str, sender: str, expires_at: float, size: int) -> str:
 
 
 def _entry_in(key: str) -> tuple[float, int] | None:
-    """Return the expiry time and size that the key of an item states. The keys of earlier releases have none."""
+    """Return the expiry time and size that the key of an item states, or None if they are missing."""
     try:
         _, expires_at, size = key.rpartition(":")[2].partition(".")[0].split("~")
         return float(expires_at), int(size)

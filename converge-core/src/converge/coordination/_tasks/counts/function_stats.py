@@ -59,7 +59,7 @@ class Row:
     ended: Counter[str] = Factory(Counter)  # totals, by state
     waits: list[int] = Factory(lambda: [0] * (len(BUCKETS_SEC) + 1))  # totals, by bucket
     runs: list[int] = Factory(lambda: [0] * (len(BUCKETS_SEC) + 1))
-    declined: int = 0  # a total. It is part of `ended["failed"]`, so that readings can be compared with those of 0.4
+    declined: int = 0  # a total. It is part of `ended["failed"]`
     ready_since: float = math.inf
     workers: int = 0
     controls: list[Control] = Factory(list)
@@ -172,7 +172,7 @@ class Figures:
         return samples
 
     def keep(self) -> bool:
-        """Tag some tasks of earlier releases, or else store this minute's reading. Return whether more are left."""
+        """Tag some tasks that have no tag, or else store this minute's reading. Return whether more are left."""
         if not self.tally.counts_arrivals:  # this store has no totals to compare
             return False
         if page := self.tally.untagged(self._tagged_to, PAGE):
@@ -339,7 +339,7 @@ def _parse_reading(value: Any) -> Reading | None:  # noqa: ANN401  # as stored
     try:
         rows = {}
         for name, (tasks, ended, waits, runs, *later) in value["functions"].items():
-            declined = int(later[0]) if later else 0  # readings of 0.4 lack it
+            declined = int(later[0]) if later else 0  # it may be missing
             rows[name] = Row(Counter(tasks), Counter(ended), list(waits), list(runs), declined=declined)
         return Reading(float(value["at"]), rows)
     except (TypeError, LookupError, ValueError, AttributeError):  # the next reading replaces it

@@ -282,7 +282,7 @@ class Dependents:
         values = {key: value for key, (value, _version) in stored.items() if value.get("then") in _ACTIONS}
         changes, woken = self._act_on([entry for entry in edges if entry.key in values], values, states)
         results = self._writer.apply(list(changes.values()))
-        if woken:  # afterwards, so that the next task of a session finds the cleanup, also on a worker of 0.4
+        if woken:  # afterwards, so that the next task of a session finds the cleanup
             self._tasks.store.put_many(dict(map(wake_up, sorted(woken))))
 
         moved: list[TaskRecord] = []

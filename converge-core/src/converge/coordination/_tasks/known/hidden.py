@@ -1,7 +1,5 @@
 """Which inputs the agents hide, and the values that the log lines of this process's tasks must not show.
 
-The hidden names are not stored with the task, because an older release would ignore them.
-
 An agent declares the names of the inputs that it hides. When a task begins here, the values of those inputs are noted,
 so that they can be redacted from any text about the task.
 """

@@ -124,7 +124,7 @@ class TaskTimers:
     def _is_overdue_in_store(self, key: str, now: float) -> bool:
         """Return whether a deadline that the wall clock calls passed, and `overdue` does not, is over all the same."""
         found = read_some(self._tasks.store, [key])
-        if not found:  # without a side record, as for a task of an older release, only the wall clock can tell
+        if not found:  # the side record may be missing, and then only the wall clock can tell
             return True
         if key in self._deadlines:
             return False

@@ -10,7 +10,7 @@ Unused permits are withdrawn when an operator changes the limits (`controls`). `
 awaits a descendant shares its place with that descendant (`loans`).
 
 The queues of a function take turns, but a task that a crash or a stop has interrupted does not wait for the turn of its
-queue. Its spent permit stays in the ledger, so that any process finds it. A process of 0.7 drops that permit.
+queue. Its spent permit stays in the ledger, so that any process finds it.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class _PermitLedger:
     def to_plain(self) -> dict[str, Any]:
         """Return the value to store, with any fields that a later release has added."""
         listed = self.interrupted | self.permits
-        permits = [[task_id, *permit[:4]] for task_id, permit in listed.items()]  # 0.2 refuses a longer entry
+        permits = [[task_id, *permit[:4]] for task_id, permit in listed.items()]
         withdrawals = {task_id: permit.withdrawals for task_id, permit in listed.items() if permit.withdrawals}
         own = {
             "slots": permits,

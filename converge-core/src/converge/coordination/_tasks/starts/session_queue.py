@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from converge.core.store import LaneEntry
 
 WAITS_FOR_TURN: Final = "task {}, the turn before it in its session"
-"""Why a task is parked. `attempts_begun` finds these words in its history, where workers of 0.4 write them too."""
+"""Why a task is parked. `attempts_begun` finds these words in its history, so they must not change."""
 _WAITS_FOR_TURN: Final = re.compile(WAITS_FOR_TURN.format(".+"), re.DOTALL)
 _MAX_READ: Final = 128
 

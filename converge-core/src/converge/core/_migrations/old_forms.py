@@ -1,0 +1,37 @@
+"""The stored forms that no migration rewrites, each converted when it is read."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.core.plain import Plain
+
+
+def present_descriptor(body: Plain) -> Plain:
+    """Return the signed body of an agent's descriptor in format 1.
+
+    0.1 added a key that could renew the descriptor, and called that format 2. Only its agent could sign it anew.
+    """
+    match body:
+        case [2, issued_us, lifetime, fields, bytes()]:
+            return [1, issued_us, lifetime, fields]
+    return body
+
+
+def present_bidding_report(recorded: Any) -> dict[str, Any]:  # noqa: ANN401  # as stored
+    """Return the report of an auction that a journal has. 0.2 recorded the sale alone."""
+    return recorded if isinstance(recorded, dict) else {"id": "", "sale": recorded}
+
+
+def present_limit_entry(entry: dict[str, Any], limit: str, meter_keys: Iterable[str]) -> dict[str, Any]:
+    """Return the entry of a shared limit with its `counts` by meter. `limit` is the `repr` of the present limit.
+
+    0.1 stored a list of `meters`, which only the limit that wrote them can read.
+    """
+    present = {key: value for key, value in entry.items() if key not in ("limit", "meters")}
+    if entry.get("limit") == limit:
+        present["counts"] = dict(zip(meter_keys, entry["meters"], strict=True))
+    return present
