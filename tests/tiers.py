@@ -59,7 +59,6 @@ SLOW = (
     "core/application/test_plugins.py",
     "core/coordination/test_controls.py",
     "core/coordination/test_figures.py",
-    "core/coordination/test_gate.py",
     "core/coordination/test_migrations.py",
     "core/coordination/test_pool_manager.py",
     "core/coordination/test_repair_pace.py",
@@ -424,7 +423,6 @@ MAIN_PATHS = {
     "upgrading": [
         f"releases/test_api.py::test_everything_that_a_release_offered_is_still_there[{PREVIOUS_RELEASE}]",
         "core/coordination/test_later_release.py",
-        "cli/test_closed_tasks.py::test_the_doctor_counts_the_tasks_that_each_rollback_waits_for",
     ],
     "alerts": [
         "core/features/alerts/test_notices.py::test_a_need_is_told_once_and_resolved_without_a_customers_data",

@@ -96,7 +96,6 @@ NEEDS = {
     """,
     "the packages that `make wine` does not install": """
         core/features/durable/test_kinds.py::test_the_stored_names_*
-        core/test_deprecated.py::test_every_name_in_the_table_*
         core/test_public_names.py::test_all_is_*[converge.acp]
         core/test_public_names.py::test_all_is_*[converge.langgraph]
         core/test_public_names.py::test_all_is_*[converge.extensions.otel]

@@ -11,7 +11,6 @@ import pytest
 
 from converge.app import tool
 from converge.chat import ChatUser
-from converge.coordination._gate import ReleaseGate
 from converge.core.plain import pack
 from converge.extensions.llm import LLMAgent, OpenAIProvider, Reply, ScriptedProvider, ToolCall
 from tests.agent_contract import conftest  # noqa: F401  # keeps the frameworks offline
@@ -81,7 +80,7 @@ def test_again_stores_no_file_and_the_model_gets_the_same_prompt(page_of, desk, 
     last = question("paid?")
     send(page, last)
     with monkeypatch.context() as patch:  # the task then has a whole copy
-        patch.setattr(ReleaseGate, "has_node_of_0_6", lambda _: True)
+        patch.setattr("converge.chat._thread.refer_to_notes", lambda _rewind, _turns: {})
         assert bytes_of_a_click(desk, page, last) > len(FILE)
     prompt = desk.prompt
 

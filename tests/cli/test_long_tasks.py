@@ -1,4 +1,4 @@
-"""What the commands show of a long task of a model, and of a task that is closed to release 0.6."""
+"""What the commands show of a long task of a model."""
 
 import asyncio
 import json
@@ -9,7 +9,6 @@ import pytest
 from converge.coordination.approvals import Approvals
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
-from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.dashboard.browser import wait_until
 from tests.dashboard.coder import PAUSE, READ, REPEAT, REQUEST, Coder, count_page_reads, edits
 
@@ -87,30 +86,3 @@ async def test_a_short_task_marks_a_failed_call_and_its_repeat_and_has_no_rounds
     assert "\n2 step run_tests failed " in shown
     assert "\n6 step run_tests done (repeats step 2) " in shown
     assert "rounds" not in json.loads(converge("task", handle.id, "--json").out)
-
-
-async def test_a_closed_task_delays_a_rollback_and_needs_a_new_worker(converge, store):
-    def rollback():
-        return next(found for found in json.loads(converge("doctor", "--json").out) if found["check"] == "release")
-
-    def why_with(version, kind):
-        agent = AgentStatus("w", "coder", "LLMAgent", ("coder",), _journal_kind=kind)
-        NodeDirectory(store).write(NodeRecord("n", "host", 7, 0.0, version, (agent,)))
-        return converge("why", handle.id).out
-
-    async with Coder(store, [*REPEAT, PAUSE]).paused() as handle:
-        found = rollback()
-    assert (found["status"], found["task_ids"]) == ("ok", [handle.id])
-    assert found["text"] == (
-        "a rollback to the previous minor release is possible; "
-        f"a rollback to 0.6 has to wait for 1 open task that 0.6 cannot resume: {handle.id[:8]} "
-        "(`converge doctor --json` lists the ids)"
-    )
-
-    advice = "Only an agent of the kind `llm` of release 0.7 or later can resume it; start such a worker.\n"
-    assert why_with("0.6.3", "llm") == why_with("0.7.0", "worker") == advice
-    assert why_with("0.7.0", "llm") == why_with("0.10.1", "llm") == "Waits to be claimed by coder.\n"
-
-    converge("cancel", handle.id)
-    possible = "a rollback to the previous minor release is possible"
-    assert rollback() == {"status": "ok", "check": "release", "text": possible, "fix": None}

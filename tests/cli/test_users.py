@@ -26,7 +26,6 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView, TaskSubmitter
 from converge.ops import Operator, parse_selector, read_audit, selector_text
 from tests.cli.erasing import THERE_AND_BACK, copy, expire_tasks, holding
-from tests.core.coordination.old_nodes import start_old
 from tests.llm.agent.delegating import delegating, run
 from tests.llm.agent.support_chat import TOPICS, requests, support
 
@@ -140,16 +139,6 @@ def test_a_program_cannot_pass_none_or_a_misspelt_option_for_a_user(tasks):
             TaskSubmitter(tasks).submit("desk", {}, **wrong)
     with pytest.raises(TypeError):
         Operator(tasks.store).revoke(None)
-
-
-@pytest.mark.parametrize("command", ["submit desk --user ann", "submit desk @rows.jsonl --may []", "revoke ann"])
-def test_grants_are_refused_while_the_last_release_runs(converge, store, tmp_path, command):
-    (tmp_path / "rows.jsonl").write_text('{"a": 1}\n')
-    start_old(store)
-    done = converge(*command.split())
-    assert done.code == 1
-    assert "grants cannot be used while process 77 on attic runs Converge 0.4.0; upgrade or stop" in done.err
-    assert store.list("task:") + store.list("find:") + store.list("grant-") == []
 
 
 # -- revoking

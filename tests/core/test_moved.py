@@ -6,7 +6,6 @@ import pickle
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
@@ -14,7 +13,7 @@ from converge.app import Member, Sale
 from converge.app._endings import types_of
 from converge.app._worker import _kind_of
 from converge.core._exact_form import ExactForm, _name_of
-from converge.core._moved import MOVED
+from converge.core._migrations.class_names import MOVED
 from converge.core.identity import Identity
 from converge.core.plain import repack
 
@@ -50,22 +49,3 @@ def test_a_stored_value_loads_the_feature_of_its_class():
 
 def test_a_member_keeps_its_journal_kind():
     assert _kind_of(Member(Identity.generate())) == "worker"
-
-
-@pytest.mark.parametrize("name", ["MAX_WAITING", "uuid4"])
-def test_patching_a_public_module_reaches_the_code_that_has_left_it(name):
-    moved = importlib.import_module(MOVED["converge.coordination.approvals"])
-    original = getattr(moved, name)
-    with mock.patch(f"converge.coordination.approvals.{name}", 3):
-        assert getattr(moved, name) == 3
-    assert getattr(moved, name) is original
-
-
-@pytest.mark.parametrize("name", ["MAX_WAITING", "uuid4"])
-def test_monkeypatch_gives_back_what_it_replaced(name):
-    moved = importlib.import_module(MOVED["converge.coordination.approvals"])
-    original = getattr(moved, name)
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr(f"converge.coordination.approvals.{name}", 3)
-        assert getattr(moved, name) == 3
-    assert getattr(moved, name) is original

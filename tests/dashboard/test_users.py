@@ -15,7 +15,6 @@ from converge.core.decisions import InvokeTool
 from converge.dashboard._pages import Pages
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.cli.test_users import finish, refund, submit
-from tests.core.coordination.old_nodes import start_old
 from tests.core.features.http.test_task_api import call
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving
@@ -87,15 +86,11 @@ async def test_a_request_gives_a_grant_and_its_key_serves_one_user(send, tasks):
 
 
 @pytest.mark.slow
-async def test_an_invalid_grant_or_an_older_release_is_a_refusal_and_nothing_is_stored(send, tasks):
+async def test_an_invalid_grant_is_a_refusal_and_nothing_is_stored(send, tasks):
     for query, remedy in REFUSED.items():
         status, answer = await send(f"POST /tasks/desk?{query}", "{}")
         assert status == 400, query
         assert remedy in answer["error"], query
-    start_old(tasks.store)
-    status, answer = await send("POST /tasks/desk?user=ann", "{}")
-    assert status == 503
-    assert "grants cannot be used while process 77 on attic runs Converge 0.4.0" in answer["error"]
     assert tasks.store.list("task:") + tasks.store.list("find:") == []
 
 

@@ -12,7 +12,8 @@ import pytest
 from local_postgres import LocalPostgres
 
 from converge.application import named_store
-from converge.core._store.format import FORMAT, format_of
+from converge.core._migrations.records import CLIENT_MIGRATIONS
+from converge.core._store.format import format_of
 from converge.core._store.records import Follower
 from converge.network.nodes import NodeDirectory
 from scripts import add_release
@@ -104,13 +105,15 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
         for _ in range(2):
             cursor, run = store.changes()[0], start()
             wait_for(
-                lambda cursor=cursor: max(store.versions_of(keys[:50]).values()) > cursor or format_of(store) == FORMAT,
+                lambda cursor=cursor: (
+                    max(store.versions_of(keys[:50]).values()) > cursor or format_of(store) >= CLIENT_MIGRATIONS
+                ),
                 "a step of the migration",
             )
             kill(run)
             restart_server()
             formats.append(format_of(store))
-        assert formats[0] < FORMAT, "the migration was over before the kill"
+        assert formats[0] < CLIENT_MIGRATIONS, "the migration was over before the kill"
 
         runs = [start(0), start(1)]
         for number in range(KILLS):

@@ -12,14 +12,11 @@ from jwt.utils import base64url_decode
 
 from converge.app import App, TaskFailed
 from converge.coordination.retention import Sweeper
-from converge.core.errors import StoreError
 from converge.guests import _connection, _gateway, _invitations, guest
 from converge.guests._connection import HostConnection
 from converge.guests._large import PIECE_BYTES, piece_count
 from converge.guests._messages import Large
 from converge.guests._tokens import GuestError, payload_of
-from converge.inspection import rollback_ended_by
-from tests.core.coordination.old_nodes import start_old, stop_old
 from tests.guests.checks import (
     get_of,
     new_ask,
@@ -98,7 +95,6 @@ async def test_a_refusal_names_the_flag_and_a_renewal_helps_the_running_guest(ho
         for value, times in ((b"x", MB), ([0], 60_000)):
             with pytest.raises(TaskFailed, match="converge guests renew farm --max-bytes"):
                 await ask("echo", value=value, times=times)
-        assert rollback_ended_by(host.store) is None
 
         _invitations.renew(host.store, "farm", max_bytes=MB)
         assert await ask("echo", value=b"x", times=MB) == b"x" * MB
@@ -108,16 +104,10 @@ async def test_a_refusal_names_the_flag_and_a_renewal_helps_the_running_guest(ho
             await ask("echo", value=IMAGE)
 
 
-async def test_the_flag_goes_through_the_release_gate(host):
+async def test_a_limit_out_of_range_stores_no_invitation(host):
     with pytest.raises(GuestError, match="--max-bytes is from 1,000,000"):
         host.invite("farm", max_bytes=100)
-    start_old(host.store)
-    with pytest.raises(StoreError, match="large values cannot be used while process 77"):
-        host.invite("farm", max_bytes=MB)
     assert host.store.list("guests.") == ["guests.host:key"]
-    stop_old(host.store)
-    host.invite("farm", max_bytes=MB)
-    assert rollback_ended_by(host.store) == "guests' large values"
 
 
 async def test_a_transfer_resumes_after_a_lost_response_and_after_restarts(host, app, monkeypatch):

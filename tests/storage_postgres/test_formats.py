@@ -10,9 +10,8 @@ from converge.core.errors import StoreError
 from converge.core.plain import pack
 from converge.core.store import DELETED
 from converge.extensions.storage.postgres import PostgresStore, _schema
-from converge.extensions.storage.postgres._failures import is_outage
 from tests.e2e.conftest import wait_for
-from tests.storage_postgres.conftest import begin_write, count_waiting, execute
+from tests.storage_postgres.conftest import count_waiting, execute
 
 READY = {"_lane": ["ready", -1]}
 
@@ -61,17 +60,6 @@ def test_a_crash_during_the_migration_leaves_the_old_format(server, url, schema,
         assert store.put_if_absent("k", READY)
 
 
-def test_an_older_process_that_still_runs_keeps_the_index_right(url, old_write):
-    with PostgresStore(url) as store:
-        old_write(b"a", pack(0))
-        store.put_many(dict.fromkeys("abc", READY))
-        old_write(b"a", pack(1))
-        old_write(b"b", b"")
-        with pytest.raises(psycopg.Error, match="upgrade converge-storage-postgres"):
-            old_write(b"d", pack(READY))
-        assert (store.list(), [*store.lanes("").take(["ready"], 9, 1)]) == (["a", "c"], ["c"])
-
-
 def test_a_renamed_store_keeps_to_its_own_tables(server, url, schema):
     with PostgresStore(url) as store:
         store.put("k", "old")
@@ -83,24 +71,17 @@ def test_a_renamed_store_keeps_to_its_own_tables(server, url, schema):
 
 
 class OlderProcess:
-    """Writes and follows the feed as a running process of format 2 does."""
+    """Writes as a running process of format 2 does."""
 
     def __init__(self, connection, schema):
         self.connection = connection
         self.schema = schema
-        self.cursor = 0
 
     def put(self, key, packed=b"\x01"):
         arguments = "%b, %b, '{-1}', %b, '{0}', '{1}', '', 50000, 0, %b, 1, NULL"
         call = f"CALL {self.schema}.write_batch('{self.schema}', {arguments})"
         values = [key.encode()], [packed], [b"ready" if packed else b""], secrets.randbits(63)
         return self.connection.execute(call, values).fetchone()[0][0]
-
-    def changed_keys(self):
-        query = f"SELECT version, key FROM {self.schema}.entries WHERE version > %s ORDER BY version"
-        rows = self.connection.execute(query, [self.cursor]).fetchall()
-        self.cursor = rows[-1][0] if rows else self.cursor
-        return [key.decode() for _, key in rows]
 
 
 @pytest.fixture
@@ -153,7 +134,7 @@ def test_a_read_that_deadlocks_with_a_migration_is_repeated(server, url, schema,
         assert [change.key for change in read.result()[1]] == ["kept"]
 
 
-def test_an_older_write_that_waits_for_the_migration_is_told_to_repeat(server, url, schema, older):
+def test_an_older_write_fails_and_stores_nothing_during_the_migration_and_after_it(server, url, schema, older):
     with PostgresStore(url) as store, ThreadPoolExecutor() as threads, psycopg.connect(server.url) as reader:
         reader.execute(f"SELECT FROM {schema}.entries")
         new = threads.submit(store.put, "new", 1)
@@ -162,51 +143,10 @@ def test_an_older_write_that_waits_for_the_migration_is_told_to_repeat(server, u
         wait_for(lambda: count_waiting(server, "advisory"), "the older write")
         reader.rollback()
         new.result()
-        assert is_outage(old.exception())
-        assert "apply_batch(" in old.exception().diag.context, "so its client knows that nothing is stored"
-        older.put("old")
-        assert [change.key for change in store.changes(3)[1]] == ["new", "old"]
-
-
-def test_writers_take_turns_again_once_an_older_process_writes(server, url, schema, older):
-    with PostgresStore(url) as store, ThreadPoolExecutor() as thread, psycopg.connect(server.url) as slow:
-        store.put("new", 1)
-        execute(server, f"UPDATE {schema}.meta SET serial_until = now()")
-        older.put("old")
-        assert older.changed_keys() == ["kept", "gone", "new", "old"]
-        begin_write(slow, schema, "slow")
-        later = thread.submit(store.put, "later", 1)
-        wait_for(lambda: count_waiting(server, "advisory"), "the later write")
-        assert older.changed_keys() == []
-        slow.commit()
-        later.result()
-        assert older.changed_keys() == ["slow", "later"]
-
-
-def test_older_and_newer_processes_miss_none_of_each_others_writes(server, url, schema, older):
-    def put_old(key):
-        with psycopg.connect(server.url, autocommit=True) as connection:
-            for number in range(30):
-                OlderProcess(connection, schema).put(f"{key}{number}")
-
-    def put_new(key):
-        for number in range(30):
-            store.put(f"{key}{number}", 1)
-
-    with PostgresStore(url) as store, ThreadPoolExecutor() as threads:
-        store.delete("kept")
-        older.changed_keys()
-        cursor, seen_by_new, seen_by_old, has_ended = store.changes()[0], [], [], False
-        writers = [threads.submit(*each) for each in zip([put_old, put_new] * 2, "abcd", strict=True)]
-        while not has_ended:
-            has_ended = all(writer.done() for writer in writers)
-            cursor, changes = store.changes(cursor)
-            seen_by_new += [change.key for change in changes]
-            seen_by_old += older.changed_keys()
-        assert [writer.result() for writer in writers] == [None] * 4
-        assert seen_by_new == seen_by_old
-        assert sorted(seen_by_new) == store.list()
-        assert len(seen_by_new) == 120
+        assert isinstance(old.exception(), psycopg.Error)
+        with pytest.raises(psycopg.errors.UndefinedFunction):
+            older.put("old")
+        assert [change.key for change in store.changes(3)[1]] == ["new"]
 
 
 @pytest.fixture

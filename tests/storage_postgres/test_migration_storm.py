@@ -1,4 +1,4 @@
-"""The processes that migrate a store to format 3 are killed and its server crashes, while a release works on it."""
+"""The processes that migrate a store to format 3 are killed and its server crashes, while 0.2 works on it."""
 
 import random
 import signal
@@ -79,7 +79,8 @@ def test_no_task_is_lost_or_done_twice_and_all_are_counted(install, tmp_path, se
                 assert process.wait() == -signal.SIGKILL, "it has not ended by an error"
         if crashes:
             server.start()
-        wait_for_results()
+        if not after_the_commit:  # which ends the writes of the old processes
+            wait_for_results()
         assert execute(server, FORMAT) == [(3 if after_the_commit else 2,)]
 
     with LocalPostgres(synchronous_commit="off", wal_writer_delay="10s") as server, ExitStack() as stack:
@@ -90,7 +91,11 @@ def test_no_task_is_lost_or_done_twice_and_all_are_counted(install, tmp_path, se
         execute(server, GATE)
         for number in range(KILLS):
             interrupt_migration(crashes=number % 4 == 1)
+        assert [process.poll() for process in (submitter, *old)] == [None] * 3
+        submitter.stdin.close()
+        assert submitter.wait() == 0
         interrupt_migration(crashes=seed % 2 == 1, after_the_commit=True)
+        submitter = start(sys.executable, "-c", SUBMITTER, server.url, stdin=subprocess.PIPE, stdout=output)
         new = start_workers(sys.executable)
         wait_for(lambda: f"worker-{new[0].pid}/" in log.read_text(), "a result of a new worker")
         submitter.stdin.close()
@@ -98,7 +103,7 @@ def test_no_task_is_lost_or_done_twice_and_all_are_counted(install, tmp_path, se
         ids, store = submitted.read_text().split(), stack.enter_context(PostgresStore(server.url))
         tasks = TaskManager(store)
         wait_for(lambda: not tasks.open_among(ids), "the end of all tasks")
-        assert [worker.poll() for worker in old + new] == [None] * 4
+        assert [worker.poll() for worker in new] == [None] * 2
         results = {task.id: task.result for task in tasks.get_tasks(ids) if task.state is TaskState.COMPLETED}
         fill_in_tags(store)
         assert (counted(store), [*store.check()]) == (recounted(store), [])

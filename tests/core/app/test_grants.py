@@ -257,25 +257,6 @@ class TestUsers:
             await handle
         assert seen == [(1, None), (2, "ann")]
 
-    async def test_a_worker_gives_back_the_grant_that_an_older_program_has_dropped_from_a_retry(self, app):
-        seen = []
-
-        @app.task
-        async def pay(euros: int) -> None:
-            seen.append((current_call().user, euros))
-            assert len(seen) > 1
-
-        def copy(task_id, euros):  # as 0.4 makes it
-            task = Task(task_id, "pay", {"euros": euros}, required_capabilities=["pay"])
-            return pay.handle(app.tasks.submit(task))
-
-        async with app:
-            first = pay.options(user="ann").submit(5)
-            await outcome(first)
-            await copy(f"{first.id}~2", 5)
-            await copy(f"{first.id}~3", 900)  # not a copy of that task, whatever its id
-        assert seen == [("ann", 5), ("ann", 5), (None, 900)]
-
     def test_a_task_cannot_be_stored_for_two_users(self):
         grants = [{"to": "work", "at": 0, "user": user} for user in ("ann", "bob")]
         with pytest.raises(ValueError, match="more than one user"):

@@ -10,16 +10,17 @@ import pytest
 from converge.app import App, Limit, Worker, current_journal, receive
 from converge.coordination.controls import Control, read_controls
 from converge.coordination.task_manager import TaskManager
+from converge.core._migrations.kinds import FORMAT
 from converge.core._store import task_layout as layout
-from converge.core._store.format import FORMAT_KEY, GATED_FORMAT
+from converge.core._store.format import FORMAT_KEY
 from converge.core.errors import StoreError
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.testing.simulation import run_in_virtual_time
 
-NEWER = {"format": GATED_FORMAT + 1}
-REFUSAL = f"has records format {GATED_FORMAT + 1}, and this version of converge-core reads formats up to {GATED_FORMAT}"
+NEWER = {"format": FORMAT + 1}
+REFUSAL = f"has records format {FORMAT + 1}, and this version of converge-core reads formats up to {FORMAT}"
 PROGRAM = """
 import converge.runtime.node
 from converge.app import App

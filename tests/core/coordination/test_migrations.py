@@ -21,7 +21,9 @@ from converge.coordination.negotiation import NegotiationProtocol
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
-from converge.core._store.format import FORMAT, FORMAT_KEY, GATED_FORMAT, format_of, migrate
+from converge.core._migrations.kinds import FORMAT
+from converge.core._migrations.records import CLIENT_MIGRATIONS
+from converge.core._store.format import FORMAT_KEY, format_of, migrate
 from converge.core.decisions import JoinPool
 from converge.core.errors import StoreError
 from converge.core.message import Message
@@ -121,7 +123,7 @@ def test_a_full_disk_at_any_step_loses_nothing():
         try:
             migrate(store)
         except OSError:
-            assert format_of(store) < FORMAT
+            assert format_of(store) < CLIENT_MIGRATIONS
             assert [*unreadable_records(store)] == []
             migrate(store)
             assert contents(store) == migrated()
@@ -294,6 +296,6 @@ def test_a_newer_format_is_refused_by_its_number(project):
         result = converge(command)
         assert (result.exit_code, "records format 99" in f"{result.exception} {result.output}") == (1, True), command
     for call in (TaskManager(project).get_task, PoolManager(project).get_pool, BallotBox(project).votes):
-        with pytest.raises(StoreError, match=f"records format 99, .* reads formats up to {GATED_FORMAT}; upgrade"):
+        with pytest.raises(StoreError, match=f"records format 99, .* reads formats up to {FORMAT}; upgrade"):
             call("x")
     assert project.changes() == before

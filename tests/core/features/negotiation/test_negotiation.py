@@ -10,7 +10,7 @@ import pytest
 from converge._features.negotiation.session_record import MAX_HISTORY
 from converge.coordination.errors import ForeignRecord, NegotiationRefused, UnknownSession
 from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession, NegotiationState
-from converge.core._store.format import FORMAT
+from converge.core._migrations.records import CLIENT_MIGRATIONS
 from converge.extensions.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -311,7 +311,7 @@ def test_what_is_no_session_of_this_version_is_left_alone(change: dict[str, Any]
     for move in (lambda: talks.get_session("s"), *moves(talks, "s", "b")):
         with pytest.raises(ForeignRecord, match="negotiation:s"):
             move()
-    assert store.changes()[0] == 2 + FORMAT  # each migration writes the format number
+    assert store.changes()[0] == 2 + CLIENT_MIGRATIONS  # each migration writes the format number
 
 
 def test_what_is_no_record_at_all_is_foreign() -> None:

@@ -11,7 +11,7 @@ from converge._features.polls import auction_record
 from converge._features.polls.auction_record import AuctionRecord, AuctionResult, Bid
 from converge.coordination.bidding import AuctionType, BiddingProtocol, StoredAuctions
 from converge.coordination.errors import AuctionExists, AuctionRefused, ForeignRecord, UnknownAuction
-from converge.core._store.format import FORMAT
+from converge.core._migrations.records import CLIENT_MIGRATIONS
 from converge.extensions.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -463,7 +463,7 @@ def test_what_is_no_auction_of_this_version_is_left_alone(change: dict[str, Any]
         BiddingProtocol.open(store, "x")
     with pytest.raises(ForeignRecord, match="auction:x"):
         BiddingProtocol(FIRST, store, auction_id="x")
-    assert store.changes()[0] == 1 + FORMAT  # each migration writes the format number
+    assert store.changes()[0] == 1 + CLIENT_MIGRATIONS  # each migration writes the format number
 
 
 @pytest.mark.parametrize("value", [None, [], "x", 5])

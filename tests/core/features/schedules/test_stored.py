@@ -9,11 +9,10 @@ import pytest
 
 from converge.app import App, Limit, TaskFailed, Worker, current_call, sleep, tool
 from converge.coordination.retention import Retention, Sweeper
-from converge.core.errors import StoreError, StoreUnavailable
+from converge.core.errors import StoreUnavailable
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from converge.extensions.storage.memory import MemoryStore
-from converge.inspection import rollback_ended_by, unreadable_records
-from tests.core.coordination.old_nodes import start_old, stop_old
+from converge.inspection import unreadable_records
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
 HOUR = 3_600
@@ -182,7 +181,7 @@ async def test_what_cannot_be_applied_is_refused_and_stores_nothing():
         office.report.schedule("ann").set(HOUR)
     with pytest.raises(PermissionError, match="expired"):
         office.report.options(expires=-1).schedule("ann").set(HOUR, "a")
-    assert rollback_ended_by(office.store) is None
+    assert office.store.list("schedule") == []
 
 
 async def test_an_agent_gets_its_session_and_options():
@@ -370,17 +369,6 @@ async def test_a_models_tool_sets_a_schedule_whose_runs_log_no_hidden_input(capl
     assert office.runs == [("fail-secret", "ann")]
     assert "ValueError" in caplog.text
     assert "fail-secret" not in caplog.text + repr(office.report.schedules())
-
-
-async def test_the_gate_refuses_a_schedule_outside_a_task():
-    office = Office()
-    start_old(office.store)
-    with pytest.raises(StoreError, match="stored schedules cannot be used while process 77"):
-        office.report.schedule("ann").set(HOUR, "a")
-    assert office.store.list("task-schedule") == []
-    stop_old(office.store)
-    office.report.schedule("ann").set(HOUR, "a")
-    assert rollback_ended_by(office.store) == "stored schedules"
 
 
 @pytest.mark.parametrize(("if_busy", "expected"), [("wait", [0, 1]), ("join", [0, 3]), ("replace", [0, 2])])
