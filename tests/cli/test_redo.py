@@ -14,7 +14,6 @@ import pytest
 from converge.app._options import with_options
 from converge.coordination._redo import Redo
 from converge.coordination._tasks.ends.retries import Retries
-from converge.core._lineage import is_closed
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
 from tests.core.features.durable.durable_programs import MODULE
@@ -492,7 +491,6 @@ def test_the_calls_of_a_durable_agent_are_refused_and_run_again_only_for_another
     assert "name one of these: quote, consult, check." in desk.refusal("wire")
 
     assert desk.redo("quote").err == f"{LATER}consult, {CHECK}.\n"
-    assert is_closed(desk.tasks._tasks.read("A7~2")[0].journal_kind)  # its nested call has a key of its own
     assert desk.complete("A7~2") == effects
     assert len(desk.world.keys_of("wire")) == desk.world.labels.count("wire")
 

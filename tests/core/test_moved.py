@@ -26,7 +26,8 @@ def test_each_class_is_written_and_found_under_its_released_path(released):
         if isinstance(kind, type) and kind.__module__ == module.__name__:
             assert _name_of(kind) == f"{oldest}:{name}"
             assert ExactForm().class_by_name(f"{released}:{name}") is kind
-            assert pickle.loads(f"c{released}\n{name}\n.".encode()) is kind
+            if not name.startswith("_"):  # as LangGraph finds the class of a user's value in a checkpoint
+                assert pickle.loads(f"c{released}\n{name}\n.".encode()) is kind
             if issubclass(kind, Exception):
                 assert types_of(kind.__new__(kind))[0] == f"{oldest}.{name}"
 

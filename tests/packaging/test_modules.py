@@ -54,11 +54,6 @@ PUBLIC = {
 }
 """Package → its public modules; "." is the package itself. Users import from these. Each is a promise for good, so
 a new module normally starts with an underscore, or lives in a folder that does."""
-DEPRECATED = {
-    "converge.network": "discovery_lease discovery_record requests stored_replay_window traced",
-    "converge.network.transport": "mailbox",
-}
-"""Old modules below namespace packages, which need a file to be found."""
 IMPORTS = """
 import grimp, json
 graph = grimp.build_graph(*sys.argv[1:], cache_dir=None, exclude_type_checking_imports=True)
@@ -68,7 +63,6 @@ print(json.dumps({module: sorted(graph.find_modules_directly_imported_by(module)
 
 def test_the_public_modules_are_those_of_the_list() -> None:
     listed = {f"{package}.{name}".removesuffix("..") for package, names in PUBLIC.items() for name in names.split()}
-    listed |= {f"{package}.{name}" for package, names in DEPRECATED.items() for name in names.split()}
     files = {file.relative_to(ROOT / name / "src") for name in NAMES for file in (ROOT / name).glob("src/**/*.py")}
     modules = {".".join(file.with_suffix("").parts).removesuffix(".__init__") for file in files}
     public = {module for module in modules if not any(part.startswith("_") for part in module.split("."))}

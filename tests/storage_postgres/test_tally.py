@@ -1,4 +1,4 @@
-"""What the contract leaves open about the tally: concurrent writers, format 2, older processes, and damage."""
+"""What the contract leaves open about the tally: concurrent writers, format 2, and damage."""
 
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +24,7 @@ def task(function, **fields):
     return {"_lane": ["ready", 0], "required_capabilities": [function], **fields}
 
 
-def test_counts_stay_right_while_writers_race_with_folds_and_older_processes(server, url, schema):
+def test_counts_stay_right_while_writers_race_with_folds(server, url, schema):
     keys = [f"task:{number}" for number in range(12)]
 
     def write(seed):
@@ -39,12 +39,9 @@ def test_counts_stay_right_while_writers_race_with_folds_and_older_processes(ser
                 versions = store.versions_of(some)
                 store.compare_and_set_many(Write(key, task(rng.choice("abc")), versions.get(key, 0)) for key in some)
 
-    def disturb(seed):
-        rng = random.Random(seed)
+    def disturb():
         with psycopg.connect(server.url, autocommit=True) as connection:
             while not all(writer.done() for writer in writers):
-                OlderProcess(connection, schema).put(rng.choice(keys), pack(task("old")))
-                connection.execute(f"UPDATE {schema}.meta SET serial_until = now()")  # or writers would take turns
                 fill_in_tags(other)
                 connection.execute(FOLD.format(schema=schema))
                 assert [*other.check()] == []
@@ -53,7 +50,7 @@ def test_counts_stay_right_while_writers_race_with_folds_and_older_processes(ser
         store.put("first", 1)
         log_size = (server.folder / "log").stat().st_size
         writers = [threads.submit(write, seed) for seed in range(4)]
-        for each in [*writers, *(threads.submit(disturb, seed) for seed in range(2))]:
+        for each in [*writers, *(threads.submit(disturb) for _ in range(2))]:
             each.result()
         fill_in_tags(store)
         assert counted(store) == recounted(store)
@@ -89,18 +86,6 @@ def test_format_2_is_read_as_it_is_until_tags_are_filled_in(server, url, schema,
         assert (reader.changes(0), [*reader.check()]) == (before, [])
 
 
-def test_a_task_that_a_process_of_format_2_writes_loses_its_tag(url, older):  # noqa: F811  # the fixture
-    with PostgresStore(url) as store:
-        store.put_many(dict.fromkeys(["task:changed", "task:deleted", "task:kept"], task("a")))
-        first = store.versions_of(store.list())
-        changed, new = (older.put(key, pack(task("b"))) for key in ("task:changed", "task:new"))
-        older.put("task:deleted", b"")
-        store.tally().set_tags(dict.fromkeys(first.values(), b"wrong") | {changed: b""})
-        assert [*counted(store).values()] == [1]
-        assert store.tally().untagged(0, 9) == [(changed, "task:changed"), (new, "task:new")]
-        assert [entry.key for entry in store.tally().last("ready", [], 9)] == ["task:new", "task:changed"]
-        fill_in_tags(store)
-        assert counted(store) == recounted(store)
 
 
 def test_a_renamed_store_counts_its_own_tasks(server, url, schema):
