@@ -2,7 +2,6 @@
 
 import re
 import sys
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ extensions = [
     "sphinx_click",
     "sphinx_copybutton",
     "sphinx_llm.txt",
-    "sphinx_reredirects",
     "sphinxcontrib.mermaid",
     "generate",
     "highlights",
@@ -40,10 +38,6 @@ copybutton_prompt_is_regexp = True
 copybutton_line_continuation_character = "\\"
 mermaid_height = "auto"
 mermaid_fullscreen = False
-redirects = {
-    old: f"{'../' * old.count('/')}{new}.html"
-    for old, new in tomllib.loads((Path(__file__).parent / "redirects.toml").read_text()).items()
-}
 default_role = "code"  # docstrings put code in single backticks
 add_module_names = False
 autodoc_member_order = "bysource"

@@ -34,8 +34,7 @@ SOURCES = {
     for source in ROOT.glob("converge-*/src")
     for file in source.rglob("*.py")
 }
-DEPRECATED = {name for name, file in SOURCES.items() if file.read_text().endswith("\nfill_old_module(__name__)\n")}
-MODULES = sorted(name for name in SOURCES.keys() - DEPRECATED if "._" not in name)
+MODULES = sorted(name for name in SOURCES if "._" not in name)
 METRICS: dict[str, dict[str, str]] = tomllib.loads((ROOT / "docs/reference/metrics.toml").read_text())
 TABLES: dict[str, type] = {
     "[run]": config.RunConfig,

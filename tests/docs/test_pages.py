@@ -59,12 +59,6 @@ def test_every_page_is_listed_in_the_index() -> None:
     assert {*GUIDES, *DOCS.glob("reference/*.md")} - listed == set()
 
 
-def test_every_earlier_address_leads_to_a_page() -> None:
-    redirects = tomllib.loads((DOCS / "redirects.toml").read_text())
-    assert [new for new in redirects.values() if not (DOCS / f"{new}.md").exists()] == []
-    assert [old for old in redirects if (DOCS / f"{old}.md").exists()] == []
-
-
 def test_every_page_that_the_source_names_exists() -> None:
     named = {path for file in ROOT.glob("converge-*/src/**/*.py") for path in PAGE_PATH.findall(file.read_text())}
     assert named
