@@ -18,9 +18,9 @@ README = ROOT / "README.md"
 LONG_LINES = 25
 PAGE_PATH = re.compile(r"\b(?:docs|spec)/[\w/-]+\.md")
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
-# 0.1 to 0.3, unless it is a part of a longer number, or has a unit, as in "0.1 s", "0.1 to 10 s" or "0.1, 0.5 and 2 s".
+# 0.1 to 0.9, unless it is a part of a longer number, or has a unit, as in "0.1 s", "0.1 to 10 s" or "0.1, 0.5 and 2 s".
 OLD_VERSION = re.compile(
-    r"(?<![\d.])0\.[123](?:\.\d+)?(?!\.?\d)(?!(?:(?:, | to | and |\u2013)[\d.]+)* ?(?:%|(?:[mµ]?s|seconds|[kMG]i?B)\b))"
+    r"(?<![\d.])0\.[1-9](?:\.\d+)?(?!\.?\d)(?!(?:(?:, | to | and |\u2013)[\d.]+)* ?(?:%|(?:[mµ]?s|seconds|[kMG]i?B)\b))"
 )
 
 
@@ -123,19 +123,19 @@ def notes_on_old_versions(text: str) -> list[str]:
     return [line for line in prose.splitlines() if OLD_VERSION.search(line)]
 
 
-def test_only_the_upgrade_page_and_the_changelog_speak_of_versions_before_0_4() -> None:
-    pages = set(PAGES) - {*DOCS.glob("reference/upgrade*.md"), ROOT / "CHANGELOG.md"}
+def test_only_the_changelog_speaks_of_earlier_releases() -> None:
+    pages = set(PAGES) - {ROOT / "CHANGELOG.md"}
     notes = [
         f"{page.relative_to(ROOT)}: {note}"
         for page in sorted(pages)
         for note in notes_on_old_versions(page.read_text())
     ]
-    assert notes == [], "move these to docs/reference/upgrade.md, or give the figure its unit"
+    assert notes == [], "move these to CHANGELOG.md, or give the figure its unit"
 
 
 def test_an_old_version_is_told_from_a_figure() -> None:
-    notes = ["It differs in 0.3.", "0.2.0 stored less.", "Both 0.1 and 0.2 stop."]
-    others = ["It differs in 0.4.", "After 0.1, 0.5 and 2.5 s.", "0.25 of 0.3 kB", "`delay=0.1`", "127.0.0.1"]
+    notes = ["It differs in 0.9.", "0.2.0 stored less.", "Both 0.1 and 0.2 stop."]
+    others = ["It is new in 0.10.", "After 0.1, 0.5 and 2.5 s.", "0.25 of 0.3 kB", "`delay=0.1`", "127.0.0.1"]
     assert notes_on_old_versions("\n".join(notes + others)) == notes
 
 
