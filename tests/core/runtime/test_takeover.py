@@ -157,6 +157,7 @@ def test_why_says_that_a_marked_task_waits_for_a_newer_worker(store, converge): 
     assert "to be claimed by ping" in converge("why", "unmarked").out
 
 
+@pytest.mark.guarantee("No worker claims a task that a release")
 def test_a_task_of_a_later_format_is_not_claimed_and_keeps_its_mark_through_a_retry(store):
     tasks = TaskManager(store)
     tasks.submit(Task("later"))
