@@ -12,7 +12,6 @@ from typing_extensions import TypedDict
 
 from converge.app import App, TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
-from converge.core._lineage import is_closed
 from tests.agent_contract.test_grants import PYDANTIC_AI, SDK, Model, Raw, chat, refunds
 from tests.agent_contract.test_ways_to_a_tool import FRAMEWORKS
 
@@ -29,15 +28,12 @@ async def look_up() -> str:
 class Till:
     """The tool `refund`, which raises `error` after each of its first `failures` payments."""
 
-    def __init__(self, app, *, failures=0, error=ConnectionError, is_async=True):
+    def __init__(self, *, failures=0, error=ConnectionError, is_async=True):
         self.keys = []
-        self.closed = []
 
         def refund(euros: int) -> str:
             """Pay back."""
             self.keys.append(current_call().once_key)
-            record, _version = app.tasks._tasks.read(current_call().task_id)
-            self.closed.append(is_closed(record.journal_kind, "0.7"))
             if len(self.keys) <= failures:
                 raise error("the answer of the bank was lost")
             return "paid"
@@ -88,18 +84,17 @@ async def ask_in_each_attempt(app, agent, model, *scripts):
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, model, framework, is_async, caplog):
-    till = Till(app, is_async=is_async)
+    till = Till(is_async=is_async)
     cashier = app.add("cashier", framework.build(model.url, "Help.", [till.refund, look_up], ()))
     first = [LOOK, LOOK, LOOK, *refunds(10, 20, 10)]
     await ask_in_each_attempt(app, cashier, model, first, refunds(20, 10, 10), [LOOK, *refunds(10, 10, 20, 30)])
     assert till.pattern == "abc" + "bac" + "acbd"
-    assert till.closed == [False] * 3 + [True] * 7
     assert warnings(caplog) == []
 
 
 @any_framework
 async def test_an_agent_that_is_asked_again_and_omits_a_call_warns(app, model, framework, caplog):
-    till = Till(app)
+    till = Till()
     cashier = app.add("cashier", framework.build(model.url, "Help.", [till.refund, look_up], ()))
     await ask_in_each_attempt(app, cashier, model, [LOOK, *refunds(10)], refunds(11))
     (warning,) = warnings(caplog)
@@ -117,14 +112,13 @@ def repeating_agent(framework, model, function):
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 async def test_the_repeat_of_a_failed_call_has_its_key_and_counts_once(app, model, framework, is_async):
-    till = Till(app, failures=1, error=ModelRetry, is_async=is_async)
+    till = Till(failures=1, error=ModelRetry, is_async=is_async)
     cashier = app.add("cashier", repeating_agent(framework, model, till.refund))
     model.calls = [*refunds(10, 20), LOOK, *refunds(10, 10)]
     may = {"look_up": {}, "refund": {"euros": {"total": 40}}}
     async with app.workers():
         await cashier.options(may=may).ask("Go.")
     assert till.pattern == "abac"
-    assert till.closed == [False, False, True, True]
 
 
 class BreakingModel(Model):
@@ -137,7 +131,7 @@ class BreakingModel(Model):
 
 @any_framework
 async def test_a_repeat_has_the_key_of_a_call_that_failed_before_the_task_was_retried(app, framework):
-    till = Till(app, failures=1, error=ModelRetry)
+    till = Till(failures=1, error=ModelRetry)
     with BreakingModel() as model:
         model.calls = refunds(10, 20, 10, 10)
         cashier = app.add("cashier", repeating_agent(framework, model, till.refund))

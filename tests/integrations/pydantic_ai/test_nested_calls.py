@@ -11,7 +11,6 @@ from pydantic_ai.models.function import FunctionModel
 
 from converge.app import App, TaskFailed, current_call
 from converge.coordination.approvals import Approvals
-from converge.core._lineage import is_closed
 from converge.pydantic_ai import durable
 
 NAMES = "abcd"
@@ -75,7 +74,6 @@ class Bank:
             while not result.done():
                 record, _ = self.app.tasks._tasks.read(self.handle.id)
                 for request in approvals.waiting() if record.is_pending else ():
-                    self.was_closed = is_closed(record.journal_kind)
                     approvals.approve(request.id, by="ann")
                 await asyncio.wait([result], timeout=0.01)
             return result.result()
@@ -94,7 +92,6 @@ async def test_nested_calls_get_their_own_results_in_any_order():
     await bank.finish()
     assert bank.runs == [{name: f"balance of {name}" for name in NAMES}] * 2
     assert len(bank.calls) == len({key for _, key in bank.calls}) == len(NAMES)
-    assert bank.was_closed
 
 
 async def test_so_do_they_in_a_workflow():
@@ -107,7 +104,6 @@ async def test_so_do_they_in_a_workflow():
     await bank.finish(audit.submit)
     assert bank.runs[-1] == {name: f"balance of {name}" for name in NAMES}
     assert len(bank.calls) == len(NAMES)
-    assert bank.was_closed
 
 
 async def test_equal_nested_calls_run_once_each_with_two_keys():
@@ -184,10 +180,3 @@ async def test_an_agent_that_delegates_to_itself_asks_for_approvals_and_repeats_
     assert await bank.finish() == "balance of a"
     assert requests == ["Go.", *["Refund a."] * 3, "Go.", "Go."]
     assert len(bank.calls) == len(set(bank.calls)) == len(Approvals(bank.app.tasks.store).all()) == 2
-
-
-async def test_a_task_without_nested_calls_stays_open_to_the_previous_release():
-    bank = Bank(None)
-    bank.agent.model = calling_in_turn(("balance", {"name": "a"}), ("report", {}))
-    assert await bank.finish() == "balance of a"
-    assert not bank.was_closed

@@ -1,18 +1,14 @@
 """`history` with `session` replaces what the session remembers, however that turn ends."""
 
 import asyncio
-import time
 
 import pytest
 
 from converge._features.durable.api.journal import Journal
 from converge.app import App, Retry, TaskFailed, Worker
 from converge.app._colleagues import agent_by_name
-from converge.coordination._gate import OlderReleaseRuns
-from converge.core._store.format import rollback_ended_by
 from converge.extensions.llm import Blocked, LLMAgent, ScriptedProvider
-from converge.network.nodes import NodeDirectory, NodeRecord
-from tests.llm.agent.chatting import PDF, calls, last_prompt, last_words, outcome, run
+from tests.llm.agent.chatting import PDF, calls, last_words, outcome, run
 from tests.llm.agent.test_history import Shop
 
 
@@ -273,21 +269,3 @@ def test_only_its_run_tells_whether_an_agent_known_by_name_can_replace_a_history
 
     run(shop.app, main)
     assert last_words(shop.model) == "I am Ada.\nHello.\nhi"
-
-
-def test_a_replacement_is_refused_while_a_process_of_0_5_is_alive():
-    shop = Shop()
-    nodes = NodeDirectory(shop.store)
-    nodes.write(NodeRecord("old", "host-1", 42, time.time(), "0.5.3", reads_format=4))
-    replacing = shop.agent.options(session="s", history=history("Ada"))
-
-    with pytest.raises(OlderReleaseRuns, match=r"process 42 on host-1 runs Converge 0\.5\.3"):
-        replacing.submit("hi")
-    assert "process 42" in shop.agent._obstacle_to_rewind()
-    assert shop.app.tasks.list_tasks() == []
-
-    nodes.remove("old")
-    assert shop.agent._obstacle_to_rewind() is None
-    run(shop.app, lambda: replacing.ask("hi"))
-    assert last_prompt(shop.model)[0].content == "I am Ada."
-    assert rollback_ended_by(shop.store) is None

@@ -8,7 +8,6 @@ import pytest
 
 from converge.app import App, TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
-from converge.core._lineage import is_closed
 from converge.core.identity import Identity
 from converge.extensions.llm import LLMAgent
 from converge.extensions.llm.errors import Rejected
@@ -86,7 +85,6 @@ def test_a_replay_judges_the_size_of_a_call_as_it_was_judged(was_long):
         model = Model(call("write", text="y" * 50_000), HANG)
         deployment = Deployment().add(model, [write], long_tasks=was_long)
         await deployment.ask()
-        assert is_closed(deployment.record.journal_kind) is was_long
         await deployment.deploy(Model(), [write], long_tasks=not was_long).resume()
         assert len(written) == was_long
         assert deployment.model.results == model.results

@@ -7,7 +7,6 @@ import pytest
 
 from converge.app import TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
-from converge.core._lineage import can_resume, is_closed
 from converge.extensions.llm import LLMAgent
 from converge.testing.simulation import run_in_virtual_time
 from tests.llm.long.rig import HANG, Deployment, Model, ask, call, calls, virtual
@@ -169,20 +168,3 @@ def test_a_replay_follows_the_record_whatever_the_options_and_tools_are_now(was_
         assert deployment.model.results == model.results
 
     run_in_virtual_time(main())
-
-
-@pytest.mark.guarantee("The repeat of a failed")
-@virtual
-async def test_a_task_is_closed_to_the_previous_release_by_its_first_repeat_and_stays_so():
-    bank = Bank(ConnectionError())
-    deployment = Deployment().add(Model(PAY, LOG_IN, HANG), bank.tools)
-    await deployment.ask()
-    assert deployment.record.journal_kind == "llm"
-    await deployment.deploy(Model(PAY, HANG), bank.tools).resume()
-    assert is_closed(deployment.record.journal_kind)
-
-    await deployment.deploy(Model(LOOK, json.dumps({"cannot": "no"}), HANG), bank.tools).resume()
-    await deployment.resume(deployment.app.tasks.requeue(deployment.handle.id))
-    kind = deployment.record.journal_kind
-    assert is_closed(kind)
-    assert (can_resume("llm", kind), can_resume("langgraph", kind)) == (True, False)

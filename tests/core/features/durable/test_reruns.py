@@ -5,12 +5,10 @@ import random
 from collections import Counter
 from contextlib import suppress
 from itertools import count
-from types import SimpleNamespace
 
 import pytest
 
 from converge.app import App, Retry, TaskFailed, current_call, restart, sleep, tool
-from converge.core._lineage import is_closed
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
@@ -123,18 +121,6 @@ def test_an_equal_call_gets_its_earlier_key_wherever_it_stands(app, bank, warnin
     letters = dict(zip(dict.fromkeys(bank.keys), "abc", strict=False))
     assert "".join(letters[key] for key in bank.keys) == keys
     assert warnings() == []
-
-
-def test_only_a_run_with_another_key_than_0_7_would_choose_is_closed_to_it_before_the_call(app):
-    closed = []
-
-    def book(_order):
-        record, _version = app.tasks._tasks.read(current_call().task_id)
-        closed.append(is_closed(record.journal_kind, "0.7"))
-
-    cashier = add_cashier(app, SimpleNamespace(book=book), "A", "A", "?A")
-    run_again(app, lambda: cashier.ask("Pay."), ConnectionError(), ConnectionError())
-    assert closed == [False, False, True]
 
 
 @pytest.mark.parametrize(
