@@ -16,6 +16,7 @@ from converge.coordination._unfinished_turns import TURN_MARK
 from converge.core._exact_form import plain_inputs
 from converge.core._hidden import HiddenValues
 from converge.core._lineage import journal_id
+from converge.core._migrations.journal_rules import CALL_TERMS
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store
 
-FROM_0_5: Final = "a worker of 0.5 has recorded it, without the arguments of some calls"
+LACKS_ARGUMENTS: Final = "its journal lacks the arguments of some calls"
 RECALL: Final = identity_of(Request("step", "recall", content={}))
 """The identity of a call that reads the facts about a user, as a tool and as a step."""
 _OUTCOME_FIELDS: Final = ("result", "error", "final", "state", "types", "cause")
@@ -60,7 +61,7 @@ class PastCall:
     task_fields: Entry
     """For a subtask, the fields of its entry that name it."""
     terms: Entry
-    """The fields of its entry that `call_terms` describes. A worker of 0.6 has recorded none."""
+    """The fields of its entry that `call_terms` describes. They may be missing."""
     arguments: dict[str, Any] | None
     """Known only for a call that a model has written, and for a subtask."""
     subtask: PastTask | None = None
@@ -101,8 +102,8 @@ class PastTask:
     turn_mark: Mark | None
     timers: list[PastTimer]
     is_workflow: bool = False
-    is_from_0_6: bool = False
-    """Whether a worker of 0.6 has recorded at least a part of it."""
+    has_terms: bool = True
+    """Whether its journal has the `terms` of all calls."""
     has_replied: bool = False
     """Whether it has answered a question of a caller."""
     calls: list[PastCall] = Factory(list)
@@ -158,7 +159,7 @@ class PastReader:
         shown_id = log.shown_id()
         past = PastTask(task, record.failures, log.salt, shown_id, log.marks.get(TURN_MARK), _timers_in(log))
         past.is_workflow = MARK + "workflow" in log.marks
-        past.is_from_0_6 = log.has_pages_of_0_6
+        past.has_terms = log.follows(CALL_TERMS)
         hidden = self.hidden_in([task])
         asked: list[dict[str, Any]] = []  # the calls in the replies of its models
         last_entry_key = next(reversed(log.calls), None)
@@ -182,7 +183,7 @@ class PastReader:
         kind = entry["kind"]
         may_lack_key = entry.get("guarded") or entry.get("loose") or entry.get("after_failure")
         if "identity" not in entry and kind not in ("sleep", "event") and not may_lack_key:
-            raise Skipped(FROM_0_5)
+            raise Skipped(LACKS_ARGUMENTS)
         identity = entry.get("identity") or digest_in(entry_key)
         arguments = _arguments_of(identity, entry, asked)
         made = None if entry.get("loose") else entry.get("place")

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from converge.coordination._journal import Entry
 
 # Why a term cannot be compared.
-_FROM_0_6: Final = "recorded by a worker of 0.6"
 _COMPUTED: Final = "computed from the clock or from chance"
 _NO_DIGEST: Final = "without source code, or with very large constants"
 _NOT_RECORDED: Final = "not recorded"
@@ -30,20 +29,20 @@ _PLACES: Final = {"sleep": "in the sleep", "event": "for the event"}
 class TermChanges:
     """Adds its findings to `trial`, and to `totals` what it cannot compare."""
 
-    def __init__(self, trial: Trial, totals: Totals, *, is_from_0_6: bool) -> None:
+    def __init__(self, trial: Trial, totals: Totals, *, has_terms: bool) -> None:
         self._trial = trial
         self._not_compared = totals.not_compared
-        self._is_from_0_6 = is_from_0_6
+        self._has_terms = has_terms
 
     def compare(self, request: Request, past: PastCall) -> None:
         """Take a call that repeats a recorded one. Skips the trial if the recorded result is another function's."""
-        may_lack_defaults = self._is_from_0_6 and not past.terms and past.subtask is None
+        may_lack_defaults = not self._has_terms and not past.terms and past.subtask is None
         if isinstance(request.terms, WaitTerms):
             self._compare_duration(past, request.terms.seconds)
         elif isinstance(request.terms, HookTerms):
             self._compare_code(past, request.terms.code)
         elif may_lack_defaults and left_at_default(request):
-            self._not_compared[_FROM_0_6].add(f"the defaults of {past.name}")
+            self._not_compared[_NOT_RECORDED].add(f"the defaults of {past.name}")
 
     def compare_checked_text(self, hook: PastCall, outcome: Entry | None) -> None:
         """Take the `outcome` of a hook that has really run, or None for a hook that the new program lacks.
@@ -59,7 +58,7 @@ class TermChanges:
     def _compare_code(self, hook: PastCall, code: str | None) -> None:
         recorded = hook.terms.get("code")
         if recorded is None or code is None:
-            reason = _NO_DIGEST if "code" in hook.terms else _FROM_0_6
+            reason = _NO_DIGEST if "code" in hook.terms else _NOT_RECORDED
             self._not_compared[reason].add(f"the code of {hook.name}")
         elif recorded != code:
             advice = live_option_advice(hook.name)
@@ -68,7 +67,7 @@ class TermChanges:
     def _compare_duration(self, past: PastCall, seconds: float | None) -> None:
         """Compare the duration of a sleep, or the timeout of a wait for an event."""
         if "seconds" not in past.terms:
-            self._note_not_compared(_FROM_0_6, past.name)
+            self._note_not_compared(_NOT_RECORDED, past.name)
             return
         recorded = past.terms["seconds"]
         if seconds == recorded:
@@ -82,8 +81,8 @@ class TermChanges:
 
     def note_added_sleep(self, name: str, seconds: float | None) -> None:
         """Take a sleep that the past lacks."""
-        if self._is_from_0_6:
-            self._note_not_compared(_FROM_0_6, name)
+        if not self._has_terms:
+            self._note_not_compared(_NOT_RECORDED, name)
         else:
             change = f"would also wait {describe_duration(seconds)} in the sleep {name}"
             self._trial.add_difference(change, f"would also wait in the sleep {name}")
@@ -91,7 +90,7 @@ class TermChanges:
     def note_dropped_sleep(self, past: PastCall) -> None:
         """Take a sleep that the new code has not made."""
         if "seconds" not in past.terms:
-            self._note_not_compared(_FROM_0_6, past.name)
+            self._note_not_compared(_NOT_RECORDED, past.name)
         else:
             change = f"would no longer wait in the sleep {past.name}"
             self._trial.add_difference(change, change)
