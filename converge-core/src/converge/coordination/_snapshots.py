@@ -1,7 +1,7 @@
 """Snapshots of a chat's history, by which a backtest can try a turn after retention has deleted the earlier ones.
 
 A *snapshot* is a copy of what a turn has found in its session. It is an attachment of that turn's task, so it is
-deleted with the task, also by 0.6. No replay and no view reads it. A backtest rebuilds the history of a later turn from
+deleted with the task. No replay and no view reads it. A backtest rebuilds the history of a later turn from
 the latest snapshot before it; the turn that has this snapshot is the *base*. A turn takes a snapshot if:
 
 - there is no base, or a task that a backtest would need has been deleted;
@@ -61,7 +61,7 @@ class Snapshot(TypedDict):
 
 
 class SnapshotLedger(TypedDict):
-    """What each turn passes to the next, in the record of the history. 0.6 keeps it unchanged."""
+    """What each turn passes to the next, in the record of the history."""
 
     turns: int
     earned: int

@@ -21,7 +21,8 @@ class AlikeCalls:
         self._key_names: list[str] = []  # those in which all different calls differ, such as an id
         self._renewed: dict[tuple[str, str | None], str | None] = {}  # recorded values, by name and present value
         self._guessed: list[int] = []  # the indexes that went to calls with only the same key
-        if not all(recorded.values()):  # 0.7 has recorded a call, or the arguments are only data
+        # The second digest of a call may be missing, and is empty if the arguments are only data.
+        if not all(recorded.values()):
             return
         different_calls = {frozenset(objects.items()) for objects in recorded.values()}
         for name in set().union(*recorded.values()):

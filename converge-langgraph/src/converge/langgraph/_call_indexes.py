@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 IndexedCall = tuple[str, int, str]
 """The calls that are numbered together, the index of one, and the digest of its arguments."""
 IndexedObjects = tuple[str, int, ObjectDigest]
-"""The same with the second digest. It has its own field in a step, since 0.7 fails on a longer `IndexedCall`."""
+"""The same with the second digest. It has its own field in a step, which may be missing."""
 
 _SCRATCHPAD: Final = "__pregel_scratchpad"
 _log = logging.getLogger(__name__)

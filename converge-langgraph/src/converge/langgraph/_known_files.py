@@ -2,7 +2,7 @@
 
 After an edit, a graph starts from all messages that stay, and LangGraph serializes that input several times. Each
 replay gets those files from the chat again. So in the records of a step, serialized bytes that have such a file become
-`{"$spliced": pieces}`, where a piece is either bytes or the digest of a file. A worker of 0.6 could not read that.
+`{"$spliced": pieces}`, where a piece is either bytes or the digest of a file.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 LangGraph leaves a `DeltaChannel` out of most checkpoints, and rebuilds it from all writes since its last snapshot.
 Those can be several times as large as the state. So the last checkpoint gets the whole value of each such channel.
-LangGraph takes that for a snapshot, and so does a worker of 0.6.
+LangGraph takes that for a snapshot.
 """
 
 from __future__ import annotations

@@ -132,7 +132,7 @@ async def test_only_the_parents_own_events_count_as_sent(sender, caplog):
     async with shop.app.workers():
         items = await (await shop.retry(buy, between=between))
     assert items == ["fig"] * (1 if sender == "parent on 0.7" else 2)
-    assert ("release 0.7 has stored an equal event" in caplog.text) == (sender == "parent on 0.7")
+    assert ("an equal event has no recorded sender" in caplog.text) == (sender == "parent on 0.7")
 
 
 @virtual

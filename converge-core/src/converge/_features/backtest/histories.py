@@ -125,7 +125,8 @@ class Histories:
         if mark["after"] is None or is_replaced_whole:
             return _EMPTY
         found = read_marks(self.tasks.store, journal_id(task.id, task.constraints)).get(FOUND_MARK)
-        if found is None or found["after"] != mark["after"]:  # 0.6 has run the turn, or its latest retry
+        # The mark may be missing for the turn, or for its latest retry.
+        if found is None or found["after"] != mark["after"]:
             return None
 
         # The unfinished turns just before it have found the same history.

@@ -36,7 +36,7 @@ class StreamSource:
     round_offset: int = 0
     handed_in_round: int = 0
     repeats_answer: bool = False
-    """Whether its remaining text only repeats its specialist's, for readers of 0.4, which do not merge."""
+    """Whether its remaining text only repeats what the reader has got from its specialist's stream."""
     unread: deque[tuple[Any, bool]] = field(default_factory=deque)
     """The items that wait for the end of a specialist's stream, and whether each is an extra."""
 

@@ -39,7 +39,7 @@ def without_tracers(coro: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
 
 
 def name_under_tracer(coro: CoroutineType[Any, Any, Any]) -> str:
-    """Return the function after which 0.7 has named the branch of `coro`, if a tracer has changed that name."""
+    """Return the function after which a journal may have named the branch of `coro`: a tracer's wrapper."""
     if asyncio.gather is asyncio.tasks.gather:  # OpenTelemetry replaces the first, and may have been switched off
         return _WRAPPER_OF_OPENTELEMETRY
     return name_in_journal(coro)

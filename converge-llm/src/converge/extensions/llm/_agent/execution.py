@@ -184,7 +184,7 @@ class Execution:
         return partial(known_outcome, outcome)
 
     async def _read_result(self, call: InvokeTool, key: str) -> Outcome:
-        """Call the reader. Its step has the form of any tool's, so that 0.6 can replay it."""
+        """Call the reader. Its step has the form of any tool's."""
 
         async def answer() -> Plain:
             try:

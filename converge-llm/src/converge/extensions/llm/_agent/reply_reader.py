@@ -98,7 +98,7 @@ class ReplyReader:
         return dict(self._requests.offer(talk).tools)
 
     def choices_for(self, talk: Talk, reply: Reply) -> Choices:
-        """Return how the present rules and options read a new reply, where that differs from 0.6."""
+        """Return how the present rules and options read a new reply, where that differs from `NO_CHOICES`."""
         is_native_text = self._requests.native and not reply.tool_calls
         is_raised = talk.has_long_replies or self._agent._long is not None
         reply_tokens = self._agent._find_model_limits().default_reply_tokens if is_raised else DEFAULT_OUTPUT_TOKENS
@@ -118,8 +118,8 @@ class ReplyReader:
             return False
         return self._corrections <= talk.useless < _MAX_REFUSED_REPLIES
 
-    def has_forgiven(self, talk: Talk) -> bool:
-        """After `read`, return whether the task goes on only because of `Choices.is_forgiven`."""
+    def _is_forgiven(self, talk: Talk) -> bool:
+        """Return whether the task goes on only because of `Choices.is_forgiven`."""
         if not talk.choices.is_forgiven or talk.useless <= self._corrections:
             return False
         # A result of the wrong form is no refused call: it gets as many corrections as it would as a text.
@@ -173,7 +173,7 @@ class ReplyReader:
         except Refused as refused:
             self._agent.counts.add("bad_replies", reason=refused.reason)
             talk.useless += refused.reason != "arguments"  # as when the tool rejects them, only a repeat counts
-            if talk.useless <= self._corrections or self.has_forgiven(talk):
+            if talk.useless <= self._corrections or self._is_forgiven(talk):
                 return None
             problem = str(refused).replace("your reply", "the reply").partition("; give it to")[0]
             problem = problem.removesuffix("; do something else").removesuffix("; write one")
@@ -271,7 +271,7 @@ class ReplyReader:
             made = talk.calls[call_id] = CalledFunction(str(one.name)[:64])
             made.arguments = one.arguments
             made.as_written = _as_written(one, offer)
-            # What an earlier attempt has begun only replays, also if an older release or deploy allowed more.
+            # What an earlier attempt has begun only replays, also if it was allowed more before a deploy.
             is_new = not talk.has_begun(made.name, place)
             try:
                 if is_new:

@@ -1,7 +1,7 @@
 """The calls of the completed turns of an `LLMAgent`, as its session stores them. No I/O.
 
-They stand where an adapter stores its own messages: as a text, in a dict after the two texts of an exchange. Older
-releases skip that dict, and drop it when they save a turn.
+They stand where an adapter stores its own messages: as a text, in a dict after the two texts of an exchange.
+That dict may be missing.
 """
 
 from __future__ import annotations

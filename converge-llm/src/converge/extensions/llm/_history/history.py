@@ -79,7 +79,7 @@ class History:
 
     @property
     def may_shorten_turns(self) -> bool:
-        """After `load`, False in the backtest of a turn of release 0.8, which left out a turn that did not fit."""
+        """After `load`, False in a backtest if the turn's mark lacks this field: it left out an oversized turn."""
         return self._past_said is None or "may_shorten_turns" in self._past_said
 
     def begin(self, task: Task, request: ChatMessage | None = None, *, keeps_text: bool = True) -> ChatMessage:
@@ -105,7 +105,7 @@ class History:
         """Return the `history` of an `LLMAgent` with the calls that this turn may show, and mark which those are.
 
         A backtest gets the calls that the turn has had. Its history may have more: a rebuilt turn always keeps its
-        calls, and release 0.7 shows none of those that it finds.
+        calls. `turns_with_calls` may be missing from its mark, and then the turn has shown none.
         """
         if is_stuck(self._unfinished):  # a filter of the vendor may object to an earlier result
             return without_first_calls(history, len(history))

@@ -45,7 +45,7 @@ class Said(msgspec.Struct):
     turns_with_calls: int | msgspec.UnsetType = msgspec.UNSET
     """For backtests: how many of the last exchanges of its history could show their calls, if any."""
     may_shorten_turns: bool | msgspec.UnsetType = msgspec.UNSET
-    """For backtests: set with `turns_with_calls` since release 0.9, whose long tasks shorten an oversized turn."""
+    """For backtests: set with `turns_with_calls`, as a long task shortens an oversized turn. It may be missing."""
 
 
 class Unfinished(msgspec.Struct):

@@ -42,7 +42,7 @@ class Transcript:
         self.cleared_before = 0
         """The number of the first round whose results are not cleared."""
         self.needs_reader = False
-        """Whether the model is offered the reader. Until it is, the requests are those of 0.6."""
+        """Whether the model is offered the reader."""
         self.can_cut = False
         """Whether results may be cut. Only a job answers the reader."""
         self.asks_for_summary = False
