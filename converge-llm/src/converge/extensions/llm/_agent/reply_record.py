@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from attrs import asdict
+
 from converge.core.plain import check
 from converge.extensions.llm._agent.reply import has_digits, remembered
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
@@ -14,8 +16,6 @@ if TYPE_CHECKING:
     from converge.extensions.llm._agent.budget import Ledger
 
 MAX_TEXT_CHARS: Final = 2**20  # more than any reply that is read
-# A worker of 0.4 passes every stored count to its own `Usage`, and fails on one that it does not know.
-_STORED_USAGE: Final = ("input_tokens", "output_tokens", "cached_tokens", "cache_write_tokens")
 
 
 def plain_reply(reply: Reply) -> dict[str, Any]:
@@ -31,7 +31,7 @@ def plain_reply(reply: Reply) -> dict[str, Any]:
     return {
         "text": _replace_surrogates(reply.text[:MAX_TEXT_CHARS]),
         "tool_calls": calls,
-        "usage": {name: getattr(reply.usage, name) for name in _STORED_USAGE},
+        "usage": asdict(reply.usage),
         "model": _replace_surrogates(reply.model),
         "finish": _replace_surrogates(reply.finish),
         "extra": _if_plain(reply.extra),

@@ -2,15 +2,11 @@
 
 A vendor's cache serves a prompt only as far as it begins like an earlier one. So nothing is changed until the room is
 nearly full, and then most of it is freed at once.
-
-Release 0.7 first cleared the results of old rounds, without a summary. A replay of its journals still does that.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
-
-from converge.extensions.llm._agent.prompt import to_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -19,8 +15,6 @@ if TYPE_CHECKING:
 
 _FULL_SHARE: Final = 0.8  # of the room
 _KEPT_SHARE: Final = 0.2  # of what the note leaves, or long skills would make each round need a summary
-_SHORT_CHARS: Final = 320  # clearing a shorter result would gain little, and such a result is often an id
-_START_CHARS: Final = 60
 _FRAME_BYTES: Final = 50  # what a vendor adds to each message and each call
 _FILE_BYTES: Final = 4_500  # an image takes about 1,500 tokens
 _FILE_DATA_PER_BYTE: Final = 32  # a large file counts more, or the requests would grow to many megabytes
@@ -42,19 +36,6 @@ def first_to_keep(rounds: Sequence[Round], note_size: int, room: int) -> int:
             break
         first_kept -= 1
     return rounds[first_kept].number
-
-
-def is_worth_clearing(call: CalledFunction) -> bool:
-    """Return whether the result of `call` is long, or has files. A result that is cleared is neither."""
-    if call.is_instruction:
-        return False
-    return len(str(call.result)) > _SHORT_CHARS or bool(call.files)
-
-
-def cleared_result(call: CalledFunction) -> str:
-    """Return what a prompt keeps of an old result."""
-    start = "" if call.cut_to is not None else str(call.result)[:_START_CHARS]
-    return to_json({"cleared": True, "result_id": call.result_id, "start": start})
 
 
 def _weight(one_round: Round) -> int:

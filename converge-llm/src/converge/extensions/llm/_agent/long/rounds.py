@@ -38,8 +38,6 @@ class CalledFunction:
     is_instruction: bool = False
     """Whether the result is a text of a tool with `part_of_prompt=True`, which stays when its round is gone."""
     result_id: str = ""
-    has_lost_files: bool = False
-    """Whether its `files` are left out, because the vendor has rejected a request with them."""
     cut_to: int | None = None
     """The bytes of the whole result that `result` shows, if it is cut."""
 

@@ -10,7 +10,6 @@ from attrs import evolve
 from converge.extensions.llm._agent.long.cut_results import SMALLEST_CUT, WITHOUT_FILES, cut_result, text_of
 from converge.extensions.llm._agent.long.effects import ALL_EFFECTS, Effect, effect_of, list_effects
 from converge.extensions.llm._agent.long.instructions import SHARE_OF_INSTRUCTIONS, show_instructions
-from converge.extensions.llm._agent.long.old_rounds import cleared_result, is_worth_clearing
 from converge.extensions.llm._agent.long.reader import ALL_RESULTS, READER, Readable, join_results, search_advice
 from converge.extensions.llm._agent.long.rounds import CalledFunction, Round
 from converge.extensions.llm._agent.long.summary import BEFORE_QUESTION, Summarized, show_summary
@@ -39,8 +38,6 @@ class Transcript:
         """What follows the request in place of the summarized rounds."""
         self.summary = ""
         """The latest that the model has written."""
-        self.cleared_before = 0
-        """The number of the first round whose results are not cleared."""
         self.needs_reader = False
         """Whether the model is offered the reader."""
         self.can_cut = False
@@ -120,9 +117,7 @@ class Transcript:
     def leave_out_files(self, reason: str) -> None:
         """Take the files out of the results of the latest round, and tell the model the vendor's `reason`."""
         for call in self.unseen_calls():
-            if call.files:
-                call.files = ()
-                call.has_lost_files = True
+            call.files = ()
         latest = self._own_rounds[-1]
         latest.rejection = reason
         latest.update()
@@ -140,20 +135,7 @@ class Transcript:
     def _whole_text(self, call: CalledFunction) -> str:
         return self.mask(text_of(call.value))
 
-    # -- clearing and summarizing
-
-    def clear(self, before: int) -> None:
-        """Clear the results of the rounds before the one with this number."""
-        if before <= self.cleared_before:
-            return
-        for old_round in self.rounds:
-            if self.cleared_before <= old_round.number < before:
-                for call in filter(is_worth_clearing, old_round.calls.values()):
-                    call.result = cleared_result(call)
-                    call.files = ()
-                old_round.update()
-        self.cleared_before = before
-        self.needs_reader = True
+    # -- summarizing
 
     @contextmanager
     def keeping_rounds(self) -> Iterator[None]:
@@ -188,10 +170,14 @@ class Transcript:
 
     def summarize(self, summary: str, summarized: Summarized, reader: str) -> None:
         """Let `summary` and a list of their effects stand for the old rounds. Without a text, the last one stays."""
-        self.clear(summarized.before)  # frees the memory of their results
         old_rounds = [old_round for old_round in self.rounds if old_round.number < summarized.before]
         self.rounds = self.rounds[len(old_rounds) :]
-        self._summarized_calls += _calls_of(old_rounds)
+        for call in _calls_of(old_rounds):
+            # No prompt shows these again, so their memory is freed. The reader needs only the call's `value`.
+            call.result = ""
+            call.files = ()
+            self._summarized_calls.append(call)
+        self.needs_reader = True
         self.summary = summary.strip() or self.summary
         self.note = self._note_for([], summarized.room, summarized.room // _SHARE_OF_EFFECTS)
         self._search_advice = search_advice(reader)
