@@ -12,9 +12,10 @@ from copy import copy
 from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
 from converge.app import Memo, attempt_state
+from converge.extensions.llm._migrations.relay_results import omits_data
 from converge.extensions.llm._relay.call_identity import identify
 from converge.extensions.llm._relay.fingerprint import Fingerprint
-from converge.extensions.llm._relay.key_text import key_text, omits_data
+from converge.extensions.llm._relay.key_text import key_text
 from converge.extensions.llm._signatures import signature_of
 
 if TYPE_CHECKING:
@@ -86,11 +87,12 @@ class MarkedCall:
     def _claim_key(self) -> str:
         if (owner := self._claim.get()) is not None:
             return self._result_key.key if owner == self._location.key else self._spare.key
-        is_stored_by_0_4 = self._result_key.get() is not None  # which makes no claims
-        if is_stored_by_0_4 and omits_data(self._counted_arguments):
+        # The claim on a stored result may be missing.
+        has_unclaimed_result = self._result_key.get() is not None
+        if has_unclaimed_result and omits_data(self._counted_arguments):
             _log.warning(
-                "%s runs again: Converge 0.4 ignored a part of its arguments, so the stored result may be that of "
-                "another call; check whether its effect has happened twice",
+                "%s runs again: the key of the stored result lacks a part of its arguments, so that result may be "
+                "that of another call; check whether its effect has happened twice",
                 self.name,
             )
             return self._spare.key

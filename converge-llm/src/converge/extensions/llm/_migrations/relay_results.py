@@ -1,0 +1,48 @@
+"""Release 0.4 stored the result of a marked tool under its `key_text` alone, and made no claim on that key.
+
+So a result without a claim may be that of another call, if the text omits a part of the arguments.
+"""
+
+from __future__ import annotations
+
+import json
+
+from converge.extensions.llm._relay.fingerprint import fields_of, is_data
+from converge.extensions.llm._relay.key_text import describe_argument
+
+
+def omits_data(arguments: dict[str, object]) -> bool:
+    """Return whether the text of these arguments lacks a value or a field that tells calls apart."""
+    omissions = ["self" in arguments]
+
+    def describe(value: object) -> object:
+        description = describe_argument(value)
+        if isinstance(value, set | frozenset):
+            omissions.extend(_is_missing(item, str(item)) for item in value)
+        elif isinstance(description, dict):
+            omissions.append(bool(getattr(value, "__pydantic_extra__", None)))
+        elif description == type(value).__name__:
+            omissions.append(is_data(value))
+        return description
+
+    try:
+        json.dumps(arguments, sort_keys=True, default=describe)
+    except (TypeError, ValueError):
+        return "self" in arguments or _is_missing(arguments, repr(arguments))
+    return any(omissions)
+
+
+def _is_missing(value: object, text: str, ancestors: tuple[int, ...] = ()) -> bool:
+    """Return whether some data of `value` does not appear in `text`, as with a field that has `repr=False`."""
+    if id(value) in ancestors or not is_data(value):
+        return False
+    if (fields := fields_of(value)) is not None:
+        parts = [*fields.values()]
+    elif isinstance(value, dict):
+        parts = [*value, *value.values()]
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = [*value]
+    else:
+        is_shown = repr(value) in text or str(value) in text
+        return hasattr(value, "get_secret_value") or not is_shown
+    return any(_is_missing(part, text, (*ancestors, id(value))) for part in parts)
