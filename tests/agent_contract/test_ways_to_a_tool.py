@@ -22,7 +22,8 @@ from converge.app import App, TaskFailed, Worker, tool
 from converge.coordination.approvals import Approvals
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool
-from converge.extensions.llm import ChatMessage, Guard, InnerCall, LLMAgent, OpenAIProvider, ToolSpec, once, relay
+from converge.extensions.llm import ChatMessage, Guard, InnerCall, LLMAgent, OpenAIProvider, once, relay
+from converge.extensions.llm.adapters import OfferedTools
 from converge.plugins import default_manager
 from converge.pydantic_ai import durable
 from converge.runtime.errors import ConfigError, Refused
@@ -184,14 +185,13 @@ def run_framework(framework, shop):
 
 
 async def run_with_inner_calls(shop):
-    """As an adapter for 0.7 does."""
     blocks = [InnerCall("refund", {"euros": 40}, needs_approval=shop.refund.approval) for _ in range(3)]
     return str([await call_in_block(block, partial(shop.refund, euros=40)) for block in blocks])
 
 
 async def run_with_guard(shop):
     if (guard := Guard.current()) is not None:
-        guard.call("small", [ChatMessage("user", "Go.")], tools=[ToolSpec("refund", "Pay.", {})])
+        guard.call("small", [ChatMessage("user", "Go.")], offered=OfferedTools(functions=["refund"]))
     return await run_with_inner_calls(shop)
 
 
@@ -324,7 +324,7 @@ WAYS = {
     "with ToolUse": Way(partial(adapter, call_in_block), approval="await `approve()`"),
     "InnerCall in a task": Way(without_steps(run_with_inner_calls, in_task), approval=ADD_IT),
     "Guard.call in a task": Way(without_steps(run_with_guard, in_task), ADD_IT, ADD_IT, ADD_IT),
-    "Guard.call in a tool": Way(without_steps(run_with_guard, in_tool), approval=MOVE_IT),
+    "Guard.call in a tool": Way(without_steps(run_with_guard, in_tool), MOVE_IT, ADD_IT, ADD_IT),
     "the relay": Way(without_steps(run_behind_relay, in_task), ADD_IT, "leave out `may`", "leave out `may`"),
 }
 for name, framework in FRAMEWORKS.items():

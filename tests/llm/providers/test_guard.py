@@ -29,6 +29,7 @@ from converge.extensions.llm import (
 )
 from converge.extensions.llm._budgets.prices import url_of
 from converge.extensions.llm._guard.http import _warn_of_thread
+from converge.extensions.llm.adapters import OfferedTools
 from converge.testing.llm import Answer, Failure
 from tests.llm.providers.calling import PLAIN, client, in_a_task
 from tests.llm.providers.loopback import Cut, LoopbackVendor, Raw
@@ -211,11 +212,16 @@ async def test_the_thread_of_a_cancelled_task_makes_no_further_call(way):
     assert not provider.asked
 
 
+def test_a_call_without_its_offered_tools_is_refused():
+    with pytest.raises(TypeError, match=r"add offered=OfferedTools\("):
+        Guard().call("m", [ChatMessage("user", "Hello")])
+
+
 async def test_parallel_replies_do_not_mix_and_a_repeated_one_repeats_its_turn():
     app = App("memory")
 
     async def talk(guard, words, endings):
-        call = guard.call("m", [ChatMessage("user", "Hello")])
+        call = guard.call("m", [ChatMessage("user", "Hello")], offered=OfferedTools())
 
         async def send():
             for word in words:
@@ -242,7 +248,8 @@ async def test_a_refusal_that_a_framework_swallows_is_kept_and_a_nested_call_is_
         guard, refusals = Guard(), []
         for _ in range(3):
             with suppress(OverBudget):
-                await guard.call("m", []).run(lambda: inner.complete([ChatMessage("user", "Hello")]))
+                call = guard.call("m", [], offered=OfferedTools())
+                await call.run(lambda: inner.complete([ChatMessage("user", "Hello")]))
             refusals.append(type(guard.refusal).__name__)
         return refusals
 

@@ -6,6 +6,7 @@ import pytest
 
 from converge.app import App, Worker
 from converge.extensions.llm import ChatMessage, Guard, OverBudget, Reply, ScriptedProvider
+from converge.extensions.llm.adapters import OfferedTools
 
 PROVIDER = ScriptedProvider(lambda _: "Yes.")
 
@@ -15,12 +16,12 @@ async def through_a_provider():
 
 
 async def through_a_guard():
-    async with Guard().call("m", []) as call:
+    async with Guard().call("m", [], offered=OfferedTools()) as call:
         call.finish(Reply("Yes.", finish="stop"))
 
 
 async def through_a_blocking_guard():
-    with Guard().call("m", []) as call:
+    with Guard().call("m", [], offered=OfferedTools()) as call:
         call.finish(Reply("Yes.", finish="stop"))
 
 
@@ -55,7 +56,7 @@ async def test_a_reply_that_the_budget_cuts_off_is_logged(caplog):
     @app.task(budget={"tokens": 10})
     async def write() -> None:
         with suppress(OverBudget):
-            async with Guard().call("m", []) as call:
+            async with Guard().call("m", [], offered=OfferedTools()) as call:
                 call.finish(Reply("Once upon", finish="length"))
 
     async with app.workers():

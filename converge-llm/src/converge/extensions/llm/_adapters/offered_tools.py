@@ -61,9 +61,4 @@ def declare_request(offered: OfferedTools, digest: str | None) -> None:
         hosted += hosted_names_in(body)
     has_steps = AgentSteps.note_request(digest, offered.functions, hosted)
     if has_may and not has_steps:
-        refuse_functions(offered.functions)
-
-
-def refuse_functions(names: Sequence[str]) -> None:
-    """Under `may`, raise `GiveUp` for the first of these tools of an agent without steps."""
-    refuse_unchecked((OfferedTool(name, is_hosted=False) for name in names), ADD_THE_AGENT)
+        refuse_unchecked((OfferedTool(name, is_hosted=False) for name in offered.functions), ADD_THE_AGENT)
