@@ -127,6 +127,7 @@ SCENARIOS = {
     "stream": AgentContract.test_the_stream_ties_each_result_and_approval_to_its_call,
     "kill": AgentContract.test_after_kill_9_inside_a_tool_it_runs_again_with_the_same_once_key,
     "backtest": AgentContract.test_a_backtest_runs_no_tool,
+    "traits": AgentContract.test_the_agent_declares_its_traits,
 }
 
 
@@ -170,7 +171,10 @@ def test_an_adapter_is_blamed_for_no_other_fault(kind, expected, tmp_path_factor
     assert [*failures] == expected, failures
 
 
-@pytest.mark.parametrize("scenario", ["grant", "stream", "kill"])
-def test_an_adapter_without_traits_is_told_why_a_scenario_is_skipped(scenario, tmp_path):
-    with pytest.raises(pytest.skip.Exception, match="LoopWithoutTraits declares no converge_traits"):
+@pytest.mark.parametrize(
+    ("scenario", "advice"),
+    [("traits", "LoopWithoutTraits declares no traits; add `converge_traits"), ("grant", "grant")],
+)
+def test_an_adapter_without_traits_fails_and_skips_no_check(scenario, advice, tmp_path):
+    with pytest.raises(AssertionError, match=advice):
         run_scenario(DeclaresNoTraits, scenario, tmp_path)

@@ -15,7 +15,6 @@ from converge.extensions.llm.testing._scenarios.shared import (
     WHOLE,
     await_and_approve,
     require_framework,
-    require_traits,
 )
 
 if TYPE_CHECKING:
@@ -77,7 +76,6 @@ class ApprovalScenarios(ContractBase):
 
     @scenario
     async def test_a_marked_tool_asks_a_person_or_its_agent_does_not_start(self, scene: Scene, model: Model) -> None:
-        await require_traits(scene)
         scene.offer_marked_tool()
         denied = ("close_account", "bertil")
         script = model.script("order", denied, _CLOSE)

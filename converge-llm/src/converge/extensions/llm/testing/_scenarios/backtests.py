@@ -12,7 +12,6 @@ from converge.extensions.llm.testing._processes import run_backtest, shared_scen
 from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UP,
     PAY,
-    require_traits,
 )
 
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ class BacktestScenarios(ContractBase):
     async def test_a_backtest_sends_only_the_requests_that_have_changed(
         self, scene: Scene, model: Model, tmp_path: Path
     ) -> None:
-        sample = await require_traits(scene)
+        sample = await scene.sample_agent()
         if not sample.converge_traits.backtests:
             pytest.skip("the agent does not declare the trait backtests")
         _skip_without_command_or_store()

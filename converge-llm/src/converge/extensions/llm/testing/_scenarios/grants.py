@@ -12,7 +12,6 @@ from converge.extensions.llm.testing._model import Call, Model, ScriptedCall
 from converge.extensions.llm.testing._scenarios.shared import (
     PAY,
     require_framework,
-    require_traits,
 )
 
 if TYPE_CHECKING:
@@ -54,7 +53,6 @@ class GrantScenarios(ContractBase):
     async def test_a_call_beyond_a_grant_is_refused_and_the_model_goes_on(
         self, scene: Scene, model: Model, grant: str
     ) -> None:
-        await require_traits(scene)
         case = _CASES[grant]
         scene.offer_refund()
         agent = scene.add().options(user="ann", may=case.may)
@@ -71,7 +69,6 @@ class GrantScenarios(ContractBase):
 
     @scenario
     async def test_a_tool_that_no_grant_lists_is_not_offered(self, scene: Scene, model: Model) -> None:
-        await require_traits(scene)
         agent = scene.add().options(may=["pay"])
         script = model.script("order")
         async with scene.app:

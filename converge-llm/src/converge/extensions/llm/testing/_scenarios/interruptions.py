@@ -16,7 +16,6 @@ from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UPS,
     PAY,
     WHOLE,
-    require_traits,
 )
 
 if TYPE_CHECKING:
@@ -88,7 +87,6 @@ class InterruptionScenarios(ContractBase):
     async def test_after_kill_9_inside_a_tool_it_runs_again_with_the_same_once_key(
         self, scene: Scene, model: Model, tmp_path: Path
     ) -> None:
-        await require_traits(scene)
         script = model.script("order", LOOK_UP, PAY, PAY)
         with scene.holding_payments():
             shared, agent, task_id = await kill_worker(self, model, tmp_path, script, when=lambda _: scene.keys)
@@ -105,7 +103,7 @@ class InterruptionScenarios(ContractBase):
 
     @scenario
     async def test_a_failed_call_does_not_double_the_call_beside_it(self, scene: Scene, model: Model) -> None:
-        sample = await require_traits(scene)
+        sample = await scene.sample_agent()
         events: list[str] = []
         keys: set[str] = set()
 

@@ -12,7 +12,6 @@ from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UP,
     PAY,
     WHOLE,
-    require_traits,
     run_together,
     streamed_text,
 )
@@ -99,7 +98,6 @@ class RequestScenarios(ContractBase):
 
     @scenario
     async def test_a_vendors_500_is_waited_out(self, scene: Scene, model: Model) -> None:
-        await require_traits(scene)
         errors: list[Fault] = ["500"] * 4  # more than a vendor's SDK retries
         agent = scene.add().options(retries=0)
         script = model.script("order", PAY, faults={1: errors})

@@ -10,7 +10,6 @@ from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UPS,
     PAY,
     WHOLE,
-    require_traits,
 )
 from converge.extensions.llm.testing._scene import INSTRUCTIONS, Scene
 
@@ -83,7 +82,6 @@ class SessionScenarios(ContractBase):
 
     @scenario
     async def test_the_next_turn_knows_the_calls_of_a_stopped_turn(self, scene: Scene, model: Model) -> None:
-        await require_traits(scene)
         agent = scene.add().options(session="ann")
         stopped = model.script("stopped", PAY, faults={1: ["hold"]})
         following = model.script("following")

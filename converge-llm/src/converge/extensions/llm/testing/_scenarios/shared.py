@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
-from converge.core.agent import Agent
 from converge.extensions.llm import LLMAgent
 
 if TYPE_CHECKING:
@@ -23,17 +22,9 @@ REASON: Final = "too expensive"
 WHOLE: Final = [(0, "whole"), (1, "whole"), (2, "whole")]
 
 
-async def require_traits(scene: Scene) -> Agent:
-    """Return a sample of the agent under test. Skip the scenario unless that agent declares traits."""
-    agent = await scene.sample_agent()
-    if agent.converge_traits is Agent.converge_traits:
-        pytest.skip(f"{type(agent).__name__} declares no converge_traits; set them to an AgentTraits to run this test")
-    return agent
-
-
 async def require_framework(scene: Scene) -> None:
-    """Like `require_traits`, for a scenario about the tool calls in `run_alone`."""
-    if isinstance(await require_traits(scene), LLMAgent):
+    """Skip a scenario about the tool calls in `run_alone` if the agent has no such way to run."""
+    if isinstance(await scene.sample_agent(), LLMAgent):
         pytest.skip("an LLMAgent runs only as a worker, so no tool or task can run it itself")
 
 

@@ -9,7 +9,6 @@ from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UP,
     PAY,
     REASON,
-    require_traits,
 )
 
 if TYPE_CHECKING:
@@ -25,7 +24,6 @@ class StreamScenarios(ContractBase):
 
     @scenario
     async def test_the_stream_ties_each_result_and_approval_to_its_call(self, scene: Scene, model: Model) -> None:
-        await require_traits(scene)
         agent = scene.add(["pay"])
         script = model.script("order", LOOK_UP, PAY, ("pay", "yacht"))
         async with scene.app:

@@ -11,7 +11,6 @@ from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
 from converge.extensions.llm.testing._base import ContractBase, scenario
 from converge.extensions.llm.testing._scenarios.shared import (
     PAY,
-    require_traits,
 )
 from converge.extensions.llm.testing._scene import INSTRUCTIONS, Scene
 
@@ -23,8 +22,16 @@ class TraitScenarios(ContractBase):
     """A part of `AgentContract`."""
 
     @scenario
+    async def test_the_agent_declares_its_traits(self, scene: Scene, model: Model) -> None:  # noqa: ARG002  # for `scenario`
+        sample = await scene.sample_agent()
+        name = type(sample).__name__
+        assert sample.converge_traits is not Agent.converge_traits, (
+            f"{name} declares no traits; add `converge_traits = AgentTraits(…)` to its class"
+        )
+
+    @scenario
     async def test_a_given_history_replaces_that_of_the_session(self, scene: Scene, model: Model) -> None:
-        sample = await require_traits(scene)
+        sample = await scene.sample_agent()
         declared = sample.converge_traits.replaces_history
         assert not callable(declared), "if the class has a function as replaces_history, set a bool on the instance"
         if not declared:
@@ -48,7 +55,6 @@ class TraitScenarios(ContractBase):
 
     @scenario
     async def test_the_hidden_inputs_are_declared(self, scene: Scene, model: Model) -> None:
-        await require_traits(scene)
         scene.add(hidden=["token"])
         async with scene.running() as runtime:
             assert "token" in runtime.agent.converge_traits.hidden, (
@@ -58,7 +64,7 @@ class TraitScenarios(ContractBase):
 
     @scenario
     async def test_the_listed_tools_are_those_that_the_model_gets(self, scene: Scene, model: Model) -> None:
-        sample = await require_traits(scene)
+        sample = await scene.sample_agent()
         if sample.converge_traits.list_tools is Agent.converge_traits.list_tools:
             pytest.skip("the agent does not declare the trait list_tools")
         agent = scene.add()
@@ -78,7 +84,7 @@ class TraitScenarios(ContractBase):
 
     @scenario
     async def test_a_replaced_model_gets_all_requests_until_that_is_undone(self, scene: Scene, model: Model) -> None:
-        sample = await require_traits(scene)
+        sample = await scene.sample_agent()
         replace_model = sample.converge_traits.replace_model
         if replace_model is None:
             pytest.skip("the agent does not declare the trait replace_model")
