@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import asdict
+from attrs import fields_dict
 
 from converge.core.plain import check
 from converge.extensions.llm._agent.reply import has_digits, remembered
@@ -31,7 +31,7 @@ def plain_reply(reply: Reply) -> dict[str, Any]:
     return {
         "text": _replace_surrogates(reply.text[:MAX_TEXT_CHARS]),
         "tool_calls": calls,
-        "usage": asdict(reply.usage),
+        "usage": {name: getattr(reply.usage, name) for name in fields_dict(Usage)},
         "model": _replace_surrogates(reply.model),
         "finish": _replace_surrogates(reply.finish),
         "extra": _if_plain(reply.extra),
