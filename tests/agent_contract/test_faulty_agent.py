@@ -89,6 +89,20 @@ FINDINGS = {
     "after_kill_9_only_the_request_in_flight_is_repeated": r"\(0, 'whole'\) != \(2, 'whole'\)",
     "combinations_of_faults_approvals_and_budgets": "seed 0",
     "it_votes": "None == 'no'",
+    "the_agent_declares_its_traits": "Careless declares no traits",
+    "the_hidden_inputs_are_declared": "would show a hidden input",
+    "after_kill_9_inside_a_tool_it_runs_again_with_the_same_once_key": "repeat only the interrupted call",
+    "a_failed_call_does_not_double_the_call_beside_it": "JSONDecodeError",
+    "the_stream_ties_each_result_and_approval_to_its_call": "a chat cannot show these calls",
+    "a_call_beyond_a_grant_is_refused_and_the_model_goes_on": "a model has passed its grant",
+    "a_tool_that_no_grant_lists_is_not_offered": "offer a tool only if",
+    "a_grant_holds_in_an_inner_agent": "a model has passed its grant",
+    "a_grant_holds_where_a_task_runs_the_agent": "a model has passed its grant",
+    "a_marked_tool_asks_a_person_or_its_agent_does_not_start": "asks once for each call",
+    "a_marked_tool_is_refused_in_an_inner_agent": "not offered a marked tool",
+    "a_marked_tool_is_refused_where_a_task_runs_the_agent": "not offered a marked tool",
+    "the_next_turn_knows_the_calls_of_a_stopped_turn": "Conversation.admit",
+    "a_vendors_500_is_waited_out": "InternalServerError",
 }
 """What each scenario must report. The agent passes the others."""
 

@@ -5,8 +5,10 @@ import pytest
 from converge._features.durable.reruns.history import History
 from converge.coordination._journal import JournalLog
 from converge.core._migrations.journal_rules import OWN_KEYS, OWN_KEYS_FOR_INFERRED, RUN_HISTORY, Rule
+from converge.core._store.task_layout import JOURNAL, owned
 from converge.extensions.storage.memory import MemoryStore
 
+PREFIX = owned(JOURNAL, "order")
 RULES = [OWN_KEYS, RUN_HISTORY, OWN_KEYS_FOR_INFERRED, Rule(since="0.10")]
 
 
@@ -15,7 +17,7 @@ def journal_of(*releases):
     store = MemoryStore()
     for number, release in enumerate(releases):
         named = {} if release is None else {"release": release}
-        store.put(f"journal:order:{number}", {"by": ["order", 1], "calls": [], **named})
+        store.put(f"{PREFIX}{number}", {"by": ["order", 1], "calls": [], **named})
     return store
 
 
@@ -47,7 +49,7 @@ def test_a_journal_follows_the_rules_of_its_oldest_page(releases, rule_count):
 def test_a_new_page_names_this_release():
     store = journal_of()
     read(store).append("order", 1, [])
-    assert store.get("journal:order:0")["release"] == "0.10"
+    assert store.get(f"{PREFIX}0")["release"] == "0.10"
 
 
 def test_a_journal_follows_all_rules_after_a_restart():

@@ -22,7 +22,7 @@ class TraitScenarios(ContractBase):
     """A part of `AgentContract`."""
 
     @scenario
-    async def test_the_agent_declares_its_traits(self, scene: Scene, model: Model) -> None:  # noqa: ARG002  # for `scenario`
+    async def test_the_agent_declares_its_traits(self, scene: Scene, model: Model) -> None:
         sample = await scene.sample_agent()
         name = type(sample).__name__
         assert sample.converge_traits is not Agent.converge_traits, (
