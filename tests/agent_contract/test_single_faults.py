@@ -148,7 +148,7 @@ def run_scenario(kind, name, folder):
         (DrawsNewKeys, "kill", "a crash would pay twice; give AgentSteps.use a key"),
         (DeclaresBacktestsLate, "backtest", "declare backtests on the class.*skipped"),
     ],
-    ids=[*SCENARIOS],
+    ids=["grant", "stream", "kill", "backtest"],
 )
 def test_a_single_fault_fails_its_scenario(kind, scenario, advice, tmp_path):
     # A skip is caught too, so that it fails this test.
