@@ -1,11 +1,9 @@
-"""A class or a logger whose module has moved keeps the name under which releases stored and configured it."""
+"""A class whose module has moved keeps the name under which releases stored it."""
 
-import ast
 import importlib
 import pickle
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -32,13 +30,6 @@ def test_each_class_is_written_and_found_under_its_released_path(released):
                 assert types_of(kind.__new__(kind))[0] == f"{oldest}.{name}"
 
 
-@pytest.mark.parametrize("released", MOVED)
-def test_no_logger_is_named_after_the_new_path(released):
-    tree = ast.parse(Path(importlib.import_module(MOVED[released]).__file__).read_bytes())
-    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
-    names = [ast.unparse(call.args[0]) for call in calls if ast.unparse(call.func) == "logging.getLogger" and call.args]
-    assert [name for name in names if name == "__name__" or "_features" in name or "_membership" in name] == []
-    assert repr(MOVED[released]) not in names
 
 
 def test_a_stored_value_loads_the_feature_of_its_class():

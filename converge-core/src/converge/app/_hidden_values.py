@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from converge.runtime._work.job import Attempt
     from converge.runtime.context import AgentContext
 
-_log = logging.getLogger("converge.app._hiding")
+_log = logging.getLogger(__name__)
 
 
 async def begin_hiding(attempt: Attempt) -> None:

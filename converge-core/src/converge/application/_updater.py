@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _GATHER_SEC = 0.01  # so that `pool.add(app.add(…))` starts a member at once, also when another thread calls it
 _STANDBY_SEC = 0.5
 _HOLD_LOCK_SEC = 5.0  # a slower start goes on beside the later ones: its `on_start` may be waiting for them
-_log = logging.getLogger("converge.application._replacing")  # users configure the logger by this name
+_log = logging.getLogger(__name__)
 
 
 class Updater:

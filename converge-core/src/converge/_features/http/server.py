@@ -39,7 +39,7 @@ _ANSWER_TIMEOUT_SEC = 10.0
 _BURST_SEC = 0.05  # grace period for reading a burst of requests over the limit
 _ALLOWED = ("GET", "HEAD")
 _HOST = re.compile(r"(?:https?://)?(?:\[([0-9a-f:]+)\]|([a-z0-9.]+))(?::[0-9]+)?")
-_log = logging.getLogger("converge.observability._http")
+_log = logging.getLogger(__name__)
 
 
 class Response(NamedTuple):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _LOOK_SEC = 0.5  # while a poll request to a name of this process is with another replica, which may die
 _MAX_TAKES = 5
-_log = logging.getLogger("converge.application._answering")
+_log = logging.getLogger(__name__)
 
 
 class Answering:

@@ -43,7 +43,7 @@ _MAX_PAUSE_SEC: Final = 0.5
 _WITHDRAW_SEC: Final = 2.0
 _POSTPONE_SEC: Final = 10.0  # between two writes of the deadline, while the transport is down
 _T = TypeVar("_T")
-_log = logging.getLogger("converge.app._pools")  # the name under which votes and auctions are logged
+_log = logging.getLogger(__name__)
 
 
 class PollCaller:

@@ -39,7 +39,7 @@ _APPROVAL_SEC = 0.5
 _MAX_REASON = 500
 _JSON_TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
 _T = TypeVar("_T")
-_log = logging.getLogger("converge.app._member")  # the name under which failed answers are logged
+_log = logging.getLogger(__name__)
 
 
 class _NoAnswer(Exception):

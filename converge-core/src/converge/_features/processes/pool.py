@@ -38,7 +38,7 @@ IDLE_SEC = 60.0
 _DEFAULT_LIMITS = ToolLimits()
 _START_PAUSES_SEC = 0.0, 0.0, 0.1, 0.4  # after each new process that has failed to start
 _T = TypeVar("_T")
-_log = logging.getLogger("converge.runtime._tools.pool")
+_log = logging.getLogger(__name__)
 
 
 class ToolPool:

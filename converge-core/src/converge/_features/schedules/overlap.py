@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
 
 _QUIET_SEC: Final = 3600.0  # between two warnings about one function
-_log = logging.getLogger("converge.app._schedule")
+_log = logging.getLogger(__name__)
 
 
 class Overlap(Enum):

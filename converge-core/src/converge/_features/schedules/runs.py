@@ -42,7 +42,7 @@ BATCH_SIZE = 200
 _WINDOW = 10 * BATCH_SIZE  # the due schedules from which a process picks its batch
 _IF_BUSY_AT_ONCE = 10  # tasks with `if_busy` in one step: each needs a dozen statements of its own
 _RETRY_SEC = 600.0  # of a schedule that this process could not run
-_log = logging.getLogger("converge.app._schedule")
+_log = logging.getLogger(__name__)
 
 
 class _DueTask(NamedTuple):

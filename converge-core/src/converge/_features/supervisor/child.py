@@ -98,7 +98,7 @@ def main(request: StopRequest) -> int:
                 asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):
-            logging.getLogger("converge.application._child").exception("this process is exiting")
+            logging.getLogger(__name__).exception("this process is exiting")
         print(f"Error: {error}", file=sys.stderr)  # noqa: T201  # the parent shows it, and quotes it as the last line
         if isinstance(error, (ConfigError, PluginError)):
             return EXIT_CONFIG

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskProgress
 
 _STOP_TIMEOUT_SEC = 20.0  # after the grace period, a stop takes at most 10 s; child processes are killed after 15 s
-_log = logging.getLogger("converge.application._launch")
+_log = logging.getLogger(__name__)
 
 
 class RunCallbacks(TypedDict, total=False):

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-_log = logging.getLogger("converge.application._supervisor")
+_log = logging.getLogger(__name__)
 
 
 @contextmanager

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from converge.runtime.context import AgentContext
 
 _LOOK_SEC = 5.0
-_log = logging.getLogger("converge.app._backlog")
+_log = logging.getLogger(__name__)
 
 
 async def follow_backlog(context: AgentContext, subscription: Subscription, origin: str) -> None:

@@ -30,7 +30,7 @@ _WARNING: Final = (
     "{function} runs again and publishes to the topic {topic!r} again, so an effect may be doubled. Publish in the "
     "body of a workflow, or give the event an id by which its subscribers skip a repeat"
 )
-_log = logging.getLogger("converge.app._topics")
+_log = logging.getLogger(__name__)
 
 
 class Delivery(NamedTuple):

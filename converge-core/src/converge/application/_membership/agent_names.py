@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from converge.coordination.pool_manager import PoolManager
     from converge.runtime.loop import AgentRuntime
 
-_log = logging.getLogger("converge.application._naming")
+_log = logging.getLogger(__name__)
 
 
 class Named(NamedTuple):

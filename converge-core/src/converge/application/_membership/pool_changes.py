@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
 _HOW = "docs/reference/cooperate.md says which agents can"
-_log = logging.getLogger("converge.application._pool_changes")
+_log = logging.getLogger(__name__)
 
 
 class PoolChanges:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from converge.core.store import VersionedStore
     from converge.network.nodes import NodeDirectory, NodeRecord
 
-_log = logging.getLogger("converge.inspection._roster")
+_log = logging.getLogger(__name__)
 
 
 class Roster:

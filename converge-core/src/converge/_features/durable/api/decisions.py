@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 _STORE_PAUSE_SEC = 1.0
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")
-_log = logging.getLogger("converge.app._durable.decisions")
+_log = logging.getLogger(__name__)
 
 
 class _StandIn:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from converge._features.durable.attempt.replay import Replay
     from converge.core.plain import Plain
 
-_log = logging.getLogger("converge.app._durable.journal")  # where `restart` logs
+_log = logging.getLogger(__name__)
 
 
 def set_state(value: object) -> Awaitable[None]:

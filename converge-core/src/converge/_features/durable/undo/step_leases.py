@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _RUNNING = MARK + "running"
 _POLL_SEC = 0.05
-_log = logging.getLogger("converge.app._durable.running")
+_log = logging.getLogger(__name__)
 
 
 @define(eq=False)

@@ -80,7 +80,7 @@ _ACTIONS = frozenset(
         "follow",
     }
 )
-_log = logging.getLogger("converge.coordination._tasks.dependents")
+_log = logging.getLogger(__name__)
 
 
 class Dependents:

@@ -29,7 +29,7 @@ _FEW = 8  # with more awaited tasks, there are no direct reads
 _DIRECT_READS = 4  # a short task ends within these, and then its result costs one round trip instead of two
 _REST_PER_READ = 4  # the pause after a read of many tasks, as a multiple of the time that the read took
 _IDLE_SEC = 3600.0  # a loop holds its tasks weakly; the timer keeps the reader alive if its app is dropped
-_log = logging.getLogger("converge.coordination._tasks.waiting")
+_log = logging.getLogger(__name__)
 
 
 class TaskWaits:

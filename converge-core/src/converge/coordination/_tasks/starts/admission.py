@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 _MAX_READY = 200  # permits whose task has not started; this bounds the record, however many values there are
 _STOPPING_SEC = 1.0  # for a worker to notice that its attempt was ended from outside
 _RETRY_SEC = 1.0
-_log = logging.getLogger("converge.coordination._tasks.admission")
+_log = logging.getLogger(__name__)
 
 
 @define

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 _REPAIR_EVERY_SEC = 1.0
 _PAUSES_AT_ONCE = 100
 _DEADLINES_AT_ONCE = 25  # a task that fails may cost ten statements, for its cleanup, its approval and its events
-_log = logging.getLogger("converge.coordination._tasks.maintenance")
+_log = logging.getLogger(__name__)
 
 
 class TaskMaintenance:

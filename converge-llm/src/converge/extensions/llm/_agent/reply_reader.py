@@ -70,7 +70,7 @@ _FOR_PEOPLE: Final = {
     "invalid": "its vendor has marked it as invalid",
     "no_result": "it had no result",
 }
-_log = logging.getLogger("converge.extensions.llm._agent.reading")
+_log = logging.getLogger(__name__)
 
 
 class ReplyReader:

@@ -21,7 +21,7 @@ SILENCE_SEC: Final = 300.0
 """How long a call without `timeout_sec` may be silent. A model that thinks sends nothing."""
 
 _MANY_WAITING: Final = 8
-_log = logging.getLogger("converge.extensions.llm._providers.turns")
+_log = logging.getLogger(__name__)
 _clock: ContextVar[CallClock | None] = ContextVar("converge_llm_call_clock", default=None)
 
 

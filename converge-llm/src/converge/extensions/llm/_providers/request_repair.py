@@ -32,7 +32,7 @@ _TOO_MUCH: Final = re.compile(
     r"|total image size|request_too_large",
     re.IGNORECASE,
 )
-_log = logging.getLogger("converge.extensions.llm._providers.fitting")
+_log = logging.getLogger(__name__)
 
 
 class Refusals:
