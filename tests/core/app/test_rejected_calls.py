@@ -75,7 +75,7 @@ async def test_a_later_attempt_gives_back_only_a_call_that_has_not_run_before(fi
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
-async def test_an_attempt_that_has_lost_its_task_gives_nothing_back(is_repeated):
+async def test_an_attempt_that_has_lost_its_task_gives_nothing_back_once_its_successor_has_paid(is_repeated):
     @tool(name="refund")
     async def stalled(order: int, euros: int) -> str:
         tasks.revoke_claim("t", by="bea")
@@ -88,7 +88,10 @@ async def test_an_attempt_that_has_lost_its_task_gives_nothing_back(is_repeated)
     tasks = TaskManager()
     assert await status_of(executor_for(tasks, stalled), 7) == "failed"
     (outcome,) = await successors[0].execute([InvokeTool("refund", {"order": 7, "euros": 44}, task_id="t")])
-    assert "35 is left" in outcome.error
+    if is_repeated:
+        assert "35 is left" in outcome.error
+    else:
+        assert outcome.status == "done"
 
 
 async def test_an_amount_stays_counted_if_the_store_fails():

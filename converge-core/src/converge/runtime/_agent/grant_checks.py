@@ -40,7 +40,7 @@ class GrantChecks:
 
     async def count_call(self, decision: InvokeTool, call: ToolCall) -> Receipt:
         """Check a call whose tool is about to run, and add it to its totals."""
-        return await self._count(decision, call._chain, call.task_id, call.epoch, call.once_key)
+        return await self._count(decision, call._chain, call.task_id, call.once_key)
 
     def check_blocking(self, decision: Decision) -> Claim | None:
         """Check `decision` without adding it to any total. Return the claim whose grants apply to it, if any."""
@@ -72,7 +72,7 @@ class GrantChecks:
 
         key = keys.next_key(claim, decision)
         try:
-            receipt = await self._count(decision, Grants.of(claim._grants), claim.task_id, claim.attempt, key.once_key)
+            receipt = await self._count(decision, Grants.of(claim._grants), claim.task_id, key.once_key)
         except Refused:
             # `ToolCalls` uses up both keys for a refused call, so later calls get the same keys under any executor.
             key.use()
@@ -116,9 +116,7 @@ class GrantChecks:
 
     # -- shared
 
-    async def _count(
-        self, decision: InvokeTool, grants: Grants, task_id: str | None, attempt: int | None, once_key: str
-    ) -> Receipt:
+    async def _count(self, decision: InvokeTool, grants: Grants, task_id: str | None, once_key: str) -> Receipt:
         if (permit := self._take_permit(decision, task_id)) is not None:
             # This call replaces the one that was counted before a plugin got it. It counts under that call's key, so
             # that the first check knows a repeat after a crash, whatever the plugin adds to the arguments.
@@ -126,7 +124,7 @@ class GrantChecks:
             permit.key.use()
             once_key = permit.key.once_key
 
-        receipt = Receipt(decision.tool_name, task_id, attempt)
+        receipt = Receipt(decision.tool_name)
         check = DecisionCheck(grants, decision, self._tools, Asker(task_id, once_key, receipt))
         reason = await self._on_store(partial(check.refusal, self._tasks._grants, counts=True))
         if reason is not None:
