@@ -44,13 +44,13 @@ if IS_FIRST_RELEASE:
     from converge.coordination.ballot import BallotBox
     from converge.coordination.pool_ballots import PoolBallots
     from converge.coordination.pool_outcomes import TaskTrust
+    from converge.network.stored_replay_window import StoredReplayWindow
     from converge.policy.rates import Limit
     from converge.policy.shared_limits import SharedLimiter
     from converge.runtime.limiting import DecisionLimits
     from converge.runtime.parking import Parking
 
     from converge.network.discovery import SignedDescriptor
-    from converge.network.stored_replay_window import StoredReplayWindow
 else:
     from converge.app import App
     from converge.coordination.ballots import BallotBox, PoolBallots
