@@ -75,6 +75,15 @@ def anonymize(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
+def archive_store(python: Path, kind: str, content: str, archives: Path) -> None:
+    """Let a release fill a store, with a command of record.py, and write its archive into the folder `archives`."""
+    archives.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as folder:
+        write_store(python, kind, Path(folder), content)
+        with tarfile.open(archives / f"{kind}.tar.xz", "w:xz") as archive:
+            archive.add(folder, ".", filter=anonymize)
+
+
 def record(python: Path, source: Path, target: Path) -> None:
     """Write version.txt, and archives of each kind of store that the release has, into `target`."""
     target.mkdir(exist_ok=True)
@@ -85,13 +94,13 @@ def record(python: Path, source: Path, target: Path) -> None:
     if not version.startswith("0.1."):  # it has durable tasks
         folders |= {ending: target / ending for ending in ("stopped", "killed")}
     for content, archives in folders.items():
-        archives.mkdir(exist_ok=True)
         for distribution in source.glob("converge-storage-*"):
-            kind = distribution.name.removeprefix("converge-storage-")
-            with tempfile.TemporaryDirectory() as folder:
-                write_store(python, kind, Path(folder), content)
-                with tarfile.open(archives / f"{kind}.tar.xz", "w:xz") as archive:
-                    archive.add(folder, ".", filter=anonymize)
+            archive_store(python, distribution.name.removeprefix("converge-storage-"), content, archives)
+
+
+def record_rules(python: Path, target: Path) -> None:
+    """Write an archive of the work that old_rules.py has for the release into `target`."""
+    archive_store(python, "sqlite", "rules", target / "rules")
 
 
 def main() -> None:
@@ -99,20 +108,28 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", help="the commit of the release")
     parser.add_argument("--replace", action="store_true", help="record a release again, after adding a kind of record")
+    parser.add_argument("--rules", action="store_true", help="record only the work of tests/releases/old_rules.py")
     arguments = parser.parse_args()
     try:
         commit = run("git", "rev-parse", "--quiet", "--verify", f"{arguments.commit}^{{commit}}").strip()
     except subprocess.CalledProcessError:
         parser.error(f"commit not found: {arguments.commit}; in a shallow clone, run `git fetch --unshallow`")
     target = ROOT / "tests/releases" / commit[:7]
-    if target.exists() and not arguments.replace:
-        parser.error(f"{target.relative_to(ROOT)} already exists; pass --replace to record it again")
+    written = target / "rules" if arguments.rules else target
+    if written.exists() and not arguments.replace:
+        parser.error(f"{written.relative_to(ROOT)} already exists; pass --replace to record it again")
     with tempfile.TemporaryDirectory() as folder:
         source, recorded = Path(folder, "source"), Path(folder, "recorded")
         export(commit, source)
-        record(install(source, Path(folder, "environment")), source, recorded)
+        python = install(source, Path(folder, "environment"))
+        if arguments.rules:
+            record_rules(python, recorded)
+        else:
+            record(python, source, recorded)
         shutil.copytree(recorded, target, dirs_exist_ok=True)
-    sys.stdout.write(f"Recorded {target.relative_to(ROOT)}. Run `make test`, then commit it.\n")
+    sys.stdout.write(
+        f"Recorded {written.relative_to(ROOT)}. Run `make releases RELEASE={target.name}`, then commit it.\n"
+    )
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from converge.plugins import default_manager
 from scripts import add_release
 from tests.releases.deployment import Side
 from tests.releases.guest_parties import Party
-from tests.releases.recorded import DURABLE_STORES, FOLDER, STORES, version_of
+from tests.releases.recorded import DURABLE_STORES, FOLDER, RULE_STORES, STORES, version_of
 from tests.releases.samples import WRITTEN_AT, clock_set_to
 
 
@@ -48,7 +48,10 @@ def record_again(install, tmp_path_factory):
     @cache
     def record(release):
         folder = tmp_path_factory.mktemp("recorded")
-        add_release.record(*install(release), folder)
+        python, source = install(release)
+        add_release.record(python, source, folder)
+        if (FOLDER / release / "rules").exists():
+            add_release.record_rules(python, folder)
         return folder
 
     return record
@@ -60,15 +63,20 @@ def postgres():
         yield server
 
 
+def stores_for(test, module):
+    """Return the stores that a test reads, each as its release, its further folder if it has one, and its kind."""
+    if hasattr(test, "only"):
+        return [store for store in RULE_STORES if version_of(store[0])[:2] == test.only]
+    stores = DURABLE_STORES if getattr(module, "READS_DURABLE_WORK", False) else STORES
+    return [store for store in stores if version_of(store[0]) >= getattr(test, "since", ())]
+
+
 def pytest_generate_tests(metafunc):
     """All kinds of store hold the same records, so `make test` runs most tests on SQLite alone."""
     if "written" not in metafunc.fixturenames:
         return
-    is_durable = getattr(metafunc.module, "READS_DURABLE_WORK", False)
     cases = []
-    for *folders, kind in DURABLE_STORES if is_durable else STORES:
-        if version_of(folders[0]) < getattr(metafunc.function, "since", ()):
-            continue
+    for *folders, kind in stores_for(metafunc.function, metafunc.module):
         is_quick = "stopped" not in folders and (kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False))
         cases.append(pytest.param((*folders, kind, "committed"), marks=() if is_quick else pytest.mark.soak))
         cases.append(pytest.param((*folders, kind, "fresh"), marks=pytest.mark.soak))

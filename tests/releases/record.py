@@ -3,6 +3,7 @@
 python -m tests.releases.record api SOURCE              prints the public API
 python -m tests.releases.record store TABLE             fills the store that TABLE configures, in JSON
 python -m tests.releases.record stopped|killed TABLE    leaves durable work half done in that store
+python -m tests.releases.record rules TABLE             leaves the work of old_rules.py there
 python -m tests.releases.record converge TIME ARG ...   runs a command, with the clock set to that Unix time
 """
 
@@ -28,6 +29,11 @@ if __name__ == "__main__":
                 from tests.releases.write_durable import write_durable
 
                 write_durable(json.loads(table), ending)
+        case ["rules", table]:
+            with clock_set_to(WRITTEN_AT):
+                from tests.releases.write_durable import write_rules
+
+                write_rules(json.loads(table))
         case ["converge", moment, *arguments]:
             with clock_set_to(float(moment)):
                 from converge.cli.main import cli

@@ -7,10 +7,13 @@ ROOT = FOLDER.parents[1]
 FIRST_RELEASE = "f3a8d3c"
 RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/version.txt"))
 STORES = sorted((file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*.tar.xz"))
-DURABLE_STORES = sorted(
+_OPEN_WORK = sorted(
     (file.parents[1].name, file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*/*.tar.xz")
 )
+DURABLE_STORES = [(release, folder, kind) for release, folder, kind in _OPEN_WORK if folder != "rules"]
 """The release, how its workers ended ("stopped" or "killed"), and the kind of store."""
+RULE_STORES = [(release, folder, kind) for release, folder, kind in _OPEN_WORK if folder == "rules"]
+"""Likewise for the stores with the work of old_rules.py."""
 
 
 def version_of(release):
@@ -31,6 +34,16 @@ def since(*version):
 
     def mark(test):
         test.since = version
+        return test
+
+    return mark
+
+
+def only(*version):
+    """Run a test only on the store in which this version has left the work of old_rules.py."""
+
+    def mark(test):
+        test.only = version
         return test
 
     return mark

@@ -22,9 +22,9 @@ from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases import durable_programs_0_4 as programs_0_4
-from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_9
+from tests.releases import old_rules, programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_9
 from tests.releases.durable_programs import QUOTE
-from tests.releases.recorded import DURABLE_STORES, RELEASES, since, version_of
+from tests.releases.recorded import DURABLE_STORES, RELEASES, RULE_STORES, only, since, version_of
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
 
 READS_DURABLE_WORK = True  # for conftest.py
@@ -54,6 +54,10 @@ def test_every_release_with_durable_tasks_has_left_some_in_every_kind_of_store()
         for ending in ("stopped", "killed")
         for kind in ("file", "postgres", "sqlite")
     }
+
+
+def test_every_release_with_rules_of_its_own_has_left_work_that_follows_them():
+    assert {version_of(release)[:2] for release, _, _ in RULE_STORES} == old_rules.PROGRAMS_BY_VERSION.keys()
 
 
 async def test_a_journal_keeps_its_results_events_subtasks_approvals_and_stream(upgrade, store):
@@ -844,3 +848,113 @@ async def test_each_inferred_call_keeps_its_own_key(upgrade):
     assert await shop.finish() == "Done."
     assert shop.effects_without_keys == [*"12123"]
     assert len(set(shop.effects)) == len({effect.partition(": ")[2] for effect in shop.effects}) == 3
+
+
+@only(0, 2)
+async def test_a_timeout_that_was_not_recorded_cancels_its_step_again(upgrade):
+    shop = upgrade(old_rules.UnrecordedTimeout)
+    assert await shop.finish(is_waiting=True) == "quick"
+    assert shop.effects == ["ask slow", "ask quick"]
+
+
+@only(0, 2)
+async def test_a_step_whose_cancel_has_no_place_does_not_run_again(upgrade):
+    house = upgrade(old_rules.CancelWithoutPlace)
+    assert await house.finish() == "nobody is in"
+    assert house.effects == ["ring"]
+
+
+@only(0, 4)
+async def test_a_retry_keeps_the_id_that_it_has_passed_to_a_step(upgrade):
+    shop = upgrade(old_rules.RetryId)
+    retry_id = shop.saved("task")
+    assert await shop.finish(is_waiting=True) == retry_id
+    assert shop.effects == ["find", "find", f"label {retry_id}"]
+
+
+@only(0, 4)
+async def test_the_result_that_was_emitted_for_a_paused_call_hides_no_later_one(upgrade):
+    hotel = upgrade(old_rules.PausedCall)
+    assert await hotel.finish() == "Done."
+    items = [item async for _, item in hotel.function.handle(hotel.saved("task")).stream()]
+    assert [item["type"] for item in items].count("tool_result") == 3
+    assert hotel.effects == ["open 1", "open 2"]
+
+
+def keys_in(effects):
+    return {effect.partition(": ")[2] for effect in effects}
+
+
+@only(0, 6)
+async def test_inner_calls_keep_the_key_of_their_tool(upgrade):
+    shop = upgrade(old_rules.InnerCallsWithOneKey)
+    assert await shop.finish() == "Done."
+    assert without_keys(shop.effects) == [*"12123"]
+    assert len(keys_in(shop.effects)) == 1
+
+
+@only(0, 6)
+async def test_nested_calls_find_their_steps_by_their_places(upgrade):
+    shop = upgrade(old_rules.NestedCallsByPlace)
+    assert await shop.finish() == "Done."
+    assert without_keys(shop.effects) == [*"1223"]
+    assert len(set(shop.effects)) == 3
+
+
+@only(0, 7)
+async def test_a_rerun_that_only_its_record_names_does_not_use_a_compensated_key(upgrade):
+    shop = upgrade(old_rules.RerunByRecord)
+    await shop.finish()
+    assert without_keys(shop.effects) == ["take", "return", "take"]
+    assert shop.effects[0] != shop.effects[2]
+
+
+@only(0, 7)
+async def test_calls_of_a_graph_without_a_record_of_their_objects_go_by_their_order(upgrade):
+    bank = upgrade(old_rules.ObjectCallsByOrder)
+    assert await bank.finish() == {"ann": "balance of ann", "bob": "balance of bob"}
+    assert bank.effects == ["ann", "bob"]
+
+
+@only(0, 7)
+async def test_a_call_that_has_run_without_approval_is_replayed_without_a_request(upgrade):
+    office = upgrade(old_rules.UnaskedCall)
+    assert await office.finish(is_waiting=True) == "Done."
+    assert office.effects == ["pay"]
+
+
+@only(0, 8)
+@pytest.mark.parametrize("program", [old_rules.InlineCalls, old_rules.InlineCallsOfGraph])
+async def test_a_workflow_that_has_begun_inline_keeps_its_key_and_the_next_is_a_subtask(upgrade, program):
+    shop = upgrade(program)
+    assert await shop.finish() == "Done."
+    assert without_keys(shop.effects) == [*"1223"]
+    assert len(set(shop.effects)) == len(keys_in(shop.effects)) == 3
+    assert [shop.saved(f"task of {order}") == shop.saved("task") for order in shop.ORDERS] == [True, True, False]
+
+
+@only(0, 8)
+async def test_a_rerun_keeps_the_keys_of_the_workflows_that_have_run_inline(upgrade):
+    shop = upgrade(old_rules.InlineCallsInRerun)
+    assert await shop.finish() == "Done."
+    assert without_keys(shop.effects) == [*"12123"]
+    assert len(set(shop.effects)) == len(keys_in(shop.effects)) == 3
+
+
+@only(0, 8)
+@pytest.mark.parametrize("program", [old_rules.InferredCallsWithOneKey, old_rules.InferredCallsInRerun])
+async def test_inferred_calls_keep_the_key_of_their_tool(upgrade, program):
+    shop = upgrade(program)
+    assert await shop.finish() == "Done."
+    assert without_keys(shop.effects) == [*"12123"]
+    assert len(keys_in(shop.effects)) == 1
+
+
+@only(0, 8)
+async def test_values_without_marks_arrive_and_a_repeated_event_is_known(upgrade):
+    bank = upgrade(old_rules.UnmarkedValue)
+    handle = bank.function.handle(bank.saved("task"))
+    await handle.send("tip", bank.payout_of(1), key="first")  # the release has stored this one
+    await handle.send("tip", bank.payout_of(2), key="second")
+    assert await bank.finish(is_waiting=True) == [2500, 2500, 100, 200]
+    assert bank.effects == ["book 2500"]

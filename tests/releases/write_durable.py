@@ -60,9 +60,9 @@ def let_tools_hang():
     ToolCalls.__init__ = initialize_with_long_timeout
 
 
-async def begin_all(store, ending):
+async def begin_all(store, kinds, ending):
     app = App(store)
-    programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in PROGRAMS]
+    programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in kinds]
     async with app.workers():
         for program in programs:
             await program.begin()
@@ -71,11 +71,18 @@ async def begin_all(store, ending):
             os._exit(0)
 
 
-def write_durable(table, ending):
+def write_durable(table, ending, kinds=PROGRAMS):
     """Fill the store that `table` configures. The workers end as `ending` says: "stopped" or "killed"."""
     os.environ["CONVERGE_RUN__STATE"] = str(Path.cwd() / "state")  # the agents' keys are archived with the store
     os.environ["STORE_ADDRESS"] = table.get("url") or f"{table['use']}:{table['path']}"  # for commands
     if VERSION >= (0, 4):
         let_tools_hang()
     with patch.object(SystemClock, "origin", "elsewhere"), default_manager().build("store", table) as store:
-        asyncio.run(begin_all(store, ending))
+        asyncio.run(begin_all(store, kinds, ending))
+
+
+def write_rules(table):
+    """Fill a store with the programs of old_rules.py that are for this release, and kill its workers."""
+    from tests.releases.old_rules import PROGRAMS_BY_VERSION
+
+    write_durable(table, "killed", PROGRAMS_BY_VERSION[VERSION])
