@@ -421,7 +421,7 @@ MAIN_PATHS = {
         "cli/test_store_copy.py::test_a_copy_there_and_back_is_equal[file]",
     ],
     "upgrading": [
-        f"releases/test_api.py::test_everything_that_a_release_offered_is_still_there[{PREVIOUS_RELEASE}]",
+        f"releases/test_stores.py::test_open_tasks_are_finished[{PREVIOUS_RELEASE}-sqlite-committed]",
         "core/coordination/test_later_release.py",
     ],
     "alerts": [

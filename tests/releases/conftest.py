@@ -1,11 +1,9 @@
-"""A private copy of each store that a release wrote, and two releases on one store.
+"""A private copy of each store that a release wrote.
 
 In `make soak`, the releases also write their stores afresh.
 """
 
-import sys
 import tarfile
-from contextlib import closing
 from functools import cache
 from typing import NamedTuple
 from uuid import uuid4
@@ -16,9 +14,7 @@ from local_postgres import LocalPostgres
 
 from converge.plugins import default_manager
 from scripts import add_release
-from tests.releases.deployment import Side
-from tests.releases.guest_parties import Party
-from tests.releases.recorded import DURABLE_STORES, FOLDER, RULE_STORES, STORES, version_of
+from tests.releases.recorded import DURABLE_STORES, FOLDER, PREVIOUS_RELEASE, RULE_STORES, STORES, version_of
 from tests.releases.samples import WRITTEN_AT, clock_set_to
 
 
@@ -72,13 +68,17 @@ def stores_for(test, module):
 
 
 def pytest_generate_tests(metafunc):
-    """All kinds of store hold the same records, so `make test` runs most tests on SQLite alone."""
+    """The two tiers read only the previous release's stores, and the soak all others.
+
+    All kinds of store hold the same records, so the tiers run most tests on SQLite alone.
+    """
     if "written" not in metafunc.fixturenames:
         return
     cases = []
     for *folders, kind in stores_for(metafunc.function, metafunc.module):
-        is_quick = "stopped" not in folders and (kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False))
-        cases.append(pytest.param((*folders, kind, "committed"), marks=() if is_quick else pytest.mark.soak))
+        is_usual_kind = kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False)
+        is_in_tiers = folders[0] == PREVIOUS_RELEASE and "stopped" not in folders and is_usual_kind
+        cases.append(pytest.param((*folders, kind, "committed"), marks=() if is_in_tiers else pytest.mark.soak))
         cases.append(pytest.param((*folders, kind, "fresh"), marks=pytest.mark.soak))
     metafunc.parametrize("written", cases, indirect=True, ids="-".join)
 
@@ -116,26 +116,3 @@ def address(kind, tmp_path, request):
     if kind == "sqlite":
         return f"sqlite:{tmp_path / 'store.db'}"
     return f"{request.getfixturevalue('postgres').url}?schema=test_{uuid4().hex}"
-
-
-@pytest.fixture
-def old(release, install, address, tmp_path):
-    python, _ = install(release)
-    with closing(Side("old", python, address, tmp_path)) as side:
-        yield side
-
-
-@pytest.fixture
-def new(address, tmp_path):
-    with closing(Side("new", sys.executable, address, tmp_path)) as side:
-        yield side
-
-
-@pytest.fixture
-def sides(release, install, address, tmp_path):
-    python, _ = install(release)
-    with (
-        closing(Party("old", python, address, tmp_path)) as old,
-        closing(Party("new", sys.executable, address, tmp_path)) as new,
-    ):
-        yield {"old": old, "new": new}

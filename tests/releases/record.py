@@ -1,6 +1,5 @@
 """Runs in the environment of a release, for scripts/add_release.py.
 
-python -m tests.releases.record api SOURCE              prints the public API
 python -m tests.releases.record store TABLE             fills the store that TABLE configures, in JSON
 python -m tests.releases.record stopped|killed TABLE    leaves durable work half done in that store
 python -m tests.releases.record rules TABLE             leaves the work of old_rules.py there
@@ -9,16 +8,11 @@ python -m tests.releases.record converge TIME ARG ...   runs a command, with the
 
 import json
 import sys
-from pathlib import Path
 
 from tests.releases.samples import WRITTEN_AT, clock_set_to
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["api", source]:
-            from tests.releases.snapshot import take_snapshot
-
-            sys.stdout.write(take_snapshot(Path(source)))
         case ["store", table]:
             with clock_set_to(WRITTEN_AT):  # first, because a module may bind `time.time` when it is imported
                 from tests.releases.write_store import write_everything

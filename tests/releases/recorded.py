@@ -23,10 +23,6 @@ def version_of(release):
 
 
 PREVIOUS_RELEASE = max(RELEASES, key=version_of)
-SHUT_OUT_RELEASE = "e29b501"  # 0.4, the last one that the gate keeps out
-RELEASE_0_5 = "61b7eda"  # it has no facts, budgets of users, edits or backtests
-RELEASE_0_6 = "8b8a6f9"  # the last one that leaves every closed task alone
-RELEASE_0_7 = "d4aac2a"  # the last one that a task can be closed to
 
 
 def since(*version):

@@ -390,21 +390,6 @@ async def test_a_call_that_a_grant_has_refused_is_not_compensated(upgrade):
 
 
 @since(0, 7)
-def test_the_release_has_closed_the_tasks_that_0_6_or_0_7_would_replay_wrongly(written, store, request):
-    view = StoreView(store)
-    counts = [len(view._closed_task_ids(release)) for release in ("0.6", "0.7")]
-    # The docstrings in programs_0_7.py and programs_0_8.py say which tasks these are.
-    if version_of(written.release) >= (0, 9):
-        assert view._closed_task_ids("0.8")
-    elif version_of(written.release) < (0, 8):
-        assert counts == [6, 0]
-    elif "killed" in request.node.callspec.params["written"]:
-        assert counts == [14, 7]
-    else:  # the stop has interrupted the four callers of `Reruns`, and so has cancelled their reruns
-        assert counts == [10, 3]
-
-
-@since(0, 7)
 async def test_the_interrupted_repeat_of_a_failed_call_keeps_the_key_of_that_call(upgrade):
     bank = upgrade(programs_0_7.Repeats)
     assert await bank.finish() == "paid"

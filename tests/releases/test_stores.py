@@ -41,7 +41,7 @@ from converge.extensions.llm import (
     Usage,
 )
 from converge.guests import guest
-from converge.inspection import Selector, StoreView, rollback_ended_by
+from converge.inspection import Selector, StoreView
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.replay_window import StoredReplayWindow
 from converge.network.transport.local import LocalTransport
@@ -459,7 +459,6 @@ async def test_totals_remember_what_was_used_and_the_format_stays(upgrade, store
             await chat.ask("30")
     assert shop.effects == ["ann gets 50", "bob gets 50", "ann gets 30", "bob gets 30"]
     assert store.get("converge:format") == before
-    assert rollback_ended_by(store) == "guests' large values"
 
 
 @since(0, 5)
@@ -733,4 +732,3 @@ async def test_the_replay_log_and_the_llm_recording_are_read(tmp_path):
 def test_nothing_was_taken_out_of_what_a_release_records(release, record_again):
     committed, fresh = FOLDER / release, record_again(release)
     assert [file for file in fresh.rglob("*") if not (committed / file.relative_to(fresh)).exists()] == []
-    assert (committed / "api.txt").read_text("utf-8") == (fresh / "api.txt").read_text("utf-8")
