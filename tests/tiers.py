@@ -423,6 +423,7 @@ MAIN_PATHS = {
     "upgrading": [
         f"releases/test_stores.py::test_open_tasks_are_finished[{PREVIOUS_RELEASE}-sqlite-committed]",
         "core/coordination/test_later_release.py",
+        "core/runtime/test_takeover.py",
     ],
     "alerts": [
         "core/features/alerts/test_notices.py::test_a_need_is_told_once_and_resolved_without_a_customers_data",

@@ -30,8 +30,6 @@ def test_each_class_is_written_and_found_under_its_released_path(released):
                 assert types_of(kind.__new__(kind))[0] == f"{oldest}.{name}"
 
 
-
-
 def test_a_stored_value_loads_the_feature_of_its_class():
     packed = repack(ExactForm().node(Sale("ann", 8.0, "id")))
     assert b"converge.app._pools:Sale" in packed

@@ -7,12 +7,10 @@ import sys
 import pytest
 
 from scripts.add_release import export
-from tests.releases.recorded import ROOT
+from tests.releases.recorded import PREVIOUS_RELEASE, ROOT
 from tests.workers import worker_count
 
 pytestmark = pytest.mark.soak
-
-PREVIOUS_RELEASE = "ad0c75a"
 
 PAGE = "tests/docs/test_examples.py::test_a_reader_gets_what_the_page_shows"
 BROKEN = {

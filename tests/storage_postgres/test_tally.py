@@ -86,8 +86,6 @@ def test_format_2_is_read_as_it_is_until_tags_are_filled_in(server, url, schema,
         assert (reader.changes(0), [*reader.check()]) == (before, [])
 
 
-
-
 def test_a_renamed_store_counts_its_own_tasks(server, url, schema):
     with PostgresStore(url) as store:
         store.put("task:1", task("a"))
