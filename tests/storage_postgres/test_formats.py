@@ -1,6 +1,8 @@
 """From no store to format 1, and on to the formats 2 and 3."""
 
+import re
 import secrets
+import tarfile
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
@@ -11,6 +13,7 @@ from converge.core.plain import pack
 from converge.core.store import DELETED
 from converge.extensions.storage.postgres import PostgresStore, _schema
 from tests.e2e.conftest import wait_for
+from tests.releases.recorded import FOLDER
 from tests.storage_postgres.conftest import count_waiting, execute
 
 READY = {"_lane": ["ready", -1]}
@@ -18,11 +21,11 @@ READY = {"_lane": ["ready", -1]}
 
 @pytest.fixture
 def old_write(server, schema):
-    """Writes as a running process of format 1 does."""
-    numbers = iter(range(1, 100))
-    call = f"CALL {schema}.write(%b, %b, '{{-1}}', 50000, 1, %b, NULL)"
+    """Adds a row of format 1."""
+    versions = iter(range(1, 100))
+    insert = f"INSERT INTO {schema}.entries VALUES (%b, %b, %b)"
     with psycopg.connect(server.url, autocommit=True) as connection:
-        yield lambda key, packed: connection.execute(call, [[key], [packed], next(numbers)], prepare=True)
+        yield lambda key, packed: connection.execute(insert, [key, next(versions), packed])
 
 
 def test_only_a_write_migrates_and_a_reader_notices(server, url, schema, old_write):
@@ -84,11 +87,21 @@ class OlderProcess:
         return self.connection.execute(call, values).fetchone()[0][0]
 
 
+def write_routines_of_0_2(schema):
+    """Return the statements that create them, from the stored sample of that release."""
+    with tarfile.open(FOLDER / "5c3c734/postgres.tar.xz") as archive:
+        dump = archive.extractfile("./store.sql").read().decode()
+    routines = re.findall(r"(?ms)^CREATE \w+ released\.(?:apply|write)\w*\(.*?^END \$\$;", dump)
+    assert len(routines) == 4
+    return "\n".join(routines).replace("released", schema)
+
+
 @pytest.fixture
 def older(server, url, schema):
     """The process of a store in format 2 that has the key "kept", and a deletion as its last change."""
     PostgresStore(url).close()
     execute(server, _schema.statement(_schema.FORMAT_2 + "UPDATE {schema}.meta SET format = 2", schema))
+    execute(server, write_routines_of_0_2(schema))
     with psycopg.connect(server.url, autocommit=True) as connection:
         process = OlderProcess(connection, schema)
         process.put("kept")
