@@ -24,7 +24,6 @@ from converge.core.errors import StoreError
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
-from converge.network.nodes import NodeDirectory, NodeRecord
 from converge.ops import Operator, parse_selector, read_audit, selector_text
 from tests.core.runtime.conftest import until
 
@@ -462,10 +461,8 @@ def test_forget_lists_the_conversation_that_it_leaves(store):
     assert (outcome.count, [*outcome.left]) == (1, [key])
 
 
-def test_a_pause_names_the_one_that_it_replaces_and_the_workers_that_ignore_it(converge, tasks, store):
-    NodeDirectory(store).write(NodeRecord("old", "web-3", 7, 0.0, "0.2.0"))
+def test_a_pause_names_the_one_that_it_replaces(converge, tasks):
     converge("pause", "export", "--reason", "incident")
     warnings = converge("pause", "export", "--for", "3h").err
     assert "replaces the earlier pause: paused by erin: incident" in warnings
-    assert "web-3 (process 7) run an older Converge" in warnings
     assert converge("resume", "export").err == ""

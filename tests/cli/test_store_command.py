@@ -464,9 +464,7 @@ def test_the_help_of_converge_imports_no_command() -> None:
     imported = set(ast.literal_eval(done.stdout.splitlines()[-1]))
     beside_plugins = {name for name in imported if not name.startswith("converge.plugins")}  # they know more commands
     needed = {"converge.core.errors", "converge.core.text", "converge.core._text_input"}
-    needed |= {"converge.core._deprecated", "converge.core._deprecated.table"}
-    moved = "converge.core._moved"  # the table of the import finder
-    assert beside_plugins == {"converge", "converge.cli", "converge.cli.main", "converge.core", *needed, moved}
+    assert beside_plugins == {"converge", "converge.cli", "converge.cli.main", "converge.core", *needed}
 
 
 def test_the_session_in_the_documentation_is_real(converge: Converge) -> None:

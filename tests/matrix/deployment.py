@@ -4,7 +4,6 @@ import os
 import re
 import socket
 import sqlite3
-import sys
 import time
 from collections import defaultdict
 from contextlib import ExitStack, closing, suppress
@@ -70,12 +69,11 @@ class Deployment:
     def __exit__(self, *_error):
         self._stack.close()
 
-    def add_machine(self, name, python=sys.executable):
-        self.machines.append(self._machine(name, python))
+    def add_machine(self, name):
+        self.machines.append(self._machine(name))
         return self.machines[-1]
 
-    def _machine(self, name, python):
-        # PYTHONPATH could lead an old release to the present code.
+    def _machine(self, name):
         ignored = ("CONVERGE_", "OPENAI_", "PYTEST_", "PYTHONPATH")
         environment = {key: value for key, value in os.environ.items() if not key.startswith(ignored)}
         environment |= OFFLINE | self._settings.as_environment()
@@ -83,14 +81,14 @@ class Deployment:
         environment |= dict.fromkeys(["OPENAI_BASE_URL", "OPENAI_API_BASE"], f"{self.vendor.root}/v1")
         processes = 1 + sum(cell.caller_name == "process_task" for cell in self.cells)  # a held call occupies one
         outbox = self.world.folder / OUTBOX_FILE
-        machine = Machine(self._folder / name, python, environment, outbox=outbox, processes=processes)
+        machine = Machine(self._folder / name, environment, outbox=outbox, processes=processes)
         return self._stack.enter_context(closing(machine))
 
     def _start_mcp_bank(self):
         """The socket listens from now on, so nobody has to wait for the server."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self._settings = evolve(self._settings, mcp_url=f"http://127.0.0.1:{listener.getsockname()[1]}/mcp")
-            bank = self._machine("bank", sys.executable)
+            bank = self._machine("bank")
             bank.start("-m", "shop.mcp_bank", str(listener.fileno()), pass_fds=[listener.fileno()])
 
     def wait_for_workers(self):

@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,13 +22,12 @@ count = {processes}
 
 
 class Machine:
-    """Runs the release that `python` has. All its processes write to one log."""
+    """All its processes write to one log."""
 
-    def __init__(self, folder, python, environment, *, outbox, processes):
+    def __init__(self, folder, environment, *, outbox, processes):
         self.name = folder.name
         self.worker = None
         self._folder = folder
-        self._python = python
         self._environment = environment | {"MATRIX_MACHINE": self.name}
         self._log = folder / "log"
         self._processes = []
@@ -39,7 +39,7 @@ class Machine:
         """Start Python in a process group of its own."""
         with self._log.open("a") as log:
             process = subprocess.Popen(
-                [self._python, *arguments],
+                [sys.executable, *arguments],
                 cwd=self._folder,
                 env=self._environment,
                 stdout=log,
@@ -52,7 +52,7 @@ class Machine:
 
     def run(self, *arguments, check=True):
         """Run Python, and return the `CompletedProcess`. With `check`, it must succeed."""
-        command = [self._python, *arguments]
+        command = [sys.executable, *arguments]
         done = subprocess.run(
             command, cwd=self._folder, env=self._environment, capture_output=True, text=True, timeout=PATIENCE_SEC
         )

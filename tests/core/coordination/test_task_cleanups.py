@@ -9,7 +9,6 @@ from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import InvalidTransition
 from converge.coordination.task_io import send_event
 from converge.coordination.task_manager import ReleaseMove, TaskManager
-from converge.core._store.task_layout import route_of
 from converge.core.task import Task, TaskState
 from converge.inspection import StoreView
 from tests.core.coordination.crashing import DyingStore, Killed
@@ -91,8 +90,6 @@ def test_a_crash_at_any_write_leaves_the_cleanup_to_another_process(clock):
 def test_only_a_durable_worker_that_knows_of_cleanups_gets_one(manager, kind, able):
     begin(manager, kind=kind)
     manager.cancel_task("a")
-    (lane,) = manager._tasks.lanes.names("ready/")
-    assert route_of(lane)[3] not in (None, "function", "llm")  # how earlier releases choose
     for name in ("plain", "function", "llm"):
         manager._terms.add(name, [], None if name == "plain" else name)
         assert bool(manager.list_pending_tasks_for_agent(name)) == (name in able)
