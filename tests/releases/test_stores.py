@@ -25,6 +25,7 @@ from converge.coordination.pool_manager import PoolManager
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.coordination.task_trust import TaskTrust
+from converge.core._store.format import is_taken_over
 from converge.core.agent import Agent
 from converge.core.decisions import SubmitTask
 from converge.core.message import Message
@@ -450,15 +451,15 @@ def upgrade(store, tasks, tmp_path, monkeypatch):
 
 
 @since(0, 5)
-async def test_totals_remember_what_was_used_and_the_format_stays(upgrade, store):
+async def test_totals_remember_what_was_used_and_the_worker_raises_the_format(upgrade, store):
     shop = upgrade(programs_0_5.Totals)
-    before = store.get("converge:format")
+    assert not is_taken_over(store)
     async with shop.app.workers():
         for chat in shop.chats:
             assert "30 is left" in (await chat.ask("31"))["error"]
             await chat.ask("30")
     assert shop.effects == ["ann gets 50", "bob gets 50", "ann gets 30", "bob gets 30"]
-    assert store.get("converge:format") == before
+    assert is_taken_over(store)
 
 
 @since(0, 5)
