@@ -265,3 +265,41 @@ async def test_an_idle_guest_with_grace_exits_at_once_on_sigterm(host):
         if farm.returncode is None:
             farm.kill()
     assert host.store.get(PRESENCE + "farm")["process"] is None
+
+
+SLOW_FARM = """
+import asyncio
+from pathlib import Path
+from converge.app import App
+
+app = App()
+
+
+@app.task(concurrency=4)
+async def render(scene: str) -> str:
+    Path(f"{scene}.begun").touch()
+    while not Path("may-end").exists():
+        await asyncio.sleep(0.02)
+    return scene.upper()
+"""
+
+
+async def test_with_grace_a_guest_finishes_its_work_on_sigterm_and_takes_no_more(studio):
+    host = studio.host
+    (host.folder / "farm.py").write_text(SLOW_FARM)
+    named = guest("farm", studio.app)
+    command = ["guests", "join", "farm.py", _invitations.invite(host.store, "farm"), "--grace", "10min"]
+    farm = await asyncio.create_subprocess_exec(sys.executable, "-m", "converge.cli", *command, cwd=host.folder)
+    try:
+        running = await named.submit("render", scene="open").stored()
+        await until((host.folder / "open.begun").exists, 60)
+        farm.terminate()
+        await until(lambda: host.store.get(PRESENCE + "farm")["capacity"] == {"render": 0}, 30)
+        await named.submit("render", scene="late").stored()
+        (host.folder / "may-end").touch()
+        assert await running == "OPEN"
+        await asyncio.wait_for(farm.wait(), 30)
+    finally:
+        if farm.returncode is None:
+            farm.kill()
+    assert not (host.folder / "late.begun").exists()
