@@ -78,6 +78,12 @@ def test_work_begins_when_the_older_worker_has_left_or_after_30_s(leaves_after, 
     assert caplog.text.count("77 on attic") == bool(leaves_after)
 
 
+def test_a_heartbeat_that_names_no_format_is_that_of_an_older_process():
+    heartbeat = NodeRecord("old", "attic", 77, 1.0, "0.4.0").to_plain()
+    del heartbeat["reads_format"]
+    assert NodeRecord.from_plain(heartbeat).reads_format < FORMAT
+
+
 def test_a_second_worker_goes_on_with_the_first_and_after_its_crash():
     store = MemoryStore()
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge.coordination import approvals as module
+from converge._features.approvals import approvals as module
 from converge.coordination.approvals import (
     MAX_DECISION_BYTES,
     ApprovalRecord,

@@ -21,6 +21,11 @@ def present_descriptor(body: Plain) -> Plain:
     return body
 
 
+def present_heartbeat(stored: object) -> object:
+    """Return the record of a node with `reads_format`. 0.4 lacked that field, and read the formats up to 3."""
+    return {"reads_format": 3, **stored} if isinstance(stored, dict) else stored
+
+
 def present_bidding_report(recorded: Any) -> dict[str, Any]:  # noqa: ANN401  # as stored
     """Return the report of an auction that a journal has. 0.2 recorded the sale alone."""
     return recorded if isinstance(recorded, dict) else {"id": "", "sale": recorded}
