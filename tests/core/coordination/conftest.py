@@ -48,10 +48,11 @@ def clock() -> ManualClock:
 def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[], VersionedStore]]:
     """Gives a store object on the same data at each call, as another process would open it."""
     opened: list[VersionedStore] = []
+    memory = MemoryStore()  # made here, since several threads may open it at once
 
     def open_one() -> VersionedStore:
         if request.param == "memory":
-            store: VersionedStore = opened[0] if opened else MemoryStore()
+            store: VersionedStore = memory
         else:
             store = SQLiteStore(tmp_path / "tasks.db", durability="process")
         opened.append(store)
