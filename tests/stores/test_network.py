@@ -199,7 +199,7 @@ def test_each_change_of_a_task_is_made_once_when_its_outcome_is_unknown(fault: F
 def test_a_claim_that_is_repeated_after_an_outage_is_still_the_first_attempt(fault: Fault) -> None:
     tasks = TaskManager(store := Remote())
     tasks.submit(Task("t", constraints={"max_retries": 0}))
-    store.faults = [fault, unreachable]
+    store.faults = [answered, fault, unreachable]  # a first claim reads the format, and then writes
     with pytest.raises(OutcomeUnknown):
         tasks.claim("anna", "t")
     assert tasks.claim("anna", "t")
