@@ -5,8 +5,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-import converge.core as _old_modules  # noqa: F401  # makes old module paths importable
-
 if TYPE_CHECKING:
     from converge.mcp_server._registry_server import server_of
     from converge.mcp_server._task_tools import TaskTools
