@@ -128,7 +128,7 @@ def ask(browser, text):
 
 
 def of_all(browser, selector, field="innerText"):
-    return browser.evaluate(f"[...document.querySelectorAll({selector!r})].map(node => node.{field})")
+    return browser.read(f"[...document.querySelectorAll({selector!r})].map(node => node.{field})")
 
 
 def shown_buttons(browser, selector):

@@ -32,6 +32,10 @@ def wait_until(condition: Callable[[], object], describe: Callable[[], object] =
         time.sleep(0.05)
 
 
+class PageLeftError(AssertionError):
+    """The browser went to another page before it had answered."""
+
+
 class Browser:
     def __init__(self, connection: ClientConnection) -> None:
         self._connection, self._ids = connection, count()
@@ -48,6 +52,8 @@ class Browser:
         while (answer := json.loads(self._connection.recv(90))).get("id") != number:
             if answer.get("method") == "Runtime.exceptionThrown":
                 self.exceptions.append(answer["params"])
+        if answer.get("error", {}).get("message") == "Inspected target navigated or closed":
+            raise PageLeftError(answer)
         assert "result" in answer, answer
         return answer["result"]
 
@@ -56,11 +62,18 @@ class Browser:
         assert "exceptionDetails" not in answer, answer
         return answer["result"].get("value")
 
+    def read(self, expression: str) -> Any:
+        """Evaluate an expression without effects. If a click has just left the page, ask the next page."""
+        try:
+            return self.evaluate(expression)
+        except PageLeftError:
+            return self.evaluate(expression)
+
     def open(self, url: str) -> None:
         self.call("Page.navigate", url=url)
 
     def text(self, selector: str = "body") -> str:
-        return str(self.evaluate(f"document.querySelector({selector!r})?.innerText ?? ''"))
+        return str(self.read(f"document.querySelector({selector!r})?.innerText ?? ''"))
 
     def see(self, text: str, selector: str = "body") -> None:
         wait_until(lambda: text in self.text(selector), lambda: f"no {text!r} in {selector} of:\n{self.text()}")
@@ -75,7 +88,7 @@ class Browser:
         self.evaluate(f"document.querySelector({selector!r}).click()")
 
     def count(self, selector: str) -> int:
-        return int(self.evaluate(f"document.querySelectorAll({selector!r}).length"))
+        return int(self.read(f"document.querySelectorAll({selector!r}).length"))
 
     def type(self, selector: str, text: str) -> None:
         """Replace the text of a field, which keeps the focus."""
