@@ -23,7 +23,7 @@ class Memo:
         job = current_job.get()
         self._taken = call._memos
         for number in count():  # take the first key that no other memo of this attempt has
-            self.key = digest(call.once_key, name, about, number)
+            self.key = digest(call._once_key, name, about, number)
             if self._taken.setdefault(self.key, self) is self:
                 break
         if isinstance(job, RemoteJob):  # a task process reaches the store through its worker

@@ -87,7 +87,7 @@ class PollCaller:
         caller = _current_call()
         poll_id = str(uuid4())
         if caller is not None and self._replay is not None:
-            poll_id = str(UUID(digest(self._replay.writer.log.salt, caller.once_key)))
+            poll_id = str(UUID(digest(self._replay.writer.log.salt, caller._once_key)))
             while await self._on_store(partial(is_void, self._store, poll_id)):
                 self.void, poll_id = poll_id, str(UUID(digest(poll_id)))
         call = evolve(self._call, poll=poll_id, traceparent=get_current_traceparent())

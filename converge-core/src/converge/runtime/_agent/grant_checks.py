@@ -40,7 +40,7 @@ class GrantChecks:
 
     async def count_call(self, decision: InvokeTool, call: ToolCall) -> Receipt:
         """Check a call whose tool is about to run, and add it to its totals."""
-        return await self._count(decision, call._chain, call.task_id, call.once_key)
+        return await self._count(decision, call._chain, call.task_id, call._once_key)
 
     def check_blocking(self, decision: Decision) -> Claim | None:
         """Check `decision` without adding it to any total. Return the claim whose grants apply to it, if any."""

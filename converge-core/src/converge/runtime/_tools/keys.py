@@ -54,7 +54,7 @@ class CallKeys:
 
         # A replay skips finished calls, so only its step knows which occurrence this is.
         step = _step_making(claim, decision)
-        once_key = digest(claim.once_key, call_digest, occurrence) if step is None else step.once_key
+        once_key = digest(claim.once_key, call_digest, occurrence) if step is None else step._once_key
         return NextKey(once_key, step, counter, call_digest, occurrence)
 
     def take_idempotency_key(self, claim: Claim) -> str:

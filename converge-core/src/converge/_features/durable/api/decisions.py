@@ -153,7 +153,7 @@ async def _refusal(replay: Replay, decision: Decision, call: ToolCall) -> str | 
     """Return why the grants of `call` refuse `decision`, or None. It adds nothing to their totals."""
     context = replay.attempt.context
     tasks = replay.writer.tasks
-    check = DecisionCheck(call._chain, decision, context.tools, Asker(call.task_id, call.once_key))
+    check = DecisionCheck(call._chain, decision, context.tools, Asker(call.task_id, call._once_key))
     refusal = partial(context.node.caller(tasks), partial(check.refusal, tasks._grants, counts=False))
     reason: str | None = await outlast_outage(replay.attempt.task.id, refusal)
     return reason

@@ -65,7 +65,7 @@ class RunningSteps:
 
     async def in_thread(self, name: str, call: Callable[[], Plain], timeout: float | None) -> Plain:
         """Like `call_in_thread`, for a try of the present step."""
-        thread = _StepThread(current_call().once_key, time.time() + (timeout or math.inf))
+        thread = _StepThread(current_call()._once_key, time.time() + (timeout or math.inf))
         try:
             return await call_in_thread(name, thread.run, call)
         except asyncio.CancelledError:
