@@ -1,290 +1,233 @@
-"""Code that has published and runs again publishes new events, and a warning names the topic."""
+"""The keys that subscribers get if their publisher starts over."""
 
 import asyncio
-import subprocess
-import sys
 from itertools import count
 
 import pytest
 
-from converge.app import App, Retry, TaskFailed
-from converge.core.agent import Agent
-from converge.core.decisions import ClaimTask, InvokeTool, ReleaseTask, ReportTask
-from converge.core.task import Task
-from converge.core.tools import tool
-from converge.extensions.storage.memory import MemoryStore
-from converge.network.errors import Undeliverable
-from converge.network.transport.local import LocalTransport
+from converge.app import App, Retry, current_call
+from converge.coordination.errors import InvalidTransition
+from converge.coordination.retention import Sweeper
+from converge.inspection import StoreView
+from tests.core.features.durable.paying import NEW, SAME, Bank, run_and_answer
 
-AGAIN = {"retries": 2, "backoff": 0}
+pytestmark = pytest.mark.usefixtures("converge_sandbox")
+AGAIN = {"retries": 1, "backoff": 0}
 
 
 class Shop:
-    def __init__(self, caplog):
-        self.store = MemoryStore()
-        self.app = App(self.store)
-        self.orders = self.app.topic("orders", int)
-        self.runs = count(1)
-        self._caplog = caplog
+    def __init__(self):
+        self.app = App()
+        self.bank = Bank()
+        self.orders = self.app.topic("orders", str)
+        self.runs = count()
+        self.seen = []
 
         @self.orders.subscribe(each="deployment")
-        async def invoice(order: int) -> None:
-            pass
+        async def invoice(order: str) -> None:
+            self.bank.book(order)
 
-    def fail_twice(self):
-        if next(self.runs) <= 2:
-            raise ConnectionError
+        @self.orders.subscribe(each="deployment")
+        async def log(order: str) -> None:
+            self.seen.append(order)
 
-    async def publish_and_fail(self) -> None:
-        await asyncio.gather(self.orders.publish(1), self.orders.publish(2))
-        self.fail_twice()
-
-    async def run(self, function):
-        async with self.app.workers():
-            await function.submit()
-
-    def events(self):
-        tasks = self.app._client.app_store.tasks.list_tasks()
-        return sum("invoice" in task.objective for task in tasks)
-
-    def warned(self):
-        """Return the function that each warning about the topic names."""
-        lines = [line for line in self._caplog.messages if "'orders' again, so an effect may be doubled" in line]
-        return [line.partition(" runs again")[0].rpartition(": ")[2] for line in lines]
+    async def publish(self, *scripts, error=ConnectionError):
+        """Publish the letters of the next script, and raise unless it is the last."""
+        run = next(self.runs)
+        for order in scripts[run]:
+            await self.orders.publish(order)
+        await asyncio.sleep(1)
+        if run + 1 < len(scripts):
+            raise error
 
 
 @pytest.fixture
-def shop(caplog):
-    return Shop(caplog)
+def shop(converge_sandbox):
+    return Shop()
 
 
-def async_task(shop):
-    @shop.app.task(**AGAIN)
-    async def place() -> None:
-        await shop.publish_and_fail()
-
-    return place
+def in_a_task(shop, work):
+    return shop.app.task(**AGAIN, name="place")(work)
 
 
-def plain_task(shop):
-    @shop.app.task(**AGAIN, isolation="thread")
-    def place() -> None:
-        asyncio.run(shop.publish_and_fail())
+def in_a_step_of(kind):
+    def define(shop, work):
+        step = shop.app.step(retries=1, backoff=30, name="place")(work)
 
-    return place
-
-
-def rounds_of_retry(shop):
-    @shop.app.task
-    async def place() -> None:
-        try:
-            await shop.publish_and_fail()
-        except ConnectionError:
-            raise Retry(after=0) from None
-
-    return place
-
-
-def step_of(kind):
-    def define(shop):
-        @shop.app.step(**AGAIN)
-        async def place() -> None:
-            await shop.publish_and_fail()
-
-        @getattr(shop.app, kind)
         async def caller() -> None:
-            await place()
-
-        return caller
-
-    return define
-
-
-def callee(kind):
-    def define(shop):
-        async def place() -> None:
-            await shop.orders.publish(1)
-            await shop.orders.publish(2)
-
-        async def flow() -> None:
             await step()
 
-        step = shop.app.step(place)
-        called = shop.app.task(place) if kind == "subtask" else shop.app.workflow(flow)
-
-        @shop.app.task(**AGAIN)
-        async def caller() -> None:
-            await called.submit()
-            shop.fail_twice()
-
-        return caller
+        return getattr(shop.app, kind)(caller)
 
     return define
 
 
-RERUNS = {
-    "async task": async_task,
-    "plain task": plain_task,
-    "raise Retry": rounds_of_retry,
-    "recorded step": step_of("workflow"),
-    "unrecorded step": step_of("task"),
-    "subtask": callee("subtask"),
-    "step of a workflow that runs anew": callee("workflow"),
-}
+def in_a_subtask(shop, work):
+    subtask = shop.app.task(name="place")(work)
+
+    @shop.app.task(**AGAIN)
+    async def caller() -> None:
+        await subtask.submit()
+
+    return caller
 
 
-@pytest.mark.parametrize("define", RERUNS.values(), ids=RERUNS)
-async def test_a_rerun_publishes_new_events_and_is_warned_of_once(shop, define):
-    await shop.run(define(shop))
-    assert (shop.events(), shop.warned()) == (6, ["place"])
+def in_a_step_of_a_callee(shop, work):
+    step = shop.app.step(name="place")(work)
+
+    @shop.app.workflow
+    async def callee() -> None:
+        await step()
+
+    @shop.app.task(**AGAIN)
+    async def caller() -> None:
+        await callee.submit()
+
+    return caller
 
 
-async def test_a_retry_by_hand_is_warned_of(shop):
+PLACES = [in_a_task, in_a_step_of("workflow"), in_a_step_of("task"), in_a_subtask, in_a_step_of_a_callee]
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("second", ["A", "B"])
+@pytest.mark.parametrize("answer", [SAME, NEW])
+def test_after_an_error_a_subscriber_stops_when_it_reads_its_key(shop, place, second, answer):
+    async def work() -> None:
+        await shop.publish("A", second)
+
+    (stop,) = run_and_answer(shop.app, place(shop, work).submit, [answer])
+    assert (stop["call"], stop["earlier"][0]["call"]) == (f"orders/invoice(event='{second}')", "orders/invoice(event='A')")
+    assert sum(shop.bank.balances.values()) == (10 if answer == SAME else 20)
+    assert shop.seen == ["A", second]
+
+
+@pytest.mark.parametrize(("second", "answers"), [("AB", []), ("BAC", []), ("CAB", [NEW])])
+def test_after_a_crash_an_equal_event_keeps_its_key(shop, second, answers):
     @shop.app.task
     async def place() -> None:
-        await shop.orders.publish(1)
-        if next(shop.runs) == 1:
-            raise ConnectionError
+        run = next(shop.runs)
+        for order in ("AB", second)[run]:
+            await shop.orders.publish(order)
+        await asyncio.sleep(0 if run else 3_600)
 
-    async with shop.app.workers():
+    async def interrupted():
         handle = place.submit()
-        with pytest.raises(TaskFailed):
-            await handle
-        await place.handle(shop.app._client.app_store.tasks.requeue(handle.id))
-    assert (shop.events(), shop.warned()) == (2, ["place"])
+        await asyncio.sleep(5)
+        return handle
+
+    handle = shop.app.run(interrupted())
+    run_and_answer(shop.app, lambda: place.handle(handle.id), answers)
+    assert shop.bank.balances == dict.fromkeys(second, 10)
+    assert len(shop.bank.keys) == 2 + len(second)
 
 
-async def test_the_tool_of_an_agent_with_decide_is_warned_of(shop):
-    @tool
+@pytest.mark.parametrize(("rounds", "answers"), [("ABC", []), ("ABA", [NEW])])
+def test_after_retry_only_an_equal_event_stops(shop, rounds, answers):
+    @shop.app.task
     async def place() -> None:
-        """Place an order."""
-        await shop.publish_and_fail()
+        await shop.publish(*rounds, error=Retry(after=1))
 
-    class Clerk(Agent):
-        tools = (place,)
-
-        async def decide(self, messages, tasks):
-            decisions = []
-            for task in tasks:
-                end = ReportTask(task.id, "placed") if task.attempt else ReleaseTask(task.id)
-                decisions += [ClaimTask(task.id), InvokeTool("place", task_id=task.id), end]
-            return decisions
-
-    shop.app.add("clerk", Clerk)
-    async with shop.app.workers():
-        tasks = shop.app._client.app_store.tasks
-        await tasks.wait_async(tasks.submit(Task(required_capabilities=["clerk"])))
-    assert (shop.events(), shop.warned()) == (4, ["place"])
+    run_and_answer(shop.app, place.submit, answers)
+    assert sum(shop.bank.balances.values()) == 30
 
 
-async def test_a_subscriber_on_each_machine_is_warned_of(shop):
+def test_one_answer_for_the_publisher_settles_all_its_equal_events(shop):
+    @shop.app.task(**AGAIN)
+    async def place() -> None:
+        await shop.publish("ABC", "ABC")
+
+    async def main():
+        await (handle := place.submit())
+        assert len(shop.app.tasks.answer_stop(handle.id, same_as=1)) == 3
+        await asyncio.sleep(5)
+
+    shop.app.run(main())
+    assert (len(shop.bank.keys), shop.bank.balances) == (6, dict.fromkeys("ABC", 10))
+
+
+def test_one_answer_is_refused_for_events_that_need_several(shop):
+    @shop.app.task(**AGAIN)
+    async def place() -> None:
+        await shop.publish("AB", "AC")
+
+    async def main():
+        await (handle := place.submit())
+        for answer in (SAME, NEW):
+            with pytest.raises(InvalidTransition, match=r"2 subtasks of task .* have stopped, so answer for each"):
+                shop.app.tasks.answer_stop(handle.id, same_as=answer)
+
+    shop.app.run(main())
+    assert len(shop.bank.keys) == 2
+
+
+@pytest.mark.parametrize(("answer", "paid"), [(SAME, 10), (NEW, 20)])
+def test_the_next_try_of_a_subscriber_on_each_machine_stops_its_subscribers(shop, answer, paid):
     requests = shop.app.topic("requests", int)
-    done = asyncio.Event()
 
     @requests.subscribe(each="machine")
     async def place(request: int) -> None:
-        await shop.orders.publish(request)
-        if request == 2 and next(shop.runs) == 1:
-            raise ConnectionError
-        if request == 2:
-            done.set()
+        await shop.publish("A", "A")
 
-    async with shop.app.workers():
+    @shop.app.task
+    async def request() -> None:
         await requests.publish(1)
-        await requests.publish(2)
-        await done.wait()
-    assert (shop.events(), shop.warned()) == (3, ["place"])
+        await asyncio.sleep(120)
+
+    run_and_answer(shop.app, request.submit, [answer])
+    assert shop.bank.balances == {"A": paid}
 
 
-async def test_a_workflow_publishes_once_in_its_replays_and_when_it_runs_anew(shop):
+def test_a_workflow_publishes_once_in_its_replays_and_when_it_runs_anew(shop):
     @shop.app.workflow(**AGAIN)
     async def place() -> None:
-        await shop.orders.publish(1)
-        if next(shop.runs) == 1:
+        await shop.orders.publish("A")
+        if next(shop.runs) == 0:
             raise ConnectionError
 
     @shop.app.task(**AGAIN)
     async def caller() -> None:
         await place.submit()
-        if next(shop.runs) == 3:
+        if next(shop.runs) == 2:
             raise ConnectionError
 
-    await shop.run(caller)
-    assert next(shop.runs) == 6
-    assert (shop.events(), shop.warned()) == (1, [])
+    run_and_answer(shop.app, caller.submit)
+    assert (next(shop.runs), shop.seen) == (5, ["A"])
 
 
-async def test_a_rerun_is_not_warned_of_if_no_earlier_run_has_published_there(shop, monkeypatch):
-    def refuse(*_):
-        raise Undeliverable("too large")
+def test_the_event_outlasts_a_cancel_of_its_publisher(shop):
+    slow = shop.app.topic("slow", str)
 
-    @shop.app.task(**AGAIN)
-    async def place() -> None:
-        with monkeypatch.context() as patch:
-            if next(shop.runs) == 1:
-                await shop.app.topic("other", int).publish(1)
-                patch.setattr(LocalTransport, "check_sendable", refuse)
-            await asyncio.gather(shop.orders.publish(1), shop.orders.publish(2))
-
-    await shop.run(place)
-    assert next(shop.runs) == 3
-    assert (shop.events(), shop.warned()) == (2, [])
-
-
-async def test_further_events_cost_the_store_nothing_for_the_warning(shop, monkeypatch):
-    read = []
-    get = MemoryStore.get
-    monkeypatch.setattr(MemoryStore, "get", lambda store, key: read.append(key) or get(store, key))
+    @slow.subscribe(each="deployment")
+    async def bill_slowly(order: str) -> None:
+        await asyncio.sleep(60)
+        shop.bank.book(order)
 
     @shop.app.task
     async def place() -> None:
-        for order in range(20):
-            await shop.orders.publish(order)
+        await slow.publish("A")
+        await asyncio.sleep(3_600)
 
-    await shop.run(place)
-    assert sum("+published-" in key for key in read) == 1
+    async def main():
+        handle = place.submit()
+        await asyncio.sleep(5)
+        handle.cancel()
+        await asyncio.sleep(120)
 
-
-IN_PROCESS = """
-import asyncio
-from converge.app import App, current_call
-
-app = App("sqlite:shop.db", transport="store")
-orders = app.topic("orders", int)
-
-@app.task(retries=1, backoff=0)
-def place() -> None:
-    asyncio.run(orders.publish(1))
-    if current_call().epoch == 1:
-        raise ConnectionError
-
-if __name__ == "__main__":
-    app.run(place.submit())
-"""
+    shop.app.run(main())
+    assert shop.bank.balances == {"A": 10}
 
 
-@pytest.mark.slow
-def test_a_task_in_a_process_is_warned_of(tmp_path):
-    (tmp_path / "shop.py").write_text(IN_PROCESS)
-    done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert done.stderr.count("place runs again and publishes to the topic 'orders' again") == 1
-
-
-async def test_a_workflow_that_runs_anew_and_publishes_another_event_is_warned_of(shop, caplog):
-    @shop.app.step
-    async def new_number() -> int:
-        return next(shop.runs)
-
-    @shop.app.workflow
+def test_retention_deletes_the_events_of_a_publisher_that_never_ends(shop):
+    @shop.app.task
     async def place() -> None:
-        await shop.orders.publish(await new_number())
+        await shop.orders.publish("A")
+        await asyncio.sleep(30 * 86_400)
 
-    @shop.app.task(**AGAIN)
-    async def caller() -> None:
-        await place.submit()
-        if shop.events() == 1:
-            raise ConnectionError
+    async def main():
+        handle = place.submit()
+        await asyncio.sleep(9 * 86_400)
+        return handle.id, [task.id for task in shop.app.tasks.list_tasks()]
 
-    await shop.run(caller)
-    (warning,) = [line for line in caplog.messages if "may be doubled" in line]
-    assert (shop.events(), "publish to orders" in warning) == (2, True)
+    publisher_id, left = shop.app.run(main())
+    assert (shop.seen, left) == (["A"], [publisher_id])

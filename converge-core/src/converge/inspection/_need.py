@@ -28,12 +28,9 @@ class Need:
     """Its page in the dashboard. In a notice that is a whole URL, or empty without `[alerts] dashboard`."""
     count: int = 1
     since: float | None = None
-    """The Unix time at which it arose, if that is known. For failures and effects, that of the latest."""
+    """The Unix time at which it arose, if that is known. For failures and payments, that of the latest."""
     task_ids: tuple[str, ...] = ()
-    """The latest task of each of the `StoreView.groups` that it is about, or holds up.
-
-    For an effect, the latest tasks that have a warning.
-    """
+    """The latest task of each of the `StoreView.groups` that it is about, or holds up."""
     is_open: bool = True
     """False in the notice that it is resolved."""
     notice_id: str | None = None

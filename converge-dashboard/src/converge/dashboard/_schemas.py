@@ -63,6 +63,13 @@ class Change(Reason):
     attempt: int | None = None
 
 
+class StopAnswer(Strict):
+    """`same_as` is the number of the earlier payment that the call repeats, from 1, or null for a new payment."""
+
+    same_as: int | None
+    reason: str | None = None
+
+
 class Bulk(Change):
     """Either `ids`, or a `selector` such as "--name export --since 2h". With `preview`, nothing is changed."""
 

@@ -4,36 +4,15 @@ import asyncio
 import random
 from collections import Counter
 from contextlib import suppress
-from itertools import count
+from itertools import count, repeat
 
 import pytest
 
 from converge.app import App, Retry, TaskFailed, current_call, restart, sleep, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+from tests.core.features.durable.paying import LEAVE, NEW, SAME, Bank, run_again
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
-
-
-class Bank:
-    """Ignores each request whose key it has seen."""
-
-    def __init__(self):
-        self.requests = []
-
-    def book(self, order, euros=10):
-        self.requests.append((current_call().once_key, order, euros))
-
-    @property
-    def keys(self):
-        return [key for key, _order, _euros in self.requests]
-
-    @property
-    def balances(self):
-        first = {key: (order, euros) for key, order, euros in reversed(self.requests)}
-        balances = Counter()
-        for order, euros in first.values():
-            balances[order] += euros
-        return dict(balances)
 
 
 @pytest.fixture
@@ -44,11 +23,6 @@ def bank():
 @pytest.fixture
 def app(converge_sandbox):
     return App()
-
-
-@pytest.fixture
-def warnings(caplog):
-    return lambda: [record.getMessage() for record in caplog.records if "may be doubled" in record.getMessage()]
 
 
 def add_cashier(app, bank, *scripts):
@@ -83,20 +57,10 @@ def add_cashier(app, bank, *scripts):
         call = {"?": ("look", {"at": next(numbers)}), "-": ("wait", {})}.get(letter, ("pay", {"order": letter}))
         return Reply("", (ToolCall(str(next(numbers)), *call),))
 
-    return app.add("cashier", LLMAgent, ScriptedProvider(reply), tools=[pay, look, wait])
+    def instructions() -> str:
+        return f"Request {next(numbers)}."  # so that no earlier reply is reused
 
-
-def run_again(app, work, *errors):
-    """Run `work` in a task that raises each of `errors` in turn after it, and then succeeds."""
-    left = [*errors]
-
-    @app.task(retries=len(errors) + 5, backoff=0.1)
-    async def caller() -> None:
-        await work()
-        if left:
-            raise left.pop(0)
-
-    app.run(caller.submit())
+    return app.add("cashier", LLMAgent, ScriptedProvider(reply), tools=[pay, look, wait], system_prompt=instructions)
 
 
 # -- agents
@@ -115,42 +79,40 @@ def run_again(app, work, *errors):
         (["A", "?A", "??A", "A"], "aaaa"),
     ],
 )
-def test_an_equal_call_gets_its_earlier_key_wherever_it_stands(app, bank, warnings, scripts, keys):
+def test_an_equal_call_gets_its_earlier_key_wherever_it_stands(app, bank, scripts, keys):
     cashier = add_cashier(app, bank, *scripts)
     run_again(app, lambda: cashier.ask("Pay."), *[ConnectionError()] * (len(scripts) - 1))
     letters = dict(zip(dict.fromkeys(bank.keys), "abc", strict=False))
     assert "".join(letters[key] for key in bank.keys) == keys
-    assert warnings() == []
 
 
-@pytest.mark.parametrize(
-    ("scripts", "balances"),
-    [
-        (["A", "B"], {"A": 10}),  # B may be A in other words
-        (["A", "?B"], {"A": 10, "B": 10}),
-        (["AB", "A"], {"A": 10, "B": 10}),
-    ],
-)
-def test_a_rerun_that_omits_a_call_or_gives_its_key_away_warns(app, bank, warnings, scripts, balances):
+@pytest.mark.guarantee("In a rerun, any other")
+@pytest.mark.parametrize("scripts", [["A", "B"], ["A", "?B"], ["A", "-B"], ["AC", "AB"]])
+@pytest.mark.parametrize(("answer", "paid"), [(SAME, 0), (NEW, 10)])
+def test_another_payment_stops_until_the_earlier_ones_are_repeated(app, bank, scripts, answer, paid):
+    cashier = add_cashier(app, bank, *scripts)
+    (stop,) = run_again(app, lambda: cashier.ask("Pay."), ConnectionError(), answers=[answer])
+    assert stop["call"] == "pay(order='B')"
+    assert [payment["call"] for payment in stop["earlier"]] == [f"pay(order='{scripts[0][-1]}')"]
+    assert bank.balances == dict.fromkeys(scripts[0], 10) | ({"B": paid} if paid else {})
+
+
+@pytest.mark.parametrize("scripts", [["AB", "A"], ["-", "A"], ["A-", "AB"], ["A", "-A"]])
+def test_a_run_may_leave_out_payments_and_differ_in_calls_that_read_no_key(app, bank, scripts):
     cashier = add_cashier(app, bank, *scripts)
     run_again(app, lambda: cashier.ask("Pay."), ConnectionError())
-    assert bank.balances == balances
-    (warning,) = warnings()
-    assert "cashier runs anew" in warning
-    assert "its calls of pay differ" in warning
-    assert "call it from a workflow" in warning
-    assert ("has the once_key of another" in warning) == (scripts == ["A", "B"])
+    assert bank.balances == dict.fromkeys("".join(scripts).replace("-", ""), 10)
 
 
-def test_lookups_may_differ(app, bank, warnings):
+def test_lookups_may_differ(app, bank):
     cashier = add_cashier(app, bank, "??A?", "A")
     run_again(app, lambda: cashier.ask("Pay."), ConnectionError())
-    assert (bank.balances, warnings()) == ({"A": 10}, [])
+    assert bank.balances == {"A": 10}
 
 
-def test_after_retry_an_equal_call_is_meant_anew_and_after_the_next_error_it_is_not(app, bank):
+def test_after_retry_an_equal_call_in_another_place_asks_and_the_answer_holds_after_the_next_error(app, bank):
     cashier = add_cashier(app, bank, "A", "?A", "??A")
-    run_again(app, lambda: cashier.ask("Pay."), Retry(after=1), ConnectionError())
+    run_again(app, lambda: cashier.ask("Pay."), Retry(after=1), ConnectionError(), answers=[NEW])
     first, second, third = bank.keys
     assert first != second == third
 
@@ -158,24 +120,31 @@ def test_after_retry_an_equal_call_is_meant_anew_and_after_the_next_error_it_is_
 def test_a_payment_keeps_its_key_through_many_runs_that_pay_others(app, bank):
     others = [f"?{letter}" + "?" * place + letter.lower() for place, letter in enumerate("CDEFGHIJKLMN")]
     cashier = add_cashier(app, bank, "A", *others, "???A")
-    run_again(app, lambda: cashier.ask("Pay."), *[ConnectionError()] * 13)
+    run_again(app, lambda: cashier.ask("Pay."), *[ConnectionError()] * 13, answers=[NEW] * 12)
     assert bank.keys[0] == bank.keys[-1]
 
 
-def test_other_arguments_warn_only_if_the_earlier_run_has_acted(app, bank, warnings):
-    cashier = add_cashier(app, bank, "?", "A", "A")
-    seen = []
+@pytest.mark.parametrize(("answer", "paid"), [(SAME, 10), (NEW, 20)])
+def test_other_arguments_stop_only_if_the_earlier_run_has_paid(app, bank, answer, paid):
+    cashier = add_cashier(app, bank, "?-", "A", "A")
+    tries = count(1)
 
-    async def work():
-        await cashier.ask(f"Pay, try {len(seen)}.")
-        seen.append(len(warnings()))
+    def work():
+        return cashier.ask(f"Pay, try {next(tries)}.")
 
-    run_again(app, work, ConnectionError(), ConnectionError())
-    assert seen == [0, 0, 1]
-    assert "its arguments differ from those of an earlier run, which has called pay" in warnings()[0]
+    (stop,) = run_again(app, work, ConnectionError(), ConnectionError(), answers=[answer])
+    assert (stop["call"], stop["earlier"][0]["call"]) == ("pay(order='A')", "pay(order='A')")
+    assert bank.balances == {"A": paid}
 
 
-def test_a_step_that_is_tried_again_compares_only_with_its_own_questions(app, bank, warnings):
+def test_after_retry_other_arguments_are_other_work(app, bank):
+    cashier = add_cashier(app, bank, "A", "A")
+    tries = count(1)
+    run_again(app, lambda: cashier.ask(f"Pay, round {next(tries)}."), Retry(after=1))
+    assert bank.balances == {"A": 20}
+
+
+def test_a_step_that_is_tried_again_compares_only_with_its_own_questions(app, bank):
     cashier = add_cashier(app, bank, "A", "B", "?B", "C")
     tries = Counter()
 
@@ -193,11 +162,11 @@ def test_a_step_that_is_tried_again_compares_only_with_its_own_questions(app, ba
             await ask(question)
 
     app.run(flow.submit())
-    assert (bank.balances, warnings()) == ({"A": 10, "B": 10, "C": 10}, [])
+    assert bank.balances == {"A": 10, "B": 10, "C": 10}
 
 
 @pytest.mark.parametrize("between", ["task", "workflow", "workflow task", "task workflow step", "unrecorded"])
-def test_keys_follow_the_call_through_any_nesting(app, bank, warnings, between):
+def test_keys_follow_the_call_through_any_nesting(app, bank, between):
     cashier = add_cashier(app, bank, "A", "?A", "??A")
 
     def around(kind, inner, name):
@@ -214,7 +183,7 @@ def test_keys_follow_the_call_through_any_nesting(app, bank, warnings, between):
     for number, kind in enumerate(reversed(between.split())):
         work = around(kind, work, f"level_{number}")
     run_again(app, work, ConnectionError(), ConnectionError())
-    assert (bank.balances, len(bank.keys), warnings()) == ({"A": 10}, 3, [])
+    assert (bank.balances, len(bank.keys)) == ({"A": 10}, 3)
 
 
 def test_the_next_try_of_a_step_without_a_journal_is_a_rerun(app, bank):
@@ -231,18 +200,18 @@ def test_the_next_try_of_a_step_without_a_journal_is_a_rerun(app, bank):
 
 @pytest.mark.guarantee("In a rerun, an equal")
 @pytest.mark.parametrize("seed", range(25))
-def test_whatever_a_model_does_in_its_runs_the_bank_is_right_or_there_is_a_warning(app, bank, warnings, seed):
+def test_whatever_a_model_does_in_its_runs_the_bank_is_right_once_the_stops_are_answered(app, bank, seed):
     chance = random.Random(seed)
     wanted = chance.choices("ABC", k=3)
     scripts = []
     for _ in range(4):
-        calls = chance.sample([*wanted, "?", "?"], 5) if chance.random() < 0.5 else ["?"] * chance.randrange(3) + wanted
+        calls = chance.sample([*wanted, "?", "-"], 5) if chance.random() < 0.5 else ["?"] * chance.randrange(3) + wanted
         scripts.append(calls[: chance.randrange(1, 6)])
     scripts.append(chance.sample([*wanted, "?"], 4))
     cashier = add_cashier(app, bank, *scripts)
-    run_again(app, lambda: cashier.ask("Pay."), *[ConnectionError()] * 4)
-    assert max(Counter(bank.balances) - Counter({order: 10 * wanted.count(order) for order in wanted}), default=0) == 0
-    assert warnings() or bank.balances == {order: 10 * wanted.count(order) for order in wanted}
+    # This model never rewords, so each call that equals no earlier one is a new payment.
+    run_again(app, lambda: cashier.ask("Pay."), *[ConnectionError()] * 4, answers=repeat(NEW))
+    assert bank.balances == {order: 10 * wanted.count(order) for order in wanted}
 
 
 # -- workflows
@@ -266,7 +235,7 @@ class Shop:
         async def charge(order: str) -> None:
             bank.book(order)
 
-        @app.step(undoes=charge)
+        @app.step
         async def uncharge(order: str) -> None:
             bank.book(order, -10)
 
@@ -279,16 +248,20 @@ class Shop:
         self.deposit, self.charge, self.uncharge, self.ship = deposit, charge, uncharge, ship
 
 
-def until_settled(app, work, *errors):
+def until_settled(app, work, *errors, answers=()):
     async def work_and_wait():
         await work()
         await asyncio.sleep(120)  # for the cleanups of earlier runs
 
-    run_again(app, work_and_wait, *errors)
+    return run_again(app, work_and_wait, *errors, answers=answers)
+
+
+def failed_cleanups(app):
+    return [task for task in app.tasks.list_tasks() if task.id.endswith("~cleanup") and task.state.value == "failed"]
 
 
 @pytest.mark.guarantee("In a rerun, an equal")
-def test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept(app, bank, warnings):
+def test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept(app, bank):
     shop = Shop(app, bank, failures=3)
 
     @app.workflow
@@ -299,10 +272,10 @@ def test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept(a
     until_settled(app, order.submit, ConnectionError(), Retry(after=1))
     charges = [key for key, _order, euros in bank.requests if euros > 0]
     assert (len(charges), len({*charges})) == (6, 4)
-    assert (bank.balances, warnings()) == ({"A": 10}, [])
+    assert bank.balances == {"A": 10}
 
 
-def test_a_rerun_that_fails_takes_back_the_payment_of_the_run_before_it_and_warns(app, bank, warnings):
+def test_the_cleanup_of_a_rerun_that_fails_stops_before_it_refunds_the_run_before_it(app, bank):
     shop = Shop(app, bank)
     runs = count(1)
 
@@ -316,15 +289,13 @@ def test_a_rerun_that_fails_takes_back_the_payment_of_the_run_before_it_and_warn
         await check()
 
     until_settled(app, order.submit, ConnectionError())
-    assert bank.keys[0] == bank.keys[1]
-    assert bank.balances == {"A": 10}  # the third run has paid anew
-    (warning,) = warnings()
-    assert "its failure or cancel takes back the calls of deposit in an earlier run" in warning
+    assert (len(bank.keys), len({*bank.keys}), bank.balances) == (3, 1, {"A": 10})
+    (cleanup,) = failed_cleanups(app)
+    assert "it has stopped before it takes back deposit" in cleanup.error
 
 
-@pytest.mark.parametrize("kind", ["compensation", "undo"])
 @pytest.mark.parametrize("ending", ["failure", "cancel"])
-def test_a_retry_does_not_take_the_result_of_a_run_whose_payment_was_taken_back(app, bank, warnings, kind, ending):
+def test_retrying_that_cleanup_refunds_and_a_retry_of_the_caller_then_pays_anew(app, bank, ending):
     shop = Shop(app, bank)
     runs = count(1)
 
@@ -336,13 +307,8 @@ def test_a_retry_does_not_take_the_result_of_a_run_whose_payment_was_taken_back(
 
     @app.workflow
     async def order() -> None:
-        await (shop.deposit if kind == "compensation" else shop.charge)("A")
-        try:
-            await check()
-        except BaseException:
-            if kind == "undo":
-                await shop.uncharge("A")
-            raise
+        await shop.deposit("A")
+        await check()
 
     @app.task(retries=1, backoff=0)
     async def caller() -> None:
@@ -354,29 +320,61 @@ def test_a_retry_does_not_take_the_result_of_a_run_whose_payment_was_taken_back(
         await asyncio.sleep(20)
         handle.cancel()
         await asyncio.sleep(100)
+        assert bank.balances == {"A": 10}
+        (cleanup,) = failed_cleanups(app)
+        app.tasks.requeue(cleanup.id)
+        await asyncio.sleep(100)
         assert bank.balances == {"A": 0}
         await caller.handle(app.tasks.requeue(handle.id))
 
     app.run(main())
     assert bank.balances == {"A": 10}
-    (warning,) = warnings()
-    assert "takes back the calls of" in warning
 
 
-def test_an_undo_in_a_body_that_returns_spends_only_the_key_that_it_takes_back(app, bank, warnings):
-    shop = Shop(app, bank, failures=2)
+@pytest.mark.parametrize("is_subtask", [False, True])
+def test_a_call_that_has_stopped_is_not_compensated(app, bank, is_subtask):
+    @app.step
+    async def refund(order: str) -> None:
+        bank.book(order, -10)
+
+    @(app.task if is_subtask else app.step)(compensate=refund)
+    async def charge(order: str, invoice: int) -> None:
+        bank.book(order)
+
+    invoices = count(1)
+
+    @app.step
+    async def new_invoice() -> int:
+        return next(invoices)
+
+    @app.workflow
+    async def order() -> None:
+        await (charge.submit if is_subtask else charge)("A", await new_invoice())
+
+    async def work():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(order.submit(), 30)
+
+    until_settled(app, work, ConnectionError(), answers=[LEAVE])
+    assert (len(bank.keys), bank.balances, failed_cleanups(app)) == (1, {"A": 10}, [])
+
+
+@pytest.mark.parametrize(("answer", "balance"), [(SAME, 0), (NEW, 10)])
+def test_a_payment_that_a_step_in_except_may_have_refunded_stops_in_the_next_run(app, bank, answer, balance):
+    shop = Shop(app, bank, failures=1)
 
     @app.workflow
     async def order() -> None:
         await shop.charge("A")
-        await shop.charge("B")
         try:
             await shop.ship()
         except TaskFailed:
             await shop.uncharge("A")
+            raise
 
-    run_again(app, order.submit, ConnectionError(), ConnectionError())
-    assert (bank.balances, warnings()) == ({"A": 10, "B": 10}, [])
+    (stop,) = run_again(app, order.submit, answers=[answer])
+    assert "may have refunded" in stop["reason"]
+    assert bank.balances == {"A": balance}
 
 
 def test_an_undo_of_the_callers_payment_keeps_its_key(app, bank):
@@ -390,9 +388,8 @@ def test_an_undo_of_the_callers_payment_keeps_its_key(app, bank):
     assert bank.balances == {"A": -10}
 
 
-@pytest.mark.parametrize("kind", ["compensation", "undo in a cleanup"])
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_a_rerun_right_after_a_cancel_does_not_rely_on_what_is_about_to_be_undone(app, bank, warnings, kind, is_nested):
+def test_a_rerun_right_after_a_cancel_does_not_rely_on_what_is_about_to_be_undone(app, bank, is_nested):
     shop = Shop(app, bank)
     runs = count(1)
 
@@ -402,16 +399,8 @@ def test_a_rerun_right_after_a_cancel_does_not_rely_on_what_is_about_to_be_undon
 
     @app.workflow(concurrency=1)
     async def order() -> None:
-        if kind == "compensation":
-            await shop.deposit("A")
-            await pack()
-            return
-        await shop.charge("A")
-        try:
-            await pack()
-        except asyncio.CancelledError:
-            await shop.uncharge("A")
-            raise
+        await shop.deposit("A")
+        await pack()
 
     @app.workflow
     async def outer() -> None:
@@ -422,10 +411,10 @@ def test_a_rerun_right_after_a_cancel_does_not_rely_on_what_is_about_to_be_undon
 
     until_settled(app, work)
     assert len(bank.keys) == 3
-    assert (bank.balances, warnings()) == ({"A": 10}, [])
+    assert bank.balances == {"A": 10}
 
 
-def test_a_rerun_beside_a_run_that_may_still_undo_its_payment_warns(app, bank, warnings):
+def test_a_rerun_beside_a_run_that_may_still_undo_its_payment_fails(app, bank):
     shop = Shop(app, bank)
     runs = count(1)
 
@@ -438,17 +427,20 @@ def test_a_rerun_beside_a_run_that_may_still_undo_its_payment_warns(app, bank, w
         await shop.deposit("A")
         await sleep("delivery", 86_400 * await days_to_wait())
 
+    errors = []
+
     async def work():
-        with suppress(TimeoutError):
+        try:
             await asyncio.wait_for(order.options(detached=True).submit(), 30)
+        except (TimeoutError, TaskFailed) as error:
+            errors.append(str(error))
 
-    run_again(app, work, ConnectionError())
+    until_settled(app, work, ConnectionError())
     assert bank.balances == {"A": 10}
-    (warning,) = warnings()
-    assert "may take back its calls of deposit" in warning
+    assert "may take back deposit" in errors[1]
 
 
-def test_a_new_key_outlasts_the_restart_of_its_run(app, bank, warnings):
+def test_a_new_key_outlasts_the_restart_of_its_run(app, bank):
     shop = Shop(app, bank, failures=1)
 
     @app.workflow
@@ -460,7 +452,7 @@ def test_a_new_key_outlasts_the_restart_of_its_run(app, bank, warnings):
 
     until_settled(app, order.submit, ConnectionError())
     assert shop.shipments == 3
-    assert (bank.balances, warnings()) == ({"A": 10}, [])
+    assert bank.balances == {"A": 10}
 
 
 def test_a_redo_in_a_rerun_gets_a_new_key(app, bank):
@@ -493,28 +485,3 @@ def test_a_redo_in_a_rerun_gets_a_new_key(app, bank):
     run_again(app, work)
     assert app.tasks.get_task(*ids).state.value == "completed"
     assert bank.balances == {"A": 20}
-
-
-def test_a_rerun_that_fails_warns_only_of_calls_that_it_has_made_otherwise(app, bank, warnings):
-    shop = Shop(app, bank)
-    orders = iter(["A", "A", "B"])
-    seen = []
-
-    @app.step
-    async def next_order() -> str:
-        return next(orders)
-
-    @app.workflow
-    async def order() -> None:
-        await shop.charge(await next_order())
-        assert not seen
-        await shop.ship()
-
-    async def work():
-        with suppress(TaskFailed):
-            await order.submit()
-        seen.append(len(warnings()))
-
-    run_again(app, work, ConnectionError(), ConnectionError())
-    assert seen == [0, 0, 1]
-    assert "its calls of charge differ" in warnings()[0]

@@ -63,6 +63,8 @@ CALLS_OUTSIDE_STEPS: Final = Rule(since="0.8")
 """A callee records the tool calls that are no steps, as those of a graph."""
 OWN_KEYS_FOR_INFERRED: Final = Rule(since="0.9")
 """An inner call that an adapter has only inferred has its own key. Before, it had the `once_key` of its tool."""
+PAYMENTS: Final = Rule(since="0.10")
+"""A step that has read its `once_key` has the field `paid`."""
 
 
 # -- the release of a record
@@ -72,15 +74,6 @@ def release_of_page(page: Mapping[str, Any]) -> str:
     """Return the release that has written a page of a journal."""
     release: str = page.get("release", _RELEASES[0])
     return release
-
-
-def release_of_runs(history: Mapping[str, Any]) -> str:
-    """Return the oldest release that may have worked on the runs in the stored history of a callee."""
-    if "release" in history:
-        release: str = history["release"]
-        return release
-    # 0.9 stored only whether 0.8 or an earlier release had worked on a run, and 0.8 stored nothing.
-    return _RELEASES[0] if history.get("has_runs_of_0_8", True) else "0.9"
 
 
 def oldest(release: str, other: str) -> str:

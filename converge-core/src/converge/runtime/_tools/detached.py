@@ -36,6 +36,8 @@ _REQUESTS: Final = {
     "budget": "call a model under a budget",
     "memo": "use once(), a relay or a Memo",
     "inner call": "let an agent inside it call tools",
+    "inner key": "let an agent inside it call tools",
+    "key": "let an agent inside it pay",
     "inner use": "let an agent inside it call tools under a grant",
     "recall": "call recall()",
     "remember": "call remember()",

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+from converge.coordination._payments.stored_calls import read_subtasks
 from converge.coordination._tasks.ends.executions import ids_with_retries, is_keyed
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
-    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.record import TaskEvent, TaskRecord
     from converge.coordination._tasks.store import TaskStore
+    from converge.core.plain import Plain
 
 _MAX_DEPTH: Final = 50  # of the ancestors that are followed; parents may form a cycle
-_ENDINGS_OF_ATTEMPTS: Final = frozenset({"released", "expired", "failed", "timed out", "cancelled", "overdue"})
+_ERRORS: Final = frozenset({"failed", "timed out"})
+_ENDINGS_OF_ATTEMPTS: Final = _ERRORS | {"released", "expired", "cancelled", "overdue"}
 
 
 def is_called(record: TaskRecord) -> bool:
@@ -51,25 +55,45 @@ class RunSearch:
 
     def other_runs(self) -> list[TaskRecord]:
         """Return the task that has begun each other run of the callee, oldest first."""
-        executions = self._subtasks(call_prefix(caller, self._first.constraints) for caller in self._caller_ids())
+        executions = self.executions_of(self._first.constraints)
         runs = [run for run in executions if _begins_journal(run) and run.id != self._first.id]
         return sorted(runs, key=attrgetter("submitted_at"))
+
+    def executions_of(self, constraints: dict[str, Plain]) -> list[TaskRecord]:
+        """Return the subtasks with the `once_key` in `constraints` that any run of the parent has submitted."""
+        return read_subtasks(self._tasks, [call_prefix(caller, constraints) for caller in self._caller_ids])
+
+    def siblings(self) -> list[TaskRecord]:
+        """Return all subtasks of all runs of the parent."""
+        return read_subtasks(self._tasks, [owned(CHILDREN, caller) for caller in self._caller_ids])
 
     def has_caller_raised_retry(self, after: float, before: float) -> bool:
         """Return whether a caller has ended the attempt that it was in at the Unix time `after` with `Retry`.
 
         That counts only if it happened `before` the next run.
         """
+        return any(map(_is_retry, self._endings(after, before)))
+
+    @property
+    def has_parent_just_raised_retry(self) -> bool:
+        """Whether the attempt of the parent before its present one has ended with `Retry`."""
+        events = self._callers[0].events() if self._callers else []
+        endings = [event for event in events if event.event in (*_ENDINGS_OF_ATTEMPTS, "stopped", "waiting")]
+        return bool(endings) and _is_retry(endings[-1])
+
+    def has_caller_raised(self, after: float, before: float) -> bool:
+        """Like `has_caller_raised_retry`, for any error."""
+        return any(ending.event in _ERRORS or _is_retry(ending) for ending in self._endings(after, before))
+
+    def _endings(self, after: float, before: float) -> Iterator[TaskEvent]:
+        """Yield for each caller the end of the attempt that it was in at the Unix time `after`, if it is `before`."""
         for caller in self._callers:
             if caller.submitted_at > after:
                 continue
             endings = (event for event in caller.events() if event.event in _ENDINGS_OF_ATTEMPTS and event.at >= after)
             ending = next(endings, None)
-            if ending is None or ending.at > before:
-                continue
-            if ending.event == "released" and ending.reason is None:  # an operator's release has a reason
-                return True
-        return False
+            if ending is not None and ending.at <= before:
+                yield ending
 
     def runs_with_other_arguments(self, first_try_at: float, this_try_at: float) -> list[TaskRecord]:
         """Return the runs of the same function that the calling code has submitted before, and not again, latest first.
@@ -79,7 +103,7 @@ class RunSearch:
         """
         parent = self._first.rules.parent
         assert parent is not None  # the task is a callee
-        siblings = self._subtasks(owned(CHILDREN, caller) for caller in self._caller_ids())
+        siblings = self.siblings()
         earlier = []
         repeated_keys = set()
         for sibling in siblings:
@@ -94,14 +118,15 @@ class RunSearch:
         left_out = [run for run in earlier if run.constraints["once_key"] not in repeated_keys]
         return sorted(left_out, key=attrgetter("submitted_at"), reverse=True)
 
+    @cached_property
     def _caller_ids(self) -> list[str]:
-        """Return the ids of the parent, of its retries, and of the other tasks that have done the parent's work."""
+        """The ids of the parent, of its retries, and of the other tasks that have done the parent's work."""
         if not self._callers:
             return []
         *called, top = self._callers
         ids = self._with_retries([top])
         for caller in reversed(called):
-            executions = self._subtasks(call_prefix(caller_id, caller.constraints) for caller_id in ids)
+            executions = read_subtasks(self._tasks, [call_prefix(caller_id, caller.constraints) for caller_id in ids])
             ids = self._with_retries([caller, *executions])
         return ids
 
@@ -113,13 +138,9 @@ class RunSearch:
             ids += ids_with_retries((latest or record).id)
         return list(dict.fromkeys(ids))
 
-    def _subtasks(self, prefixes: Iterable[str]) -> list[TaskRecord]:
-        """Return the subtasks whose links have one of these prefixes."""
-        store = self._tasks.store
-        keys = [key for prefix in prefixes for key in store.list(prefix)]
-        links: dict[str, Any] = store.get_many(keys) if keys else {}
-        task_ids = {link["task"] for link, _version in links.values()}
-        return [record for record, _version in self._tasks.read_each([*task_ids])]
+
+def _is_retry(ending: TaskEvent) -> bool:
+    return ending.event == "released" and ending.reason is None  # an operator's release has a reason
 
 
 def _begins_journal(record: TaskRecord) -> bool:

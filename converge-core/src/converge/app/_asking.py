@@ -1,0 +1,48 @@
+"""The end of an attempt that has read a key in doubt: its task stores a question, and waits for the answer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+from converge.app._endings import Parked
+from converge.app._writes import outlast_outage
+from converge.coordination._payments.asking import ask
+from converge.coordination._payments.unrepeated import function_in
+from converge.coordination._tasks.record import STOP_SEC, WAITS_FOR_ANSWER
+from converge.core._user_code import undo_cancel
+
+if TYPE_CHECKING:
+    from converge.core._doubts import Doubt
+    from converge.runtime._work.job import Attempt
+
+_log = logging.getLogger(__name__)
+
+
+async def wait_for_answer(attempt: Attempt, key: str, doubt: Doubt) -> NoReturn:
+    """Raise `Parked`, once the code of `attempt` has ended. Its call with `key` and `doubt` has stopped it."""
+    # The stop has cancelled the running asyncio task. If the key was read in that very task, this is still to come.
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+    if attempt.is_given_up:
+        raise asyncio.CancelledError
+    undo_cancel()
+
+    if attempt.stream is not None:
+        await attempt.stream.flush()
+    tasks = attempt.tasks
+    assert tasks is not None  # the doubt comes from its store
+    store_question = partial(attempt.context.node.caller(tasks), ask, tasks._tasks, attempt.task_id, key, doubt)
+    needs_person = await outlast_outage(attempt.task_id, store_question)
+    if not needs_person:
+        raise Parked(0.0, "its next attempt")
+
+    function = function_in(doubt.call)
+    text = "task %s has stopped, because %s may repeat an earlier payment. See `converge why %s`"
+    _log.warning(text, attempt.task_id, function, attempt.task_id)
+    parked = Parked(0.0, WAITS_FOR_ANSWER + function)
+    parked.after = STOP_SEC
+    raise parked

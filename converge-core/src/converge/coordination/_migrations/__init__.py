@@ -1,0 +1,1 @@
+"""What earlier releases have left in the attachments of tasks. `core._migrations` has all other forms."""

@@ -1,0 +1,55 @@
+"""Making the question of a stopped task: the earlier payments that its call may repeat. It blocks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.coordination._payments.stops import Stops
+from converge.coordination._payments.stored_calls import payments_under
+from converge.coordination._payments.unrepeated import MAX_LISTED, function_in, most_similar_first
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core._doubts import Answers, Doubt, Payment
+
+
+def ask(tasks: TaskStore, task_id: str, key: str, doubt: Doubt) -> bool:
+    """Store the question of a task, and return whether it needs a person."""
+    stops = Stops(tasks, task_id)
+    answers = stops.answers()
+    earlier, is_complete = _look_up_payments(tasks, doubt, answers)
+    if doubt.reason != "shared key":
+        repeated = answers.repeated_by(doubt.run)
+        earlier = [payment for payment in earlier if payment.key not in repeated]
+
+    # The earlier calls turn out to have paid nothing, or answers have given each of their keys to another call.
+    if is_complete and not earlier:
+        stops.change_answers(lambda stored: stored.with_new(doubt))
+        return False
+    has_more = doubt.has_more or len(earlier) > MAX_LISTED
+    stops.ask(key, doubt._replace(earlier=tuple(earlier[:MAX_LISTED]), has_more=has_more))
+    # An answer wakes only the tasks whose questions are stored. So look again for one that has come meanwhile.
+    return stops.answers().key_for(key, doubt) is None
+
+
+def _look_up_payments(tasks: TaskStore, doubt: Doubt, answers: Answers) -> tuple[list[Payment], bool]:
+    """Return the payments that a stopped call may repeat, and whether no other is possible.
+
+    An earlier subtask, or a step that has submitted some, stands for the payments that were made within it.
+    """
+    function = function_in(doubt.call)
+    is_complete = bool(doubt.earlier) and not doubt.has_more
+    found: dict[str, Payment] = {}
+    for payment in doubt.earlier:
+        if payment.within is None:
+            found[payment.key] = payment
+            continue
+        inner = payments_under(tasks, payment.task_id, answers, within=payment.within)
+        is_complete &= inner is not None  # retention may have deleted the task
+        likely = [call for call in inner or () if call.is_certain or function_in(call.call) == function]
+        found |= {call.key: call for call in likely}
+        # The step may also have read its own key. A call within the call in doubt cannot repeat that.
+        is_comparable = function_in(payment.call) == function or not likely
+        if payment.within == "step" and is_comparable and not doubt.is_inherited:
+            found.setdefault(payment.key, payment)
+    return most_similar_first(found.values(), doubt.call), is_complete

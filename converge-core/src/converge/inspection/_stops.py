@@ -1,0 +1,41 @@
+"""The questions of stopped tasks, as the commands and the dashboard show them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.coordination._payments.stops import Stops
+from converge.coordination.errors import UnknownTask
+
+if TYPE_CHECKING:
+    from converge.coordination._payments.stops import Question
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core._doubts import Reason
+
+_REASONS: Final[dict[Reason, str]] = {
+    "differs": "The work has started over, and makes this call although it has not repeated an earlier payment.",
+    "equal event": "Its publisher has raised an error, and has then published an equal event.",
+    "maybe undone": "The work has started over, and a step in an except block may have refunded the earlier payment.",
+    "shared key": "An earlier release has begun this task, and has given all calls of its agent one key.",
+    "unrecorded": "An earlier release may have made this payment, and has kept no record of its key.",
+}
+
+
+def describe_stops(tasks: TaskStore, task_id: str) -> list[dict[str, Any]]:
+    """See `StoreView.stops`."""
+    try:
+        questions = Stops(tasks, task_id).open_questions()
+    except UnknownTask:  # it has just been deleted
+        return []
+    return [*map(_describe, questions)]
+
+
+def _describe(question: Question) -> dict[str, Any]:
+    doubt = question.doubt
+    return {
+        "task_id": question.task_id,
+        "reason": _REASONS[doubt.reason],
+        "call": doubt.call,
+        "earlier": [{"call": payment.call, "task_id": payment.task_id or None} for payment in doubt.earlier],
+        "has_more": doubt.has_more,
+    }

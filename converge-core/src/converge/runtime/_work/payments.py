@@ -1,0 +1,105 @@
+"""What one attempt knows of its payments, and how a payment in doubt stops it; see `core._doubts`."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+import weakref
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from converge.coordination._payments.inner_calls import InnerRun, record_inner_call, share_key
+from converge.coordination._payments.stops import Stops
+from converge.core._doubts import Answers, Doubt, Stopped
+from converge.core._running_task import InnerRequest
+from converge.core._user_code import FailureStreak, may_pass
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core._running_task import KeyUse
+    from converge.core.plain import Plain
+    from converge.runtime._work.job import Attempt
+
+_T = TypeVar("_T")
+
+
+class Payments:
+    """Hands the keys of its calls to the code of `attempt`. Thread-safe."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt: Attempt = weakref.proxy(attempt)  # a cycle would keep a parked task in memory
+        self.keys_read: dict[str, str] = {}
+        """The keys that were paid with, by the keys of their calls. A durable task moves them into its journal."""
+        self.outer_keys: set[str] = set()
+        """Likewise the keys of the calls within which an agent has used a key."""
+        self.derived_keys: set[str] = set()
+        """Likewise the keys from which other tasks have got theirs."""
+        self.answers = Answers()
+        """As of `read_answers`. Whoever gives a doubt to a call of the attempt calls that first."""
+        self._lock = threading.Lock()
+        self._inner_runs: dict[str, InnerRun] = {}  # by `InnerRequest.run`
+
+    @property
+    def _tasks(self) -> TaskStore:
+        assert self._attempt.tasks is not None  # it has given the task
+        return self._attempt.tasks._tasks
+
+    def read_answers(self) -> Answers:
+        """Read what people have answered for this task, its callers and their other subtasks. Blocks."""
+        self.answers = Stops(self._tasks, self._attempt.task_id).answers()
+        return self.answers
+
+    def choose_inner_key(self, request: InnerRequest) -> tuple[str, Plain]:
+        """See `Job`."""
+        return self.outlast_outage(partial(self._choose_inner_key, request))
+
+    def _choose_inner_key(self, request: InnerRequest) -> tuple[str, Plain]:
+        with self._lock:
+            if request.run not in self._inner_runs:
+                self._inner_runs[request.run] = InnerRun(self._tasks, self._attempt.held, request, self.read_answers())
+        return self._inner_runs[request.run].choose(request)
+
+    def use_key(self, use: KeyUse) -> str | None:
+        """See `Job`. This blocks only for an inner call, which it records."""
+        key: str | None = use.key
+        doubt = Doubt.from_plain(use.doubt)
+        if doubt is not None and doubt.reason == "shared key" and not doubt.is_inherited:
+            # `once()` has replaced the shared key with one of its own, as it has always done.
+            if use.key != doubt.earlier[0].key:
+                doubt = None
+                use = use._replace(inner=None)
+            elif use.is_payment:
+                self.answers = self.outlast_outage(partial(share_key, self._tasks, self._attempt.task_id, doubt))
+
+        if use.is_payment and doubt is not None:
+            key = self.answers.key_for(use.key, doubt)
+            if key is None:
+                self._attempt.stop_for(use.key, doubt)
+                return None
+        if use.inner is not None:
+            self.outlast_outage(partial(record_inner_call, self._tasks.store, self._attempt.held, use))
+            self.outer_keys.add(InnerRequest(*use.inner).outer_key)
+        elif use.is_payment and key is not None:
+            self.keys_read[use.key] = key
+        else:
+            self.derived_keys.add(use.key)
+        return key
+
+    def outlast_outage(self, access: Callable[[], _T]) -> _T:
+        """Return `access()`, and repeat that while the store is down. Raises `Stopped` once the attempt has ended.
+
+        On the event loop, which must not be held up for long, an outage raises its error.
+        """
+        streak = FailureStreak()
+        while self._attempt.state == "running":
+            try:
+                return access()
+            except Exception as error:
+                if not may_pass(error) or asyncio._get_running_loop() is self._attempt.loop:
+                    raise
+            streak.failed()
+            time.sleep(streak.pause)
+        raise Stopped("its task has ended or was cancelled")

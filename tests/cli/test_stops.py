@@ -1,0 +1,119 @@
+"""A stop in `converge why`, `task`, `alerts` and `doctor`, and its answer with `converge retry`."""
+
+import asyncio
+import json
+from itertools import count
+
+import pytest
+
+from converge.app import App
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView
+from tests.core.features.durable.paying import Bank
+
+
+class Shop:
+    """`sell` pays the orders A and B, fails, and then stops before it pays B with another invoice."""
+
+    def __init__(self, store):
+        self.app = app = App(store=store)
+        self.bank = bank = Bank()
+        invoices = count(1)
+
+        @app.step
+        async def new_invoice() -> int:
+            return next(invoices)
+
+        @app.step
+        async def charge(order: str, invoice: int) -> None:
+            bank.book(order)
+
+        @app.workflow
+        async def checkout() -> None:
+            invoice = await new_invoice()
+            for order in ["<b>A", "B"] if invoice == 1 else ["B"]:
+                await charge(order, invoice)
+
+        @app.task(retries=1, backoff=0)
+        async def sell() -> None:
+            await checkout.submit()
+            assert len(bank.keys) > 2
+
+        self.sell = sell
+
+    async def run_until_stop(self):
+        """Return the handle of `sell`, and the id of the task that has stopped. Workers have to run."""
+        handle = await self.sell.submit().stored()
+        async with asyncio.timeout(60):
+            while "stopped" not in (view := StoreView(self.app.tasks.store)).sentence(view.task(handle.id)):
+                await asyncio.sleep(0.02)
+        return handle, view.stops(handle.id)[0]["task_id"]
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    monkeypatch.setenv("CONVERGE_STORE", "sqlite:run.db")
+    with SQLiteStore(tmp_path / "run.db") as store:
+        yield Shop(store)
+
+
+async def test_why_shows_the_calls_side_by_side_and_the_alerts_lead_there_without_arguments(converge, shop):
+    async with shop.app.workers():
+        handle, stopped_id = await shop.run_until_stop()
+        for command in ("why", "task"):
+            for task_id in (handle.id, stopped_id):
+                out = converge(command, task_id).out
+                assert "has stopped, because its call of charge may repeat an earlier payment" in out.lower()
+                assert "  now:       charge(order='B', invoice=2)\n  earlier 1: charge(order='B', invoice=1) in task" in out
+                assert "  earlier 2: charge(order='<b>A', invoice=1) in task" in out
+                assert f"converge retry {stopped_id[:8]} --same\n" in out
+        explained = json.loads(converge("why", stopped_id, "--json").out)
+        assert (explained["why_code"], explained["stops"][0]["task_id"]) == ("stopped", stopped_id)
+
+        (need,) = json.loads(converge("alerts", "--json").out)
+        question = "is its call of charge the same as an earlier call of charge, or a new payment?"
+        assert (need["kind"], need["text"]) == ("payment", f"checkout has 1 task stopped: {question}")
+        assert "See `converge why " in converge("alerts").out
+        assert question in " ".join(converge("doctor").out.split())
+
+
+async def test_a_stop_is_a_need_however_many_tasks_sleep(converge, shop):
+    async with shop.app.workers():
+        await shop.run_until_stop()
+        handles = [shop.sell.options(delay=3_600).submit() for _ in range(300)]
+        await handles[-1].stored()
+        view = StoreView(shop.app.tasks.store, open_limit=100)
+        assert not view.has_all_open
+        assert [(need.kind, need.count) for need in view.needs()] == [("payment", 1)]
+
+
+@pytest.mark.parametrize(("answer", "repeated"), [(["--same"], 1), (["--same-as", "2"], 0), (["--new"], 2)])
+async def test_retry_answers_for_the_stopped_task_or_its_caller(converge, shop, answer, repeated):
+    async with shop.app.workers():
+        handle, stopped_id = await shop.run_until_stop()
+        task_id = stopped_id if repeated else handle.id
+        done = converge("retry", task_id, *answer, "--reason", "checked")
+        assert (done.code, done.out) == (0, f"{task_id}\n")
+        await handle
+    assert shop.bank.keys.index(shop.bank.keys[2]) == repeated
+    assert "checked" in converge("audit").out
+    assert json.loads(converge("alerts", "--json").out) == []
+
+
+async def test_retry_refuses_what_is_no_answer(converge, shop):
+    async with shop.app.workers():
+        handle, stopped_id = await shop.run_until_stop()
+        for options, text in [
+            ([], "add --same or --new"),
+            (["--same-as", "3"], "choose an earlier payment from 1 to 2, not 3"),
+            (["--same", "--new"], "choose one of"),
+            (["--new", "--fresh"], "choose one of"),
+        ]:
+            done = converge("retry", stopped_id, *options)
+            assert done.code != 0
+            assert text in done.err
+        assert converge("retry", stopped_id, "--new").code == 0
+        await handle
+    assert "has not stopped before a payment" in converge("retry", handle.id, "--new").err
+    assert converge("forget", handle.id).code == 0
+    assert shop.app.tasks.store.list("memo:") == []
