@@ -56,7 +56,7 @@ async def export(tenant: str, page: int) -> None:
     await asyncio.sleep(2)
 
 
-@app.task(durable=True, concurrency=20)
+@app.workflow(concurrency=20)
 async def order(number: int) -> None:
     await sleep("delivery", 30 * 86_400 + number)
 

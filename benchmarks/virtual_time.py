@@ -23,7 +23,7 @@ class PolledStore(MemoryStore):
 def cost(seconds: float, store: MemoryStore, *, has_schedule: bool = False) -> float:
     app = App(store)
 
-    @app.task(durable=True)
+    @app.workflow
     async def remind() -> None:
         await sleep("wait", seconds)
 

@@ -268,7 +268,7 @@ def test_an_evaluator_judges_a_changed_answer_within_the_budget(shop, evaluator,
     [
         ("--live serch", "no tool, step or check is named 'serch'. Did you mean 'search'?"),
         ("--live charge", "charge has a compensation"),
-        ("--live give_back", "give_back has a compensation or an undo, or is one"),
+        ("--live give_back", "give_back has a compensation, or is one"),
         ("--live desk", "desk runs anyway"),
         ("--budget 5", "a budget limits requests, tokens or money"),
         ("--evaluator shop:note", "must be a function of (question, before, after)"),

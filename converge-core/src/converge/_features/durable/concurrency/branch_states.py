@@ -42,8 +42,8 @@ class Body:
         self.branches: dict[asyncio.Task[Any], Branch] = {}
         self.depth = 0
         """How deeply branches have been nested."""
-        self.suspended: dict[asyncio.Task[Any], BranchWait | Call | None] = {}
-        """The tasks that only the journal can wake, and why. A `Call` is one that `lenient` holds back."""
+        self.suspended: dict[asyncio.Task[Any], BranchWait | None] = {}
+        """The tasks that only the journal can wake, and why."""
         self.working: set[asyncio.Task[Any]] = set()
         self.awaiting: dict[asyncio.Task[Any], Call] = {}
         """The tasks that want the outcome of a call which is not stored yet."""
@@ -90,7 +90,7 @@ class Body:
                     other.name = branch.name
             branch.name = name
 
-    async def suspend(self, until: Awaitable[_T], why: BranchWait | Call | None = None) -> _T:
+    async def suspend(self, until: Awaitable[_T], why: BranchWait | None = None) -> _T:
         """Await something that only the journal can bring about.
 
         With `why`, the `BodyRun` that watches the body is woken, and may park it.

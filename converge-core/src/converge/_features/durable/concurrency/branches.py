@@ -33,8 +33,6 @@ class Branch:
             self.kind = (*parent.kind, (function, born))
         self.is_cleanup = False
         self.has_made_calls = False
-        self.unfired: str | None = None
-        """The entry key of a timeout that it has left in time, since it last made a recorded call."""
         self.error: BaseException | None = None
         """The error with which the branch has ended, if any."""
         self._counts: Counter[object] = Counter()

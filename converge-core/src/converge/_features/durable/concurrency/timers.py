@@ -34,8 +34,6 @@ class Timeout(NamedTuple):
     statement: int
     is_sleep: bool
     can_fire_early: bool
-    is_new: bool
-    """Whether a deploy is known to have added it."""
 
 
 class Timer:
@@ -68,11 +66,9 @@ class Timer:
             run()
 
     def cancel(self) -> None:
-        """Cancel the timer. The branch remembers a timeout that it has left in time."""
+        """Cancel the timer."""
         self._is_cancelled = True
-        was_pending = self._stop_and_take_callback() is not None
-        if was_pending and self.timeout is not None and not self.timeout.is_sleep:
-            self.timeout.branch.unfired = self.timeout.entry_key
+        self._stop_and_take_callback()
 
     def cancelled(self) -> bool:
         """Return whether the timer was cancelled."""

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from converge._features.durable.concurrency.branches import Branch
     from converge._features.durable.identity.call_identity import Call
 
 Waiter = asyncio.Future[None]
@@ -40,7 +39,7 @@ class WaitQueues:
         """For new outcomes: a heap with the earliest first."""
         self.gate: dict[Waiter, Call] = {}
         """For calls that want to take effect."""
-        self.ends: dict[Waiter, Branch] = {}
+        self.ends: list[Waiter] = []
         """For branches that want to end, and whose end is not recorded."""
         self._numbers = count()
 
@@ -61,10 +60,11 @@ class WaitQueues:
         waiters = [waiter for waiter, call in self.gate.items() if is_wanted(call)]
         return finish(waiters, self.gate.pop)
 
-    def end(self, is_wanted: Callable[[Branch], bool], most: int | None = None) -> bool:
-        """Let these branches end, or the first `most` of them. Return whether there were any."""
-        waiters = [waiter for waiter, branch in self.ends.items() if is_wanted(branch)]
-        return finish(waiters[:most], self.ends.pop)
+    def end(self, most: int | None = None) -> bool:
+        """Let the held branches end, or the first `most` of them. Return whether there were any."""
+        waiters = self.ends[:most]
+        del self.ends[:most]
+        return finish(waiters)
 
     def give(self, is_wanted: Callable[[NewOutcome], bool]) -> bool:
         """Hand out the earliest of these outcomes, and return whether there was one."""

@@ -209,9 +209,7 @@ class _Checker:
         function = self._functions.get(name)  # another program on the same store may have it
         if function is None:
             return None
-        # After a `restart`, the arguments of a task with `durable=True` are in its journal.
-        may_have_journal = function.is_durable and (task.attempt > 0 or task.is_cleanup)
-        misfit = None if may_have_journal else _why_arguments_misfit(function, task._request())
+        misfit = _why_arguments_misfit(function, task._request())
         if misfit is None:
             return None
         return {"id": task.id, "name": name, "title": task.title, "misfit": misfit, "function": name}

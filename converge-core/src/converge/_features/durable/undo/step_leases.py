@@ -1,4 +1,4 @@
-"""No undo overtakes its step: a cleanup begins when the steps of its task have ended, or their lease has.
+"""No compensation overtakes its step: a cleanup begins when the steps of its task have ended, or their lease has.
 
 A cancel ends a task at once, but Python cannot end the thread of a plain step. So the worker that loses a task says in
 the mark `#running` of the journal whether steps still run, and renews that like a lease. It also stores their results.
@@ -71,15 +71,6 @@ class RunningSteps:
         except asyncio.CancelledError:
             self._abandoned.append(thread)
             raise
-
-    async def wait_for_threads(self, writer: JournalWriter) -> None:
-        """Before an undo in the body: wait for the steps that a timeout has left running.
-
-        A thread that is one lease past its own timeout counts as hung, and is not waited for.
-        """
-        for thread in [*self._abandoned]:
-            while not thread.has_ended and time.time() < thread.timeout_at + _lease_sec(writer):  # noqa: ASYNC110  # rare
-                await asyncio.sleep(_POLL_SEC)
 
     def note_end(self, writer: JournalWriter, *, may_be_last: bool) -> bool:
         """If a cleanup may ask, note for the attempt's last page whether steps still run. Return whether it was noted.
