@@ -15,6 +15,7 @@ class AgentTraits:
     """The value of `Agent.converge_traits`. Each default is the cautious one. A wrong type raises `TypeError`.
 
     Set it on the class, since `backtests`, `replaces_history` and `replace_model` are read before an agent is built.
+    A durable `Worker` whose class sets it is the loop of an agent: a deploy may add or remove its hooks.
     An instance adds what depends on its options: `self.converge_traits = attrs.evolve(self.converge_traits, …)`.
     """
 
@@ -72,8 +73,12 @@ NO_TRAITS = AgentTraits()
 
 
 def adapter_class(agent: object) -> type | None:
-    """Return the first class in the ancestry of `agent` that has declared traits. Its subclasses are a user's code."""
-    for kind in reversed(type(agent).__mro__):
+    """Return the first class in the ancestry of an agent, or of its class, that has declared traits.
+
+    Its subclasses are a user's code.
+    """
+    own_class = agent if isinstance(agent, type) else type(agent)
+    for kind in reversed(own_class.__mro__):
         if vars(kind).get("converge_traits", NO_TRAITS) is not NO_TRAITS:
             return kind
     return None

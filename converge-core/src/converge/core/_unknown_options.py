@@ -13,6 +13,13 @@ if TYPE_CHECKING:
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+_ADVICE = {
+    "App.step": {
+        "undoes": " Write compensate= on the step that it takes back, as in @app.step(compensate=refund), and remove "
+        "its call from `except`."
+    }
+}
+"""By function and keyword: what to write instead, where no similar name says that."""
 
 
 def suggest_options(function: Callable[_P, _R]) -> Callable[_P, _R]:
@@ -24,7 +31,8 @@ def suggest_options(function: Callable[_P, _R]) -> Callable[_P, _R]:
     def checked(*args: _P.args, **kwargs: _P.kwargs) -> _R:
         for name in kwargs:
             if name not in known:
-                hint = did_you_mean(name, known) or f" There are {', '.join(known)}."
+                advice = _ADVICE.get(function.__qualname__, {}).get(name)
+                hint = advice or did_you_mean(name, known) or f" There are {', '.join(known)}."
                 raise TypeError(f"{function.__qualname__}() got an unexpected keyword argument {name!r}.{hint}")
         return function(*args, **kwargs)
 

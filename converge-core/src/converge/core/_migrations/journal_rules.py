@@ -65,6 +65,13 @@ OWN_KEYS_FOR_INFERRED: Final = Rule(since="0.9")
 """An inner call that an adapter has only inferred has its own key. Before, it had the `once_key` of its tool."""
 PAYMENTS: Final = Rule(since="0.10")
 """A step that has read its `once_key` has the field `paid`."""
+OPTIONAL_PURPOSES: Final = Rule(since="0.10")
+"""Each call that a deploy may add to an agent's loop, or remove from it, has a `purpose`; see `optional_by_name`."""
+
+
+def optional_by_name(calls: Mapping[str, Mapping[str, Any]]) -> set[str]:
+    """Return the entry keys of the optional calls that had no `purpose` before `OPTIONAL_PURPOSES`."""
+    return {entry_key for entry_key, entry in calls.items() if entry["name"] in ("recall", "grant")}
 
 
 # -- the release of a record

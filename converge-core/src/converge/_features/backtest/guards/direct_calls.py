@@ -121,7 +121,7 @@ class DirectCalls:
         self._add(agent._function, agent.name, "agent function")
 
     def _add_task_function(self, task_function: TaskFunction[..., object, object]) -> None:
-        if not task_function._durable:
+        if not task_function._is_workflow:
             self._add(task_function._function, task_function.name, "task function")
             return
         for function in _functions_in(task_function._function):  # called inline, it is a part of the caller's body
