@@ -149,7 +149,7 @@ class Trips(Program):
             self.do(f"book {name}")
             return name
 
-        @self.app.step(undoes=book)
+        @self.app.step(**({} if self.is_upgraded else {"undoes": book}))  # `finally` calls it after a success too
         async def unbook(name: str) -> None:
             await self.hang_until_the_upgrade()
             self.do(f"unbook {name}")

@@ -30,6 +30,7 @@ from converge.app import (
     GiveUp,
     Retry,
     TaskFailed,
+    changed,
     current_call,
     current_journal,
     receive,
@@ -88,22 +89,27 @@ class Undos(OwnWorkers):
     """Tasks with `durable=True` have charged, and call a refund with `undoes=` in `except`.
 
     One waits. One has failed and has refunded. One has failed, and is in the middle of its refund. One was cancelled
-    while no worker ran, so its refund has not begun.
+    while no worker ran, so its refund has not begun. The upgrade makes the refund a compensation.
     """
 
     NAMES = ("waiting", "refunded", "refunding", "cancelled")
 
     def define_on(self, app):
-        @app.step
         async def charge_card(name: str) -> str:
             self.do_with_key(f"{name} charge")
             return f"receipt of {name}"
 
-        @app.step(undoes=charge_card)
         async def refund_card(name: str) -> None:
             self.do_with_key(f"{name} refund")
             if name == "refunding":
                 await self.hang_until_the_upgrade()
+
+        if self.is_upgraded:
+            refund = app.step(refund_card)
+            charge = app.step(compensate=refund)(charge_card)
+        else:
+            charge = app.step(charge_card)
+            refund = app.step(undoes=charge)(refund_card)
 
         @app.step
         async def send_goods(name: str) -> None:
@@ -114,11 +120,12 @@ class Undos(OwnWorkers):
         @app.task(durable=True)
         async def sell(name: str) -> str:
             try:
-                receipt = await charge_card(name)
+                receipt = await charge(name)
                 await receive("packed")
                 await send_goods(name)
             except BaseException:
-                await refund_card(name)
+                if not self.is_upgraded or not changed("compensate"):
+                    await refund(name)
                 raise
             return receipt
 

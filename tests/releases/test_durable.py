@@ -14,6 +14,7 @@ from langgraph.types import Command
 
 from converge.app import App, BallotReport, BiddingReport, Sale, TaskFailed
 from converge.coordination.approvals import Approvals
+from converge.coordination.errors import InvalidTransition
 from converge.coordination.task_manager import TaskManager
 from converge.core.clock import SystemClock
 from converge.extensions.llm import Blocked
@@ -583,29 +584,36 @@ async def test_each_undo_runs_once_and_a_retry_repeats_the_undone_charge_under_a
         assert await shop.sell.handle(shop.app.tasks.requeue(shop.saved("refunded"))) == "receipt of refunded"
         with pytest.raises(TaskFailed, match="the carrier is closed"):
             await shop.sell.handle(shop.saved("refunding"))
+        with pytest.raises(InvalidTransition, match=r"refund_card ran .* --redo charge_card"):
+            shop.app.tasks.requeue(shop.saved("refunding"))
+        retry_id = shop.app.tasks.requeue(shop.saved("refunding"), redo=["charge_card"])
+        assert await shop.sell.handle(retry_id) == "receipt of refunding"
         await until(lambda: shop.has_ended(f"{shop.saved('cancelled')}~cleanup"))
     assert {name: without_keys(shop.effects_of(name)) for name in shop.NAMES} == {
         "waiting": ["charge", "send"],
         "refunded": ["charge", "refund", "charge", "send"],
-        "refunding": ["charge", "refund", "refund"],
+        "refunding": ["charge", "refund", "refund", "charge", "send"],
         "cancelled": ["charge", "refund"],
     }
-    assert [len(set(shop.effects_of(name))) for name in ("refunded", "refunding")] == [4, 2]
+    assert [len(set(shop.effects_of(name))) for name in ("refunded", "refunding")] == [4, 4]
 
 
 @since(0, 9)
 @pytest.mark.parametrize("form", ["workflow", "durable"])
-async def test_a_step_in_except_is_not_repeated_and_a_retry_warns_of_it(upgrade, form, caplog):
+async def test_a_step_in_except_is_not_repeated_and_a_retry_asks_about_it(upgrade, form):
     shop = upgrade(programs_0_9.Handlers)
     waiting, failed = f"{form} waiting", f"{form} failed"
     async with shop.app.workers():
         handle = shop.functions[waiting].handle(shop.saved(waiting))
         await handle.send("apology", "sorry")
         assert await handle == "sorry"
-        assert await shop.functions[failed].handle(shop.app.tasks.requeue(shop.saved(failed))) == f"receipt of {failed}"
+        with pytest.raises(InvalidTransition, match=r"give_back ran .* --redo collect"):
+            shop.app.tasks.requeue(shop.saved(failed))
+        retry_id = shop.app.tasks.requeue(shop.saved(failed), redo=["collect"])
+        assert await shop.functions[failed].handle(retry_id) == f"receipt of {failed}"
     assert without_keys(shop.effects_of(waiting)) == ["collect", "give back"]
-    assert without_keys(shop.effects_of(failed)) == ["collect", "give back", "install"]
-    assert "give_back" in caplog.text
+    assert without_keys(shop.effects_of(failed)) == ["collect", "give back", "collect", "install"]
+    assert len(set(shop.effects_of(failed))) == 4
 
 
 @since(0, 9)

@@ -1,0 +1,223 @@
+"""No retry builds on a payment that a step in `except` may have taken back."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from converge.app import App, TaskFailed, current_call, receive
+from converge.coordination.errors import InvalidTransition
+from converge.extensions.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.timeout(20)
+
+
+class Shop:
+    """Its workflow `sell` charges, ships, and calls `handler` in `except`. The first `outages` shipments fail."""
+
+    def __init__(self, handler, *, retries=0, outages=1, is_charge_keyed=True, does_charge_fail=False):
+        self.app = app = App(MemoryStore())
+        self.effects = effects = []
+        self.keys = []
+        self.has_charged = asyncio.Event()
+
+        @app.step
+        async def charge(order: str) -> str:
+            effects.append("charge")
+            if is_charge_keyed:
+                self.keys.append(current_call().once_key)
+            self.has_charged.set()
+            if does_charge_fail and effects.count("charge") == 1:
+                raise TimeoutError("the bank has not answered")
+            return f"receipt {effects.count('charge')}"
+
+        @app.step
+        async def ship(order: str) -> None:
+            effects.append("ship")
+            if effects.count("ship") <= outages:
+                raise ConnectionError("the carrier is closed")
+
+        @app.step
+        async def keyed(text: str = "") -> None:
+            assert current_call().once_key
+            effects.append("keyed")
+
+        @app.step
+        async def unkeyed(text: str) -> None:
+            effects.append("unkeyed")
+
+        @app.workflow(retries=retries, backoff=0)
+        async def sell(order: str, waits: bool = False) -> str:
+            receipt = None
+            try:
+                receipt = await charge(order)
+                if waits:
+                    await receive("packed")
+                await ship(order)
+            except BaseException:
+                await handler(self, order, receipt)
+                raise
+            return receipt
+
+        @app.workflow
+        async def sell_for(order: str) -> str:
+            return await sell.submit(order)
+
+        self.keyed = keyed
+        self.unkeyed = unkeyed
+        self.sell = sell
+        self.sell_for = sell_for
+
+    async def failed(self, handle):
+        with suppress(TaskFailed):
+            await handle
+        return handle.id
+
+    def retry(self, task_id, **options):
+        return self.sell.handle(self.app.tasks.requeue(task_id, **options))
+
+
+REFUNDS = {
+    "gets the receipt": lambda shop, order, receipt: shop.unkeyed(receipt),
+    "reads its key and gets the order": lambda shop, order, receipt: shop.keyed(order),
+    "reads its key and gets nothing": lambda shop, order, receipt: shop.keyed(),
+}
+ALERTS = {
+    "reads its key and gets a text": lambda shop, order, receipt: shop.keyed(f"{order} has failed"),
+    "gets the order": lambda shop, order, receipt: shop.unkeyed(order),
+}
+REFUND = REFUNDS["reads its key and gets the order"]
+ALERT = ALERTS["gets the order"]
+
+
+@pytest.mark.parametrize("form", REFUNDS)
+async def test_an_automatic_retry_stops_after_a_step_that_looks_like_a_refund(form):
+    shop = Shop(REFUNDS[form], retries=2)
+    async with shop.app.workers():
+        with pytest.raises(TaskFailed, match=r"the carrier is closed; .*keyed ran .* --redo charge.* --same"):
+            await shop.sell.submit("A-7")
+    assert shop.effects.count("ship") == 1
+
+
+@pytest.mark.parametrize("form", ALERTS)
+async def test_an_automatic_retry_goes_on_after_an_alert(form):
+    shop = Shop(ALERTS[form], retries=1)
+    async with shop.app.workers():
+        assert await shop.sell.submit("A-7") == "receipt 1"
+
+
+async def test_a_charge_that_has_failed_may_have_been_refunded_too():
+    shop = Shop(REFUND, retries=1, outages=0, does_charge_fail=True)
+    async with shop.app.workers():
+        with pytest.raises(TaskFailed, match="--redo charge"):
+            await shop.sell.submit("A-7")
+    assert shop.effects == ["charge", "keyed"]
+
+
+@pytest.mark.parametrize("handler", [REFUND, ALERT], ids=["refund", "alert"])
+@pytest.mark.parametrize(
+    ("answer", "charges"), [({"same": True}, 1), ({"changed": True}, 1), ({"redo": ["charge"]}, 2)], ids=str
+)
+async def test_a_person_is_always_asked_and_her_answer_counts(handler, answer, charges):
+    shop = Shop(handler)
+    async with shop.app.workers():
+        task_id = await shop.failed(shop.sell.submit("A-7"))
+        with pytest.raises(InvalidTransition, match=r"keyed ran after a failure, and may have taken back charge"):
+            shop.retry(task_id)
+        assert isinstance(shop.app.tasks.requeue_many([task_id])[task_id], InvalidTransition)
+        assert await shop.retry(task_id, **answer) == f"receipt {charges}"
+    assert len(set(shop.keys)) == charges
+
+
+async def test_one_answer_holds_for_many_tasks():
+    shop = Shop(ALERT, outages=2)
+    async with shop.app.workers():
+        task_ids = [await shop.failed(shop.sell.submit(order)) for order in "AB"]
+        retry_ids = shop.app.tasks.requeue_many(task_ids, same=True).values()
+        assert [await shop.sell.handle(retry_id) for retry_id in retry_ids] == ["receipt 1", "receipt 2"]
+
+
+async def test_nobody_is_asked_if_nothing_was_paid():
+    shop = Shop(REFUND, is_charge_keyed=False)
+    async with shop.app.workers():
+        assert await shop.retry(await shop.failed(shop.sell.submit("A-7"))) == "receipt 1"
+
+
+async def test_a_redo_of_another_step_is_no_answer():
+    shop = Shop(ALERT)
+    async with shop.app.workers():
+        task_id = await shop.failed(shop.sell.submit("A-7"))
+        with pytest.raises(InvalidTransition, match="--redo charge"):
+            shop.retry(task_id, redo=["ship"])
+        assert await shop.retry(task_id, redo=["ship"], same=True) == "receipt 1"
+
+
+async def test_a_redone_payment_is_refunded_again_if_the_retry_fails_too():
+    shop = Shop(REFUND, outages=2)
+    async with shop.app.workers():
+        task_id = await shop.failed(shop.sell.submit("A-7"))
+        retry_id = await shop.failed(shop.retry(task_id, redo=["charge"]))
+        with pytest.raises(InvalidTransition, match="--redo charge"):
+            shop.retry(retry_id)
+    assert shop.effects == ["charge", "ship", "keyed"] * 2
+
+
+async def test_a_step_that_was_called_no_refund_does_not_stop_the_automatic_retries():
+    shop = Shop(REFUND, retries=1, outages=2)
+    async with shop.app.workers():
+        task_id = await shop.failed(shop.sell.submit("A-7"))
+        assert await shop.retry(task_id, same=True) == "receipt 1"
+
+
+async def test_the_retry_of_a_parent_asks_about_its_subtask():
+    shop = Shop(ALERT)
+    async with shop.app.workers():
+        task_id = await shop.failed(shop.sell_for.submit("A-7"))
+        with pytest.raises(InvalidTransition, match="--redo charge"):
+            shop.retry(task_id)
+        assert await shop.sell_for.handle(shop.app.tasks.requeue(task_id, same=True)) == "receipt 1"
+
+
+async def test_a_retry_that_was_submitted_before_the_cleanup_has_refunded_stops():
+    shop = Shop(ALERT, outages=0)
+    async with shop.app.workers():
+        handle = shop.sell.submit("A-7", waits=True)
+        await shop.has_charged.wait()
+        await asyncio.sleep(0.05)
+    shop.app.tasks.cancel_task(handle.id)
+    retry = shop.retry(handle.id)
+    async with shop.app.workers():
+        with pytest.raises(TaskFailed, match="--redo charge"):
+            await retry
+    assert shop.effects == ["charge", "unkeyed"]
+
+
+async def test_a_plain_finally_block_is_no_refund():
+    app = App(MemoryStore())
+    shipments = []
+
+    @app.step
+    async def charge(order: str) -> str:
+        return current_call().once_key
+
+    @app.step
+    async def close(receipt: str) -> None: ...
+
+    @app.step
+    async def ship() -> None:
+        shipments.append("ship")
+        assert len(shipments) > 1
+
+    @app.workflow
+    async def sell(order: str) -> None:
+        receipt = await charge(order)
+        try:
+            await ship()
+        finally:
+            await close(receipt)
+
+    async with app.workers():
+        handle = sell.submit("A-7")
+        with suppress(TaskFailed):
+            await handle
+        await sell.handle(app.tasks.requeue(handle.id))
