@@ -33,7 +33,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 # Oldest first. The first one also stands for all before it, whose pages name no release.
 _RELEASES: Final = ("0.6", "0.7", "0.8", "0.9", "0.10")
@@ -72,6 +72,11 @@ OPTIONAL_PURPOSES: Final = Rule(since="0.10")
 def optional_by_name(calls: Mapping[str, Mapping[str, Any]]) -> set[str]:
     """Return the entry keys of the optional calls that had no `purpose` before `OPTIONAL_PURPOSES`."""
     return {entry_key for entry_key, entry in calls.items() if entry["name"] in ("recall", "grant")}
+
+
+def has_become_workflow(marks: Iterable[str]) -> bool:
+    """Return whether a task with `durable=True` has written these marks before 0.10, which made it a workflow."""
+    return any(entry_key.startswith("#site:") for entry_key in marks)
 
 
 # -- the release of a record
