@@ -13,9 +13,10 @@ from converge.core._migrations.journal_rules import NOTED_PAYMENTS
 from converge.core._migrations.undos import unnoted_refunds
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from converge.coordination._journal import Entry, Fields, JournalLog
+    from converge.core.plain import Plain
 
 
 class PossibleRefund(NamedTuple):
@@ -42,6 +43,11 @@ def possible_refunds(log: JournalLog) -> list[PossibleRefund]:
             if not is_answered:
                 found[step_key] = PossibleRefund(step_key, payment_key, is_likely=step.get("loose", False))
     return sorted(found.values(), key=lambda refund: not refund.is_likely)
+
+
+def is_retry_by_person(constraints: Mapping[str, Plain]) -> bool:
+    """Return whether a task is a retry that no parent has made. A person's retry of a subtask is detached."""
+    return "resumes" in constraints and ("parent" not in constraints or bool(constraints.get("detached")))
 
 
 def question_about(refunds: Sequence[PossibleRefund], log: JournalLog, task_id: str) -> str:

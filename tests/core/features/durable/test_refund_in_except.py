@@ -1,6 +1,7 @@
 """No retry builds on a payment that a step in `except` may have taken back."""
 
 import asyncio
+import re
 from contextlib import suppress
 
 import pytest
@@ -63,10 +64,15 @@ class Shop:
         async def sell_for(order: str) -> str:
             return await sell.submit(order)
 
+        @app.task
+        async def sell_plainly(order: str) -> str:
+            return await sell.submit(order)
+
         self.keyed = keyed
         self.unkeyed = unkeyed
         self.sell = sell
         self.sell_for = sell_for
+        self.sell_plainly = sell_plainly
 
     async def failed(self, handle):
         with suppress(TaskFailed):
@@ -176,6 +182,17 @@ async def test_the_retry_of_a_parent_asks_about_its_subtask():
         with pytest.raises(InvalidTransition, match="--redo charge"):
             shop.retry(task_id)
         assert await shop.sell_for.handle(shop.app.tasks.requeue(task_id, same=True)) == "receipt 1"
+
+
+async def test_the_retry_of_a_plain_parent_stops_at_its_subtask_until_that_is_answered():
+    shop = Shop(ALERT)
+    async with shop.app.workers():
+        retry_id = shop.app.tasks.requeue(await shop.failed(shop.sell_plainly.submit("A-7")))
+        with pytest.raises(TaskFailed, match="--redo charge") as stopped:
+            await shop.sell_plainly.handle(retry_id)
+        subtask_id = re.search(r"converge retry (\S+) --redo", str(stopped.value))[1]
+        assert await shop.retry(subtask_id, redo=["charge"]) == "receipt 2"
+        assert await shop.sell_plainly.handle(shop.app.tasks.requeue(retry_id)) == "receipt 2"
 
 
 async def test_a_retry_that_was_submitted_before_the_cleanup_has_refunded_stops():
