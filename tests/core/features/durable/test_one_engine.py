@@ -53,6 +53,15 @@ async def test_every_and_workflow_make_one_scheduled_workflow(is_schedule_above)
         await has_run.wait()
 
 
+def test_a_workflow_above_a_schedule_cannot_rename_it():
+    app = App()
+
+    async def nightly() -> None: ...
+
+    with pytest.raises(TypeError, match=r"put @app\.every on top"):
+        app.workflow(name="batch")(app.every(60)(nightly))
+
+
 class Deploy:
     """Runs a loop that makes the steps in `before`, waits for an event, and pays; after a deploy, those in `after`."""
 
