@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge.coordination._journal import WARNING, is_done
-from converge.core._migrations.journal_rules import NOTED_PAYMENTS
+from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._migrations.undos import unnoted_refunds
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def possible_refunds(log: JournalLog) -> list[PossibleRefund]:
         for entry_key, entry in log.calls.items()
         if (payment_key := entry.get("may_refund")) is not None
     }
-    if not log.follows(NOTED_PAYMENTS):
+    if not log.follows(PAYMENTS):
         for step_key, payment_key in unnoted_refunds(log.calls, log.marks).items():
             step = log.calls[step_key]
             is_answered = "may_refund" in step and step["may_refund"] is None

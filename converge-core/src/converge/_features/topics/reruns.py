@@ -21,7 +21,13 @@ from typing import TYPE_CHECKING, Protocol, Self, cast
 from converge._features.durable.reruns.search import RunSearch
 from converge.coordination._migrations.payments import has_unkeyed_events
 from converge.coordination._payments.stops import Stops
-from converge.coordination._payments.unrepeated import MAX_LISTED, EarlierCall, Unrepeated, function_in, most_similar_first
+from converge.coordination._payments.unrepeated import (
+    MAX_LISTED,
+    EarlierCall,
+    Unrepeated,
+    function_in,
+    most_similar_first,
+)
 from converge.coordination._tasks.record import TaskRecord
 from converge.core._doubts import Doubt, Payment, inherit
 from converge.core._exact_form import plain_part

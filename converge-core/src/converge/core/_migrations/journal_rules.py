@@ -63,7 +63,7 @@ CALLS_OUTSIDE_STEPS: Final = Rule(since="0.8")
 """A callee records the tool calls that are no steps, as those of a graph."""
 OWN_KEYS_FOR_INFERRED: Final = Rule(since="0.9")
 """An inner call that an adapter has only inferred has its own key. Before, it had the `once_key` of its tool."""
-NOTED_PAYMENTS: Final = Rule(since="0.10")
+PAYMENTS: Final = Rule(since="0.10")
 """A step that has read its key has `paid`, and one in `except` has `may_refund`. `undos` reads what came before."""
 OPTIONAL_PURPOSES: Final = Rule(since="0.10")
 """Each call that a deploy may add to an agent's loop, or remove from it, has a `purpose`; see `optional_by_name`."""
