@@ -10,6 +10,6 @@ def echo(value):
     return value
 
 
-@app.task(durable=True)
+@app.workflow
 async def relay():
     return await receive("e", object)

@@ -81,7 +81,7 @@ async def count_call(tag: str) -> None:
     calls["step", tag] += 1
 
 
-@app.task(durable="strict", retries=1, backoff=0)
+@app.workflow(retries=1, backoff=0)
 async def resumed(tag: str) -> None:
     await count_call(tag)
     raise OSError("down")

@@ -12,7 +12,7 @@ IS_WINDOWS = sys.platform == "win32"
 
 PROGRAM = '''
 import asyncio, os, subprocess, sys
-from converge.app import App, current_call, receive, restart, tool
+from converge.app import App, Worker, current_call, receive, restart, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 
 NEW = os.environ.get("NEW", "")
@@ -101,14 +101,13 @@ async def book(euros: int) -> None:
     await charge(euros + len(NEW))
 
 
-@app.task(durable=True)
-async def lenient() -> None:
-    await charge_nothing()
+class Clerk(Worker):
+    async def work(self, task):
+        note("clerk")
+        return "Done."
 
 
-@app.step
-async def charge_nothing() -> None:
-    note("charge_nothing")
+clerk = app.add("clerk", Clerk)
 
 
 async def ask_judge(question, before, after):
@@ -129,7 +128,7 @@ async def main():
         await desk.options(user="ann", key=text, may=may).ask(text, token="s3cr3t-token")
     await checked.ask("Hello")
     await order.submit_many(["fails", "process", "restarts", "doubles"])
-    await lenient.submit()
+    await clerk.ask("Go.")
     (await order.submit("waits").stored()).cancel()
     await asyncio.sleep(0.5)
 
@@ -187,7 +186,7 @@ def test_an_unchanged_program_runs_nothing_and_says_what_it_has_left_out(shop):
         "9 tasks: 7 the same, 2 skipped.",
         "Models: 0 requests for $0.00; 6 unchanged ones were not sent.",
         "Not run, so changes in them are not tested: charge, check_answer, double, refund, search.",
-        "Not tried: the tasks of lenient. With --name, the report says why.",
+        "Not tried: the tasks of clerk. With --name, the report says why.",
     ]
     assert shop.take_effects() == []
 
@@ -242,8 +241,8 @@ def test_a_new_answer_under_a_check_is_skipped_with_the_remedy(shop):
     assert (shop.code, shop.take_effects()) == (2, [])
 
 
-def test_a_function_with_durable_true_is_skipped_with_the_reason(shop):
-    assert "durable=True" in shop.verdicts("--name", "lenient")["lenient()"]["notes"][0]
+def test_a_worker_that_is_no_workflow_is_skipped_with_the_reason(shop):
+    assert "is no workflow" in shop.verdicts("--name", "clerk")["Go."]["notes"][0]
     assert (shop.code, shop.take_effects()) == (2, [])
 
 

@@ -125,7 +125,7 @@ def app(tmp_path, monkeypatch):
         async def pay(amounts: list[Decimal], kg: float = 0, count: int = 0) -> str:
             return f"{' '.join(map(str, amounts))} {kg}"
 
-        @app.task(durable=True)
+        @app.workflow
         async def ask() -> str:
             return repr(await receive("line", Line))
 

@@ -289,7 +289,7 @@ class Slow(Member):
 for name, kind in {"counsel": Yes, "security": Yes, "style": Slow}.items():
     board.add(app.add(name, kind))
 
-@app.task(durable=True)
+@app.workflow
 async def decide() -> str | None:
     return await board.vote("Release?", ["yes", "no"], timeout=600)
 """

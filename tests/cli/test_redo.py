@@ -16,8 +16,8 @@ from converge.coordination._redo import Redo
 from converge.coordination._tasks.ends.retries import Retries
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
-from tests.core.features.durable.durable_programs import MODULE
-from tests.core.features.durable.workflow_shop import BOOKING, WorkflowShop, workflow
+from tests.core.features.durable.durable_programs import MODULE, program
+from tests.core.features.durable.workflow_shop import BOOKING, WorkflowShop
 
 slow = pytest.mark.slow
 
@@ -45,7 +45,7 @@ class Desk(WorkflowShop):
 
     def begin(self, body, definitions="", **options):
         """Submit a workflow, and work until it has failed or waits."""
-        self.deploy(workflow(f"{QUOTE}{definitions}\n---\n{body}"))
+        self.deploy(program(f"{QUOTE}{definitions}\n---\n{body}"))
         task = self.module.job._task({})
         task.id = "A7"
         self.tasks.submit(with_options(task, options))
@@ -195,7 +195,7 @@ def test_in_a_gather_the_other_branches_keep_their_results(desk):
 def test_after_a_deploy_one_of_the_steps_that_were_gathered_runs_anew(desk):
     body = "await check(await gather(quote('a'), quote('b'), quote('c')))\nreturn 1"
     desk.begin(body)
-    desk.deploy(workflow(f"{QUOTE}\n---\n{body} + 1"))
+    desk.deploy(program(f"{QUOTE}\n---\n{body} + 1"))
     assert desk.repair("quote:2") == "quote:b check:[1, 5, 3]"
     gc.collect()  # a call that the worker's check of the new code has left unawaited would warn
 
@@ -259,23 +259,27 @@ def test_a_call_that_was_compensated_may_be_named(desk):
     assert desk.repair("book") == "book:a check:4"
 
 
-UNDOING = """\
+REFUNDING = """\
 price = await quote()
 await pay(price)
 try: await check(price)
 except TaskFailed:
-    {}
+    await refund(price)
     raise
 return 1
 """
 
 
 @slow
-@pytest.mark.parametrize(("step", "effects"), [("quote", "quote pay:5 check:5"), ("pay", "pay:1 check:1")])
-def test_a_call_that_the_workflow_has_undone_is_made_again_once(desk, step, effects):
-    assert desk.begin(UNDOING.format("await refund(price)")) == "quote pay:1 check:1 refund:1"
+@pytest.mark.parametrize(
+    ("step", "effects", "later"),
+    [("quote", "quote pay:5 check:5", f"pay, {CHECK}, refund"), ("pay", "pay:1 check:1", f"{CHECK}, refund")],
+    ids=["quote", "pay"],
+)
+def test_a_call_that_the_workflow_has_refunded_is_made_again_once(desk, step, effects, later):
+    assert desk.begin(REFUNDING) == "quote pay:1 check:1 refund:1"
     assert desk.repair(step) == effects
-    assert desk.told == f"{LATER}{CHECK}.\n"
+    assert desk.told == f"{LATER}{later}.\n"
 
 
 PART = "@app.workflow\nasync def part(price: int) -> None:\n    await pay(price)\n    await check(await mail())"
@@ -443,12 +447,6 @@ def test_a_call_whose_compensation_has_not_run_is_refused(desk):
 
 
 @slow
-def test_so_is_a_call_whose_undo_has_not_run(desk):
-    desk.begin(UNDOING.format("if not price: await refund(price)"))
-    assert "refund, which undoes it, has not run" in desk.refusal("pay")
-
-
-@slow
 def test_so_is_a_workflow_with_compensations_from_before_a_restart(desk):
     body = "if not turn:\n    await book('a')\n    await restart(1)\nawait check(await quote())\nreturn 1"
     desk.begin(body, BOOKING)
@@ -457,10 +455,10 @@ def test_so_is_a_workflow_with_compensations_from_before_a_restart(desk):
 
 @slow
 def test_a_completed_task_and_one_that_is_no_workflow_are_refused(desk):
-    lenient = "@app.task(durable=True)\nasync def lenient() -> None: await check(await quote())"
-    desk.begin("await quote()\ntry: await lenient.submit()\nexcept TaskFailed: pass\nreturn 1", lenient)
+    plain = "@app.task\nasync def plain() -> None: await check(await quote())"
+    desk.begin("await quote()\ntry: await plain.submit()\nexcept TaskFailed: pass\nreturn 1", plain)
     assert "is completed, and --redo takes a failed or cancelled workflow; submit a new task" in desk.refusal("quote")
-    assert "it is no @app.workflow" in desk.refusal("quote", task_id=id_of(desk, "lenient"))
+    assert "it is no @app.workflow" in desk.refusal("quote", task_id=id_of(desk, "plain"))
 
 
 AGENTS = """
@@ -535,7 +533,7 @@ def test_wait_waits_for_the_retry(desk):
 @slow
 def test_changed_is_applied_too(desk):
     desk.begin(ORDER)
-    desk.deploy(workflow(f"{QUOTE}\n---\n{ORDER.replace('ship(', 'ship(2 * ')}"))
+    desk.deploy(program(f"{QUOTE}\n---\n{ORDER.replace('ship(', 'ship(2 * ')}"))
     assert desk.repair("quote", options=("--yes", "--changed")) == "ship:aa quote pay:7 check:7"
 
 

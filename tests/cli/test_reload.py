@@ -36,7 +36,7 @@ async def pay() -> None:
         ledger.write("paid ")
 
 
-@app.task(durable=True, retries=0)
+@app.workflow(retries=0)
 async def order() -> int:
     await pay()
     pathlib.Path("ordered").touch()

@@ -43,11 +43,11 @@ def build(store: Store) -> App:
     async def pay(euros: int) -> str:
         return f"paid {euros}"
 
-    @app.task(durable=True)
+    @app.workflow
     async def refund(euros: int) -> str:
         return await pay(euros)
 
-    @app.task(durable=True)
+    @app.workflow
     async def review() -> str:
         return await receive("verdict", str)
 

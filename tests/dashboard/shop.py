@@ -28,7 +28,7 @@ def build(store: Store, note: str):
     @app.step(approval=True)
     async def pay(euros: int, note: str) -> None: ...
 
-    @app.task(durable=True)
+    @app.workflow
     async def refund(euros: int) -> None:
         await look_up()
         with suppress(TaskFailed):
@@ -40,15 +40,15 @@ def build(store: Store, note: str):
     async def order(number: int) -> None:
         await refund.submit(40)
 
-    @app.task(durable=True)
+    @app.workflow
     async def rest() -> None:
         await sleep("cool off", 86_400)
 
-    @app.task(durable=True)
+    @app.workflow
     async def review(seconds: float | None) -> None:
         await receive("verdict", bool, timeout=seconds)
 
-    @app.task(durable=True)
+    @app.workflow
     async def day() -> None:
         await asyncio.gather(rest.submit(), order.submit(7), review.submit(None), review.submit(3600))
 

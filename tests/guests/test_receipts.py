@@ -295,7 +295,7 @@ async def test_a_cancelled_ballot_or_auction_is_no_fault_of_the_host(host):
     (a, b), pools = await seated(host, app, "ab", fleet={"governance": "democratic"})
     ballots = PoolBallots(PoolManager(host.store))
 
-    @app.task(durable=True)
+    @app.workflow
     async def decide() -> str:
         return (await pools.fleet.ballot("go?", YES_NO)).id
 

@@ -34,12 +34,12 @@ def step() -> dict:
     return place()
 
 
-@app.task(durable=True)
+@app.workflow
 async def in_step() -> dict:
     return await step()
 
 
-@app.task(durable=True)
+@app.workflow
 async def in_durable_subtask() -> dict:
     return await in_coroutine.submit()
 

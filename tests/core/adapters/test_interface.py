@@ -7,7 +7,7 @@ from functools import wraps
 import pytest
 
 from converge.adapters import AgentSteps, AgentTraits, ToolTraits
-from converge.app import App, Retry, TaskFailed, Worker, current_call, current_journal, tool
+from converge.app import App, Retry, TaskFailed, Worker, current_call, tool
 from converge.coordination.approvals import Approvals
 from converge.core.errors import ToolParameterError
 from converge.runtime.errors import Refused
@@ -81,24 +81,6 @@ async def test_an_adapter_among_the_users_files_sees_the_retry_of_its_step():
             return type(error).__name__
 
     assert await result_of(loop) == "Retry"
-
-
-@pytest.mark.parametrize("declares_traits", [False, True])
-async def test_the_journal_of_an_adapter_does_not_depend_on_the_text_of_its_code(declares_traits):
-    class Clerk(Worker):
-        durable = True
-        if declares_traits:
-            converge_traits = AgentTraits()
-
-        async def work(self, task):
-            journal = current_journal()
-            await journal.step("plan", {}, lambda: asyncio.sleep(0), key="1")
-            return ["site" in entry for entry in journal._replay.entries.values()]
-
-    app = App("memory")
-    clerk = app.add("clerk", Clerk)
-    async with app:
-        assert await clerk.ask("Go.") == [not declares_traits]
 
 
 async def test_a_call_that_ends_its_attempt_with_retry_is_not_shown_as_failed():

@@ -63,12 +63,12 @@ async def step(way: str, text: str):
     return await act_async(way, text)
 
 
-@app.task(durable=True)
+@app.workflow
 async def durable(way: str, text: str):
     return await step(way, text)
 
 
-@app.task(durable=True)
+@app.workflow
 async def grouped_step(way: str, text: str):
     async with asyncio.TaskGroup() as group:
         group.create_task(step(way, text))

@@ -43,6 +43,6 @@ def step() -> None:
     note("step")
 
 
-@app.task(durable=True)
+@app.workflow
 async def flow() -> None:
     await step()

@@ -57,7 +57,7 @@ async def in_durable_body(app, call):
     """Make a call that is refused in the body of a durable task, and raise its error here."""
     errors = []
 
-    @app.task(durable=True)
+    @app.workflow
     async def body() -> None:
         try:
             waiting = call()
@@ -265,7 +265,7 @@ async def event_name(app, length):
 
 
 async def event_size(app, size):
-    @app.task(durable=True)
+    @app.workflow
     async def measure() -> int:
         return len(await receive("data", bytes))
 
@@ -406,15 +406,17 @@ def expected_pauses(endings, first):
 
 async def run_through(app, endings, first):
     """End one attempt after the other in these ways, and then fail for good. Return the pauses and the `why`."""
-    left, pauses, ended_at = [*endings], [], []
+    left, pauses, ended_at, sleeps = [*endings], [], [], []
 
-    @app.task(durable=True, retries=endings.count("fail"), backoff=first)
+    @app.workflow(retries=endings.count("fail"), backoff=first)
     async def job() -> None:
         pauses.extend(time.time() - at for at in ended_at)
         ending = left.pop(0) if left else "fail"
         try:
             if ending == "sleep":
-                await sleep(f"{len(left)} left", 60)
+                sleeps.append(f"{len(left)} left")
+            for name in sleeps:  # a replay has to make the earlier calls again
+                await sleep(name, 60)
             if ending == "stop":
                 await asyncio.Event().wait()
             raise {"fail": OSError("down"), "retry": Retry(), "retry later": Retry(after=7)}[ending]

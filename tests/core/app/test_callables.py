@@ -38,7 +38,7 @@ async def test_it_works_as_a_task_a_step_and_an_agent(function, args, kwargs, re
     app, other = App(MemoryStore()), App(MemoryStore())
     task, step, agent = app.task(function), other.step(function), App(MemoryStore()).agent(function)
 
-    @other.task(durable=True)
+    @other.workflow
     async def flow() -> bool:
         return await step(*args, **kwargs) == result
 
@@ -61,7 +61,7 @@ async def test_a_wrapped_function_works_as_a_subscriber_and_as_a_durable_task():
 
     topic.subscribe(functools.partial(lambda by, number: seen.append(by * number), 10))
 
-    @app.task(durable=True)
+    @app.workflow
     @forms.passing
     async def flow(number: int) -> list[int]:
         return await asyncio.gather(step(number), step(number + 1))

@@ -186,7 +186,7 @@ def test_a_step_that_failed_before_a_wait_is_still_the_cause():
     async def charge() -> None:
         failing_places.act("raises", "x")
 
-    @app.task(durable=True)
+    @app.workflow
     async def order() -> None:
         try:
             await charge()

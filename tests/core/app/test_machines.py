@@ -66,7 +66,7 @@ def board_of(*answers, asked=None, each=None, **policies):
             if each is not None:
                 app.keep_identity(member, each=each)
 
-        @app.task(durable=True, concurrency=1)
+        @app.workflow(concurrency=1)
         async def decide(days: float) -> str | None:
             return await board.vote("?", ["yes", "no"], timeout=timedelta(days=days))
 

@@ -9,7 +9,7 @@ CELL = """
 def step() -> int:
     return {0}
 
-@app.task(durable=True)
+@app.workflow
 async def flow() -> int:
     return await step()
 

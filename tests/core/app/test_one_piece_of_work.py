@@ -39,7 +39,7 @@ class Tree:
         async def ordinary(path: str, secret: str) -> str:
             return await self.work(path, secret)
 
-        @app.task(durable=True)
+        @app.workflow
         async def durable(path: str, secret: str) -> str:
             await book(path, secret)
             return await self.work(path, secret)

@@ -27,7 +27,7 @@ async def test_running_tasks_finish_and_nothing_new_begins(monkeypatch):
     async def step(name: str) -> None:
         await job(name)
 
-    @app.task(durable=True)
+    @app.workflow
     async def flow() -> None:
         await step("first step")
         await asyncio.gather(step("second step"), sleep("long", 3600))

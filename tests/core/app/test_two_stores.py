@@ -29,7 +29,7 @@ respelled = App(f"sqlite:{HERE}/link/shop.db")
 unnamed = App()
 
 
-@mail.task(durable=True)
+@mail.workflow
 async def deliver(text: str) -> str:
     await emit(text)
     return text + await receive("signature")
@@ -89,17 +89,17 @@ def plain_step() -> list:
     return use_mail()
 
 
-@shop.task(durable=True)
+@shop.workflow
 async def in_async_step() -> list:
     return await async_step()
 
 
-@shop.task(durable=True)
+@shop.workflow
 async def in_plain_step() -> list:
     return await plain_step()
 
 
-@shop.task(durable=True)
+@shop.workflow
 async def body(action: str) -> None:
     if action == "submit":
         await shout.submit("a")
@@ -125,7 +125,7 @@ async def coroutine_parent(name: str) -> str:
     return await same_store[name].submit()
 
 
-@shop.task(durable=True)
+@shop.workflow
 async def durable_parent(name: str) -> str:
     return await same_store[name].submit()
 

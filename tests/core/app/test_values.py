@@ -78,7 +78,7 @@ async def test_steps_events_topics_and_agents_keep_values_too():
 
     child = echo(app, values.Guarded)
 
-    @app.task(durable=True)
+    @app.workflow
     async def flow() -> values.Guarded:
         return await child.submit(await agent.ask(await step(await receive("go", values.Guarded))))
 

@@ -114,7 +114,7 @@ def test_the_first_wait_for_an_event_is_logged_with_the_way_to_send_it(caplog):
     caplog.set_level("INFO", "converge._features.durable.api.waits")
     app = App("memory")
 
-    @app.task(durable=True)
+    @app.workflow
     async def sign() -> str:
         return await receive("signature", str)
 

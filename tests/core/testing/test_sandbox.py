@@ -33,7 +33,7 @@ async def charge(amount: int) -> None:
     ledger.setdefault(current_call().once_key, amount)
 
 
-@app.step(undoes=charge)
+@app.step
 def refund(amount: int) -> None:
     ledger.setdefault(current_call().once_key, -amount)
 
@@ -50,7 +50,7 @@ async def ship(item: str) -> str:
     return ledger.setdefault(current_call().once_key, 0) or "shipped"
 
 
-@app.task(durable=True)
+@app.workflow
 async def order(item: str) -> str:
     await charge(5)
     await sleep("cooling off", timedelta(days=30))
@@ -61,7 +61,7 @@ async def order(item: str) -> str:
         raise
 
 
-@app.task(durable=True)
+@app.workflow
 async def claim() -> str:
     return await receive("who", str) + await pay_out()
 
@@ -163,7 +163,7 @@ PROJECT = {
     "jobs.py": """
 from converge.app import App, sleep
 app = App()
-@app.task(durable=True)
+@app.workflow
 async def remind() -> str:
     await sleep("wait", 30 * 86_400)
     return "sent"
@@ -305,7 +305,7 @@ def test_compensation_survives_each_crash(converge_sandbox):
 def test_the_cleanup_after_a_cancel_survives_each_crash(converge_sandbox):
     own = App()
 
-    @own.task(durable=True)
+    @own.workflow
     async def booking() -> None:
         try:
             await charge(5)
@@ -329,7 +329,7 @@ def test_the_cleanup_after_a_cancel_survives_each_crash(converge_sandbox):
 def test_branches_timeouts_and_restarts_survive_each_crash(converge_sandbox):
     own = App()
 
-    @own.task(durable=True, concurrency=1)
+    @own.workflow(concurrency=1)
     async def rounds(left: int) -> None:
         try:
             await asyncio.gather(charge(1), charge(2))
@@ -359,7 +359,7 @@ def planted(fault):
     async def take(reference: float) -> None:
         apply("take")
 
-    @own.step(undoes=take)
+    @own.step
     async def give_back() -> None:
         apply("give_back")
 
@@ -372,7 +372,7 @@ def planted(fault):
         apply("pack")
         raise ValueError("no box")
 
-    @own.task(durable=True)
+    @own.workflow
     async def buy() -> None:
         await take({"random": random.random(), "clock": time.time()}.get(fault, 0.0))
         if fault == "state" and len(effects) == 1:

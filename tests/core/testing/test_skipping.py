@@ -67,7 +67,7 @@ def history(seed, store, span, tmp_path):
         if sum(what == "later" for what, _ in seen) == 1:
             raise Retry(after=pause[1])
 
-    @app.task(durable=True)
+    @app.workflow
     async def waits() -> None:
         await busy.submit()  # retention spares it while this task is open
         await sleep("first", pause[2])
@@ -147,7 +147,7 @@ def test_everything_happens_when_it_does_with_every_poll(seed, span, tmp_path):
 def test_a_month_with_a_daily_schedule_sets_fewer_timers_than_an_hour_of_polls():
     app, days = App("memory"), []
 
-    @app.task(durable=True)
+    @app.workflow
     async def remind() -> None:
         await sleep("wait", 30 * DAY)
 

@@ -78,7 +78,7 @@ async def charge(label: str) -> str:
     return await act(label)
 
 
-@app.step(undoes=charge)
+@app.step
 async def refund(label: str) -> None:
     await act(label)
 

@@ -1,4 +1,4 @@
-"""A durable program in a file of its own, so that a deploy can rewrite it, and the world that it acts on."""
+"""A workflow in a file of its own, so that a deploy can rewrite it, and the world that it acts on."""
 
 import asyncio
 import functools
@@ -34,8 +34,8 @@ FUNCTIONS = {
     "ship": "@app.step",
     "mail": "@app.step",
     "child": "@app.task",
-    "refund": "@app.step(undoes=pay)",
-    "alert": "@app.step(undoes=())",
+    "refund": "@app.step",
+    "alert": "@app.step",
 }
 FUNCTION = "{decorator}\nasync def {name}(what: object = '') -> int:\n    return await world.do('{name}', what)\n"
 END = 'await receive("go")\nreturn {name: value for name, value in locals().items() if len(name) == 1}\n'
@@ -75,7 +75,7 @@ def program(text, *, is_new=False, options=""):
         for name, decorator in FUNCTIONS.items()
         if (name == "pay" or re.search(rf"\b{name}\b", text)) and f"def {name}(" not in text
     )
-    job = f"@app.task(durable=True, {options})\nasync def job(turn: int = 0):\n{indent(body, '    ')}"
+    job = f"@app.workflow({options})\nasync def job(turn: int = 0):\n{indent(body, '    ')}"
     return "".join([HEAD, *functions, definitions, job])
 
 

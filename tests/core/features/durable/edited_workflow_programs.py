@@ -87,7 +87,7 @@ def {function}(order, at, given):
 """
 HELPER = "\nasync def {label}(order, turn, lap, results):\n{0}\n"
 WORKFLOW = """
-@{decorator}retries={retries}, backoff=0.2)
+@app.workflow(retries={retries}, backoff=0.2)
 async def job(order: int, turn: int = 0) -> dict[str, str]:
     results = {{}}
 {body}
@@ -123,7 +123,6 @@ class Program:
     body: list[Statement]
     retries: int
     restarts: int
-    decorator: str  # up to its options
     talks: bool
     retired: list[Statement] = field(default_factory=list)  # an edit has removed them, but left their functions
 
@@ -142,7 +141,7 @@ class Program:
 
     def source(self):
         definitions = map(_definitions_of, walk([*self.body, *self.retired]))
-        options = {"decorator": self.decorator, "retries": self.retries, "restarts": self.restarts}
+        options = {"retries": self.retries, "restarts": self.restarts}
         head = HEAD + TALKING if self.talks else HEAD
         return "".join([head, *definitions, WORKFLOW.format(body=_block_source(self.body), **options)])
 
@@ -211,7 +210,7 @@ class Author:
         self._labels = (f"s{number}" for number in itertools.count(1))
         self._compensated = []  # the labels of the calls whose results differ after a compensation
 
-    def program(self, decorator):
+    def program(self):
         random = self._random
         body = self._block(random.randint(3, 5), depth=2, is_in_loop=False, is_concurrent=False)
         body.insert(random.randint(1, len(body) - 1), Statement("receive", next(self._labels)))
@@ -219,7 +218,6 @@ class Author:
             body,
             retries=random.choice([0, 2]),
             restarts=int(random.random() < 0.25),
-            decorator=decorator,
             talks=self._talks,
         )
 

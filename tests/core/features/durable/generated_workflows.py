@@ -113,7 +113,7 @@ async def flaky_subtask(label: str, value: str) -> str:
     return await service.fail_once(label, value)
 
 
-@app.task(durable=True, retries=27, backoff=0, concurrency=2)  # a retry for each leaf that a plan can have
+@app.workflow(retries=27, backoff=0, concurrency=2)  # a retry for each leaf that a plan can have
 async def workflow(plan: list[Any], value: str) -> str:
     return await follow(plan, value)
 

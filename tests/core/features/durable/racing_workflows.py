@@ -15,13 +15,11 @@ from typing import NamedTuple
 
 from converge.core.tools import current_call
 
-LEAVES = ["step", "pause", "sleep", "twice", "model", "subtask", "large", "event", "caught", "tries", "escape", "saga"]
+LEAVES = ["step", "pause", "sleep", "twice", "model", "subtask", "large", "event", "caught", "tries", "escape"]
 BRANCHES = ["sequence", "gather", "group", "race", "timeout", "cleanup"]
-EDITS = ["add", "add_sleep", "remove", "remove_twin", "reorder", "changed"]
-FEATURES = frozenset([*LEAVES, *BRANCHES, *EDITS, "defaults", "restart", "cancel", "deploy", "stop", "flag", "io"]) - {
-    "step"
-}
-OLD, NEW, BOTH = (0,), (1,), (0, 1)  # the versions of the source that have a line
+OPTIONS = ["changed", "defaults", "restart", "cancel", "deploy", "stop", "flag", "io"]
+FEATURES = frozenset([*LEAVES, *BRANCHES, *OPTIONS]) - {"step"}
+NEW, BOTH = (1,), (0, 1)  # the versions of the source that have a line
 EVENT_SEC = 1.0  # how long a workflow waits for an event
 TRIES = 3
 
@@ -61,11 +59,6 @@ async def fetch(label: str, size: int{parameter}) -> str:
 async def insist(label: str{{parameter}}) -> str:
     return await world.act(label)
 """,
-    "refund": """
-@app.step(undoes=charge)
-async def refund(label: str, payment: str | None = None) -> None:
-    await world.refund(label, payment)
-""",
 }
 
 
@@ -73,12 +66,11 @@ async def refund(label: str, payment: str | None = None) -> None:
 class Effect:
     """How the world treats the calls with one label, and what the oracle expects of them."""
 
-    may_be_unreported: bool = False  # it can be cancelled in flight, or a deploy removes it
+    may_be_unreported: bool = False  # it can be cancelled in flight
     may_follow_cancel: bool = False
-    keys: int | None = 1  # how many times the workflow asks for it; None if that depends on undos
+    keys: int = 1  # how many times the workflow asks for it
     failures: float = 0  # so many calls fail first
     hangs: bool = False  # in place of raising
-    seconds: float = 0.3  # the longest that a call takes
 
 
 class Place(NamedTuple):
@@ -100,19 +92,16 @@ class Workflow:
         self.effects = {}  # by label
         self.choices = []  # pairs of labels that exclude each other
         self.events = {}  # name: (seconds from the start of the wait to the send, label if in time, label if late)
-        self.sagas = []  # (charge, shipment)
         self.cleanups = []  # (label, whether it is in a `finally`)
         self.gates = []  # (label before, gated label, label after)
         self.tries = []  # (label, fallback)
         self.deploys = "deploy" in features and random.random() < 0.5
         self.cancels = "cancel" in features and random.random() < 0.25
-        self.twins = []  # labels of two equal calls, of which a deploy removes the first
         # A value that is read outside a step changes with each worker. Then a refusal is right too.
         self.reads_flag = "flag" in features and not self.deploys and not self.cancels and random.random() < 0.15
-        features -= {"saga"} if self.reads_flag else set()  # after an undo, a retry may take any path
         self._random = random
         self._features = features
-        self._edits = [edit for edit in EDITS if edit in features and self.deploys and random.random() < 0.4]
+        self._adds_gates = "changed" in features and self.deploys and random.random() < 0.6
         self._adds_defaults = "defaults" in features and random.random() < 0.4
         self._lines = []  # (versions, text)
         self._indent = 1
@@ -126,11 +115,11 @@ class Workflow:
         added = added if has_defaults else dict.fromkeys(added, "")
         names = ["App", "TaskFailed", *(name for name in ("changed", "receive", "restart") if f"{name}(" in body)]
         parts = [HEAD.format(names=", ".join([*names, "sleep"]))]
-        steps = ["buy", "accept", "decline", "reserve", "release", "audit", "legacy", "fee", "charge", "ship"]
+        steps = ["buy", "accept", "decline", "reserve", "release", "fee"]
         used = [name for name in [*steps, *DEFINITIONS] if f"{name}(" in body or f"{name}." in body]
         parts += [DEFINITIONS.get(name, STEP).format(name=name, **added) for name in used]
         parts.append(
-            "\n@app.task(durable=True, retries=30, backoff=0)\n"
+            "\n@app.workflow(retries=30, backoff=0)\n"
             f"async def order(path: dict[str, str], month: int = 0{added['parameter']}) -> dict[str, str]:\n{body}\n"
         )
         return "\n".join(parts) + ("# Deployed again.\n" if version else "")
@@ -197,14 +186,14 @@ class Workflow:
         self._write("return path")
 
     def _statement(self, place):
-        if self._edits and self._random.random() < 0.4:
-            getattr(self, f"_{self._random.choice(self._edits)}")(place)
+        if self._adds_gates and self._random.random() < 0.4:
+            self._changed(place)
         if self.reads_flag and self._random.random() < 0.5:
             self._choose(place, "world.worker % 2")
         kinds = ["step", *LEAVES, "event", "caught"]
         if place.depth == 2 or (place.depth == 1 and self._random.random() < 0.45):
             kinds = [*BRANCHES, "race", "race", "timeout"]
-        barred = {"escape": not place.may_fail, "saga": not place.may_fail, "cleanup": not place.may_clean_up}
+        barred = {"escape": not place.may_fail, "cleanup": not place.may_clean_up}
         kinds = [kind for kind in kinds if (kind in self._features or kind == "step") and not barred.get(kind)]
         getattr(self, f"_{self._random.choice(kinds or ['step'])}")(place)
 
@@ -216,8 +205,8 @@ class Workflow:
         if self._random.random() < 0.7:
             self._call(place)
 
-    def _sleep(self, _place, versions=BOTH):
-        self._write(f'await sleep("{self._name("nap")}", {self._random.choice([0.1, 0.2, 0.4, 1.5])})', versions)
+    def _sleep(self, _place):
+        self._write(f'await sleep("{self._name("nap")}", {self._random.choice([0.1, 0.2, 0.4, 1.5])})')
 
     def _twice(self, place):
         label = self._label(place, "buy", keys=2)
@@ -282,16 +271,6 @@ class Workflow:
             fallback = self._call(place, "decline")
         self.choices.append((label, fallback))
         self.tries.append((label, fallback))
-
-    def _saga(self, place):
-        charge = self._call(place, "charge", keys=None, may_be_unreported=True)
-        with self._block("try:"):
-            shipment = self._call(place, "ship", keys=None, failures=self._random.randint(1, 2))
-        with self._block("except TaskFailed:"):
-            payment = self._random.choice(["", f', path["{charge}"]'])
-            self._write(f'await refund("{charge}"{payment})')
-            self._write("raise")
-        self.sagas.append((charge, shipment))
 
     def _event(self, place):
         name = self._name("paid")
@@ -411,34 +390,6 @@ class Workflow:
 
     # -- what a deploy changes
 
-    def _add(self, place):
-        if self._random.random() < 0.7:
-            self._call(place, "audit", NEW, may_follow_cancel=True)
-        else:
-            label = self._label(place, "buy", may_follow_cancel=True)
-            self._write(f'path["{label}"] = await buy.options(key="{label}")("{label}")', NEW)
-
-    def _add_sleep(self, place):
-        self._sleep(place, NEW)
-
-    def _remove(self, place):
-        if self._random.random() < 0.25:
-            self._sleep(place, OLD)
-        else:
-            self._call(place, "legacy", OLD, may_be_unreported=True, seconds=self._random.choice([0.1, 1.0]))
-
-    def _remove_twin(self, place):
-        label = self._label(place, "buy", keys=2, may_be_unreported=True)
-        self._write(f'world.note("first " + await buy("{label}"))', OLD)
-        self._call(place, "reserve")
-        self._write(f'path["{label}"] = await buy("{label}")')
-        self.twins.append(label)
-
-    def _reorder(self, place):
-        first = self._call(place, "reserve", OLD, may_follow_cancel=True)
-        self._call(place, self._random.choice(["reserve", "buy"]), may_follow_cancel=True)
-        self._write(f'path["{first}"] = await reserve("{first}")', NEW)
-
     def _changed(self, place):
         before = self._call(place)
         with self._block(f'if changed("{self._name("change")}"):', NEW):
@@ -455,7 +406,7 @@ class Record(NamedTuple):
     worker: int
     label: str
     key: str = ""
-    outcome: str = "passed"  # or done, failed, refunded
+    outcome: str = "passed"  # or done, failed
 
 
 @dataclass
@@ -465,7 +416,6 @@ class World:
     workflow: Workflow
     records: list[Record] = field(default_factory=list)
     receipts: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))  # by label
-    refunds: dict[str, str | None] = field(default_factory=dict)  # the receipt that each key has refunded
     reached: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))  # by note
     sent_at: dict[str, float] = field(default_factory=dict)  # by event
     started_at: list[float] = field(default_factory=list)  # by worker
@@ -474,9 +424,6 @@ class World:
 
     def find(self, label, outcome=None):
         return [each for each in self.records if each.label == label and outcome in (None, each.outcome)]
-
-    def unrefunded(self, label):
-        return [receipt for receipt in self.receipts[label] if receipt not in self.refunds.values()]
 
 
 @dataclass
@@ -498,7 +445,7 @@ class Connection:
         receipt = f"{label} {await self._arrive(label, 'failed' if fails else 'done')}"
         if not fails and receipt not in self.world.receipts[label]:
             self.world.receipts[label].append(receipt)
-        await asyncio.sleep(5 if fails and effect.hangs else random.uniform(0, effect.seconds))
+        await asyncio.sleep(5 if fails and effect.hangs else random.uniform(0, 0.3))
         if fails:
             raise OSError(f"{label} is not available")
         return receipt
@@ -510,11 +457,6 @@ class Connection:
         loop.call_later(random.uniform(0, 0.5), lambda: answer.done() or answer.set_result(None), context=Context())
         await answer
 
-    async def refund(self, label, receipt):
-        key = await self._arrive(label, "refunded")
-        self.world.refunds.setdefault(key, receipt or next(reversed(self.world.unrefunded(label)), None))
-        await asyncio.sleep(random.uniform(0, 0.3))
-
     async def _arrive(self, label, outcome):
         if not self.is_open:
             await asyncio.Future()
@@ -525,7 +467,7 @@ class Connection:
 
 def faults(world, path):
     """Yield each way in which the world differs from `path`, which is None for a task that was cancelled."""
-    for check in (_check_keys, _check_choices, _check_sagas, _check_events, _check_cleanups, _check_gates):
+    for check in (_check_keys, _check_choices, _check_events, _check_cleanups, _check_gates):
         yield from check(world)
     if path is not None:
         yield from _check_path(world, path)
@@ -535,7 +477,7 @@ def _check_keys(world):
     owners = {}
     for label, effect in world.workflow.effects.items():
         keys = {each.key for each in world.find(label)}
-        if len(keys) > (effect.keys or math.inf) or (len(world.receipts[label]) > 1 and label.startswith("ship")):
+        if len(keys) > effect.keys:
             yield f"paid twice: {label} has {len(keys)} keys"
         for key in keys:
             if owners.setdefault(key, label) != label:
@@ -554,16 +496,6 @@ def _check_choices(world):
         others = sum(each.outcome == "failed" and each.label != label for each in world.records)
         if count > TRIES + len(world.ended_at) + others:
             yield f"too many tries: {label} had {count}"
-
-
-def _check_sagas(world):
-    for charge, shipment in world.workflow.sagas:
-        count = len(world.unrefunded(charge))
-        if count > 1 or (count == 0 and world.receipts[shipment]):
-            yield f"wrong balance: {shipment} has {count} charges that were not refunded"
-    refunded = [*world.refunds.values()]
-    if None in refunded or len({*refunded}) < len(refunded):
-        yield "refunded twice: a charge has two refunds"
 
 
 def _check_events(world):
@@ -606,13 +538,10 @@ def _check_gates(world):
 
 
 def _check_path(world, path):
-    for label in world.workflow.twins:
-        if world.find(f"first {path.get(label)}"):
-            yield f"wrong result: {label} got that of the call which was removed"
     reported = defaultdict(list)
     for entry, receipt in path.items():
         label = entry.split()[0]
-        if receipt not in world.unrefunded(label) or receipt in reported[label]:
+        if receipt not in world.receipts[label] or receipt in reported[label]:
             yield f"wrong result: {entry} got {receipt!r}"
         reported[label].append(receipt)
     for label, effect in world.workflow.effects.items():

@@ -44,7 +44,7 @@ def shop(store="memory"):
         "restart": lambda: restart("step"),
     }
 
-    @app.task(durable=True)
+    @app.workflow
     async def order(call: str) -> object:
         return await calls[call]()
 
@@ -52,7 +52,7 @@ def shop(store="memory"):
     async def outer(call: str) -> object:
         return await order(call)
 
-    @app.task(durable=True)
+    @app.workflow
     async def durable_outer(call: str) -> object:
         return await order(call)
 

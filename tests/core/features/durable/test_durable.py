@@ -58,7 +58,7 @@ async def test_deploys_repeat_no_finished_call_start_no_cleanup_and_use_up_no_at
         paid.append("clerk")
         return len(paid)
 
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> list:
         try:
             found = [await pay("a"), await pay("a"), await child.submit()]
@@ -80,7 +80,7 @@ async def test_many_branches_on_a_real_event_loop_are_not_taken_for_a_stop(app, 
         for number in range(500):
             await pay(str(number))
 
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> None:
         await asyncio.gather(sleep("beside it", 0.1), busy())
 
@@ -93,7 +93,7 @@ async def test_identical_calls_in_two_branches_fail_unless_they_have_keys(app, p
     async def branch(key):
         return await (pay.options(key=key) if key else pay)("same")
 
-    @app.task(durable=True)
+    @app.workflow
     async def job(keys: list) -> list:
         return await asyncio.gather(*map(branch, keys), return_exceptions=True)
 
@@ -114,14 +114,14 @@ async def test_a_replay_with_other_arguments_fails_instead_of_paying_twice(app, 
 
     call = app.step(charge) if kind == "step" else app.task(charge).submit
 
-    @app.task(durable=True, retries=3)
+    @app.workflow(retries=3)
     async def job() -> None:
         await call(str(uuid.uuid4()))
         await asyncio.sleep(5)
 
     handle = job.submit()
     await work(app)
-    with pytest.raises(TaskFailed, match="charge was called with other arguments before the restart"):
+    with pytest.raises(TaskFailed, match="calls charge with other arguments than the task had"):
         await finish(app, handle)
     assert len(keys) == 1
 
@@ -133,7 +133,7 @@ async def test_the_order_of_results_and_a_timeout_replay_as_they_happened(app, p
         await asyncio.sleep(0 if paid else seconds)
         return seconds
 
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> None:
         order = [await each for each in asyncio.as_completed([fetch(3), fetch(1), fetch(2)])]
         try:
@@ -160,7 +160,7 @@ async def test_a_retry_repeats_the_failure_that_escaped_and_replays_the_handled_
 
     call = app.step(flaky) if kind == "step" else app.task(flaky).submit
 
-    @app.task(durable=True, retries=1)
+    @app.workflow(retries=1)
     async def job() -> None:
         with pytest.raises(TaskFailed, match="ValueError: handled"):
             await call("handled")
@@ -187,7 +187,7 @@ async def test_a_task_that_an_operator_retries_resumes_unless_it_is_fresh(app, p
         if len(keys) == 1:
             raise GiveUp("no stock")
 
-    @app.task(durable=True, retries=5)
+    @app.workflow(retries=5)
     async def job() -> None:
         await pay("a")
         await ship()
@@ -202,7 +202,7 @@ async def test_a_task_that_an_operator_retries_resumes_unless_it_is_fresh(app, p
 
 @virtual
 async def test_waiting_tasks_hold_no_worker_and_wake_on_time(app):
-    @app.task(durable=True, concurrency=1)
+    @app.workflow(concurrency=1)
     async def nap(depth: int) -> None:
         await (nap.submit(depth - 1) if depth else sleep("nap", timedelta(minutes=1)))
 
@@ -236,7 +236,7 @@ async def test_a_replay_repeats_no_auction_vote_or_event(app):
     async def reader(text: str) -> None:
         asked.append(text)
 
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> list:
         sale, choice = await board.auction("GPU"), await board.vote("Sell?", ["yes", "no"])
         await news.publish("sold")
@@ -252,7 +252,7 @@ async def test_a_replay_repeats_no_auction_vote_or_event(app):
 async def test_a_parked_task_is_freed_without_the_garbage_collector(app):
     replays = weakref.WeakSet()
 
-    @app.task(durable=True)
+    @app.workflow
     async def nap() -> None:
         replays.add(current_journal()._replay)
         await sleep("nap", timedelta(days=1))
@@ -276,7 +276,7 @@ async def test_a_task_is_not_parked_while_a_branch_does_unrecorded_work(app, pay
     async def notify():
         await pay(await done)
 
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(receive("answer"))
@@ -293,7 +293,7 @@ async def test_a_task_is_not_parked_while_a_branch_does_unrecorded_work(app, pay
 
 @virtual
 async def test_events_come_in_order_whether_early_or_late_and_a_timeout_uses_up_none(app, caplog):
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> list:
         first = await receive("n", int)
         with pytest.raises(TimeoutError, match="no event 'n'"):
@@ -319,7 +319,7 @@ async def test_an_approval_is_asked_once_and_waits_without_a_worker(app, paid, a
     async def refund(amount: int) -> None:
         paid.append(amount)
 
-    @app.task(durable=True, retries=2)
+    @app.workflow(retries=2)
     async def job() -> None:
         await asyncio.gather(refund(5), sleep("wakes it meanwhile", 3))
 
@@ -387,7 +387,7 @@ async def test_retention_keeps_what_an_open_parent_needs_and_then_deletes_everyt
     async def large() -> str:
         return "x" * 100_000
 
-    @app.task(durable=True)
+    @app.workflow
     async def job() -> int:
         return len(await large.submit()) + await receive("go", int)
 
@@ -482,7 +482,7 @@ async def test_limits_of_the_journal_and_misuse_are_refused(app, pay, monkeypatc
         "can make 3 calls": lambda: pay("a"),
     }
 
-    @app.task(durable=True)
+    @app.workflow
     async def job(case: str) -> None:
         for _ in range(4):
             await cases[case]()
@@ -493,7 +493,7 @@ async def test_limits_of_the_journal_and_misuse_are_refused(app, pay, monkeypatc
     with pytest.raises(RuntimeError, match=r"@app\.workflow"):
         sleep("outside", 1)
     with pytest.raises(TypeError, match="async def"):
-        app.task(durable=True)(lambda: None)
+        app.workflow(lambda: None)
 
 
 @virtual

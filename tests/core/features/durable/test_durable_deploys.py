@@ -1,14 +1,14 @@
-"""Replays of a durable task after its code, or a value that it reads outside steps, has changed."""
+"""Replays of a workflow after its code, or a value that it reads outside steps, has changed."""
 
 from itertools import product
 
 import pytest
 
 from converge.coordination.approvals import Approvals
-from tests.core.features.durable import durable_programs
-from tests.core.features.durable.durable_programs import cases, program, sample, virtual
+from tests.core.features.durable import workflow_shop
+from tests.core.features.durable.durable_programs import cases, sample, virtual
 
-shop = durable_programs.shop
+shop = workflow_shop.shop
 
 ADVICE = r"Compute .* in a step.*`converge retry"
 
@@ -40,14 +40,8 @@ CHOICES = {
         ---
         if world.flag: await pay.submit()
         else: await ship.submit()""",
-    "gather": "if world.flag: await gather(pay(), sleep('a', 0))\nelse: await gather(ship(), sleep('b', 0))",
+    "gather": "if world.flag: await gather(pay(), sleep('a', 0))\nelse: await gather(ship(), sleep('a', 0))",
     "extra step": "if not world.flag:\n    await ship()\nawait pay()",
-}
-UNRELATED = {
-    "comment": lambda source: f"# a comment\n{source}",
-    "comment inside": lambda source: source.replace("= 0):\n", "= 0):\n    # a comment\n"),
-    "function": lambda source: source.replace("app = ", "def unrelated():\n    pass\napp = "),
-    "file": lambda source: source,
 }
 
 
@@ -55,7 +49,15 @@ async def deployed(shop, text, seconds=1):
     """Run the old version of a program for a while, and deploy the new one."""
     shop.start(text)
     await shop.work(seconds)
-    shop.deploy(program(text, is_new=True))
+    shop.edit(text)
+
+
+async def reason_to_wait(shop):
+    """Wake the task, which the code does not fit, and return what `converge why` says."""
+    await shop.handle.send("go")
+    await shop.work(100)
+    assert shop.state == "pending"
+    return shop.why()
 
 
 @cases("text", CHOICES, 4)
@@ -73,69 +75,19 @@ async def test_unchanged_code_takes_no_other_path_until_an_operator_allows_it(sh
     assert shop.world.effects == "pay ship"
 
 
-@pytest.mark.parametrize(
-    ("choice", "edit"),
-    sample(product([name for name in CHOICES if name != "extra step"], UNRELATED), 8),
-)
+@cases("text", CHOICES, 4)
 @virtual
-async def test_the_other_arm_is_still_refused_after_an_unrelated_deploy(shop, choice, edit):
-    shop.start(CHOICES[choice])
+async def test_the_other_arm_is_still_refused_after_an_unrelated_deploy(shop, text):
+    shop.start(text)
     await shop.work()
     shop.world.flag = False
-    if edit == "file":
-        shop.file.with_name("unrelated.py").write_text("LIMIT = 1\n")
-    shop.deploy(UNRELATED[edit](shop.file.read_text()))
-    await shop.fail(ADVICE)
+    shop.deploy(f"# a comment\n{shop.file.read_text()}")
+    assert "calls ship where the task had called pay" in await reason_to_wait(shop)
     assert shop.world.effects == "pay"
-
-
-@cases("seconds", {"its worker died": 5, "finished": 0}, 2)
-@virtual
-async def test_a_call_may_be_left_out_with_one_warning(shop, caplog, seconds):
-    shop.world.seconds["pay"] = seconds
-    shop.start("if not world.labels:\n    await pay()\nawait ship()\nawait sleep('parks', 10)\nawait mail()")
-    await shop.crash()
-    await shop.finish()
-    assert shop.world.effects == "pay ship mail"
-    assert caplog.text.count("has left out pay") == 1
-
-
-@virtual
-async def test_an_undo_may_not_be_left_out(shop):
-    shop.start("await pay()\nif world.flag:\n    await refund()\nawait receive('go')\nreturn await ship()")
-    await shop.work()
-    shop.world.flag = False
-    await shop.fail(f"leaves out refund, so ship would build on what that has undone. {ADVICE}")
-    assert shop.world.effects == "pay refund"
 
 
 # The program, all effects, and the number of the effect whose result each variable has at the end.
 EDITS = {
-    "added": ("  a = await pay()\n+ b = await mail()\n  c = await ship()", "pay ship mail", {"a": 1, "b": 3, "c": 2}),
-    "added with other arguments": ("+ a = await pay(1)\n  b = await pay(2)", "pay:2 pay:1", {"a": 2, "b": 1}),
-    "added through a helper": (
-        "  async def bill(n): return await pay(n)\n  ---\n+ a = await bill(1)\n  b = await bill(2)",
-        "pay:2 pay:1",
-        {"a": 2, "b": 1},
-    ),
-    "added in a new helper": (
-        "+ async def tip(): return await pay(1)\n  ---\n+ a = await tip()\n  b = await pay(2)",
-        "pay:2 pay:1",
-        {"a": 2, "b": 1},
-    ),
-    "removed": ("- await pay(1)\n- await mail()\n  b = await pay(2)", "pay:1 mail pay:2", {"b": 3}),
-    "reordered": ("- a = await pay(1)\n  b = await pay(2)\n+ a = await pay(1)", "pay:1 pay:2", {"a": 1, "b": 2}),
-    "added, removed and reordered": (
-        """
-        - await mail()
-        - await pay("a")
-        - await pay("b")
-        - await asyncio.sleep(5)
-        + a = [await pay.options(key="new")("c"), await pay("b"), await pay("a")]""",
-        "mail pay:a pay:b pay:c",
-        {"a": [4, 3, 2]},
-    ),
-    "renamed": ("- a = await mail()\n+ a = await ship()\n  b = await pay()", "mail pay ship", {"a": 3, "b": 2}),
     "moved into a helper": (
         "+ async def bill(): return await pay()\n  ---\n- a = await pay()\n+ a = await bill()\n  b = await ship()",
         "pay ship",
@@ -152,7 +104,7 @@ EDITS = {
         {"a": 1, "b": 2, "c": 3},
     ),
     "taken out of gather": (
-        "- a, b = await gather(pay(1), pay(2))\n+ b = await pay(2)\n+ a = await pay(1)",
+        "- a, b = await gather(pay(1), pay(2))\n+ a = await pay(1)\n+ b = await pay(2)",
         "pay:1 pay:2",
         {"a": 1, "b": 2},
     ),
@@ -162,50 +114,10 @@ EDITS = {
         {"a": 1, "b": 2},
     ),
     "variable renamed": ("- a = await pay()\n+ c = await pay()\n  b = await pay()", "pay pay", {"c": 1, "b": 2}),
-    "equal call added before": ("+ a = await pay()\n  b = await pay()", "pay pay", {"a": 2, "b": 1}),
-    "equal call added after": ("  a = await pay()\n+ b = await pay()", "pay pay", {"a": 1, "b": 2}),
-    "first equal call removed": ("- a = await pay()\n  b = await pay()", "pay pay", {"b": 2}),
-    "last equal call removed": ("  a = await pay()\n- b = await pay()", "pay pay", {"a": 1}),
-    "equal calls swapped": ("- a = await pay()\n  b = await pay()\n+ a = await pay()", "pay pay", {"a": 1, "b": 2}),
-    "identical statement added beside it": (
-        "  a = []\n+ a += [await pay()]\n  a += [await pay()]\n  await ship()",
-        "pay ship pay",
-        {"a": [1, 3]},
-    ),
-    "identical statement added earlier": (
-        "  a = []\n+ a += [await pay()]\n  await ship()\n  a += [await pay()]",
-        "ship pay pay",
-        {"a": [3, 2]},
-    ),
-    "identical statement added in a loop": (
-        "  a = []\n  for each in 1, 2:\n+     a += [await pay()]\n      await ship(each)\n      a += [await pay()]",
-        "ship:1 pay ship:2 pay pay pay",
-        {"a": [5, 2, 6, 4]},
-    ),
-    "identical statement removed": (
-        "  a = []\n- a += [await pay()]\n  await ship()\n  a += [await pay()]",
-        "pay ship pay",
-        {"a": [3]},
-    ),
-    "equal call added in a loop": (
-        "  a, b = [], []\n  for _turn in 1, 2:\n+     a += [await pay()]\n      b += [await pay()]",
-        "pay pay pay pay",
-        {"a": [3, 4], "b": [1, 2]},
-    ),
-    "equal call removed in a loop": (
-        "  a, b = [], []\n  for _turn in 1, 2:\n-     a += [await pay()]\n      b += [await pay()]",
-        "pay pay pay pay",
-        {"a": [], "b": [2, 4]},
-    ),
-    "identical statement removed in a loop": (
-        "  a = []\n  for each in 1, 2:\n-     a += [await pay()]\n      await ship(each)\n      a += [await pay()]",
-        "pay ship:1 pay pay ship:2 pay",
-        {"a": [3, 6]},
-    ),
 }
 
 
-@cases(("text", "effects", "results"), EDITS, 3)
+@cases(("text", "effects", "results"), EDITS)
 @virtual
 async def test_after_an_edit_each_call_has_its_own_result(shop, text, effects, results):
     await deployed(shop, text)
@@ -285,7 +197,7 @@ async def test_parameters_and_fields_may_be_added_with_defaults(shop, model, cal
         approvals.approve(asked.id, by="ann")
     if callee == "approved step":
         await shop.work()
-    shop.deploy(program(text, is_new=True))
+    shop.edit(text)
     await shop.finish()
     assert shop.world.effects == ("book book ship" if callee == "running subtask" else "book ship")
     assert len(shop.world.keys_of("book")) == 1
@@ -296,7 +208,7 @@ async def test_parameters_and_fields_may_be_added_with_defaults(shop, model, cal
 @virtual
 async def test_a_new_field_with_another_value_than_its_default_is_refused(shop, model, callee):
     await deployed(shop, booking(model, callee, ", size=5"))
-    await shop.fail("book was called with other arguments")
+    assert "calls book with other arguments" in await reason_to_wait(shop)
     assert shop.world.effects == "book ship"
 
 
@@ -317,7 +229,7 @@ async def test_a_new_field_with_another_value_than_its_default_is_refused(shop, 
 @virtual
 async def test_a_changed_value_is_refused(shop, text):
     await deployed(shop, text)
-    await shop.fail(f"pay was called with other arguments.*{ADVICE}")
+    assert "calls pay with other arguments" in await reason_to_wait(shop)
     assert shop.world.effects == "pay:1"
 
 
@@ -368,17 +280,17 @@ async def test_changed_keeps_its_answers_after_a_second_deploy_and_is_true_in_ne
 @cases(
     ("text", "effects"),
     {
-        "alone": ("- a = await pay(10)\n+ a = await pay(12)", "pay:10"),
+        "alone": ("- a = await pay(10)\n+ a = await pay(12)", "pay:10 pay:12"),
         "in a loop": ("- for each in [1]:\n+ for each in [0, 1]:\n      await pay(each)", "pay:1 pay:0"),
     },
 )
 @virtual
-async def test_a_retry_with_changed_arguments_repeats_no_call(shop, text, effects):
+async def test_a_retry_with_changed_runs_only_the_calls_with_new_arguments(shop, text, effects):
     await deployed(shop, text)
-    await shop.fail("other arguments.*retry --changed")
+    assert "retry --changed" in await reason_to_wait(shop)
     shop.retry(changed=True)
-    await shop.finish()
-    assert shop.world.effects == effects
+    await shop.work()
+    assert (shop.world.effects, shop.state) == (effects, "completed")
 
 
 @virtual
@@ -391,65 +303,15 @@ async def test_a_call_that_a_retry_has_repeated_may_not_be_replaced_later(shop):
     assert shop.world.effects == "pay pay"
 
 
-LATER = "\n  await sleep('a', 10)\n  await sleep('b', 10)"
-
-
-@cases(
-    ("text", "effects"),
-    {
-        "renamed": ("- await pay()\n+ await ship()", "pay ship"),
-        "renamed in a loop": (
-            "  for n in 1, 2:\n-     await pay(n)\n+     await ship(n)",
-            "pay:1 pay:2 ship:1 ship:2",
-        ),
-        "renamed in a branch": ("- await gather(pay(), mail())\n+ await gather(ship(), mail())", "pay mail ship"),
-        "replaced by a subtask that parks it": ("- await pay()\n+ await child.submit()", "pay child"),
-        "replaced behind changed": (
-            "  for n in 1, 2:\n-     await pay(n)\n+     if changed('x'): await ship(n)\n      await sleep('n', 10)",
-            "pay:1 ship:2",
-        ),
-        "removed": ("- await pay()\n  await ship()", "pay ship"),
-        "removed, and added elsewhere": ("- await pay()\n  await mail()\n+ await ship()", "pay mail ship"),
-    },
-)
-@virtual
-async def test_a_call_that_a_deploy_has_left_out_gives_one_warning(shop, caplog, text, effects):
-    shop.world.seconds["child"] = 20
-    await deployed(shop, text + LATER)
-    await shop.finish()
-    assert shop.world.effects == effects
-    assert [message for message in caplog.messages if "left out" in message] == [
-        f"task {shop.task_id} has left out pay in a replay; its effect stays, unless a step undoes it. "
-        "With @app.workflow, the task would have stopped before any new effect"
-    ]
-
-
-@cases(
-    ("text", "effects"),
-    {
-        "added": ("+ await ship()\n  await pay()", "pay ship"),
-        "reordered": ("- await pay()\n  await ship()\n+ await pay()", "pay ship"),
-        "kept for old tasks": ("- await pay()\n+ await (ship() if changed('x') else pay())", "pay"),
-    },
-)
-@virtual
-async def test_other_edits_give_no_warning(shop, caplog, text, effects):
-    await deployed(shop, text + LATER)
-    await shop.finish()
-    assert shop.world.effects == effects
-    assert "left out" not in caplog.text
-
-
 LIMITED = """
     async def late():
         await asyncio.sleep(5)
         await mail()
     async def usual(): await ship()
-    async def other(): await alert()
     async def part(limit, is_first):
         async with limit:
             if is_first: await gather(pay(), late())
-            else: await gather(usual() if world.flag else other())
+            else: await gather(usual())
     ---
     limit = asyncio.Semaphore()
     jobs = [asyncio.create_task(part(limit, each)) for each in (True, False)]
@@ -466,64 +328,3 @@ async def test_a_retry_goes_on_if_a_branch_had_begun_only_because_the_failure_fr
     shop.retry()
     await shop.finish()
     assert shop.world.effects == "pay ship pay mail"
-
-
-@virtual
-async def test_a_branch_that_had_begun_after_a_failure_takes_no_other_path_in_the_retry(shop):
-    shop.world.failures["pay"] = 1
-    shop.start(LIMITED.replace("Semaphore()", "Semaphore(2)").replace("else: ", "else: await asyncio.sleep(0.5); "))
-    await shop.fail("pay")
-    shop.world.flag = False
-    shop.retry()
-    await shop.fail("calls alert where the task had called ship")
-
-
-@virtual
-async def test_the_log_line_for_a_changed_argument_has_all_the_advice(shop, caplog):
-    await deployed(shop, "- await pay(1)\n+ await pay(2)")
-    error = await shop.fail("If a deploy has changed them, use `converge retry --changed`")
-    assert any(error.reason in each for each in caplog.messages)
-
-
-INDIRECT = """\
-  @contextlib.asynccontextmanager
-  async def paid(what=''):
-      await pay(what)
-      yield
-  async def payments():
-      yield await pay()
-  class Order:
-      @property
-      def handle(self): return child.submit()
-  ---
-  manager, stream, handles, order = paid(), payments(), (child.submit() for _ in [1]), Order()
-"""
-FIRST_IN_BLOCK = "  {}\n+     await mail()\n      await ship()"
-AHEAD = "  {}\n+ await mail()\n  await ship()"
-NO_CALL_IN_SIGHT = {
-    "an item before": ("- async with paid(): await ship()\n+ async with asyncio.Lock(), paid(): await ship()", "pay"),
-    "an item after": ("- async with paid(): await ship()\n+ async with paid(), asyncio.Lock(): await ship()", "pay"),
-    "an item less": ("- async with asyncio.Lock(), paid(): await ship()\n+ async with paid(): await ship()", "pay"),
-    "swapped items": (
-        "- async with paid(1), paid(2): await ship()\n+ async with paid(2), paid(1): await ship()",
-        "pay:1 pay:2",
-    ),
-    "split items": (
-        "- async with paid(1), paid(2):\n+ async with paid(1):\n+   async with paid(2):\n      await ship()",
-        "pay:1 pay:2",
-    ),
-    "async with": (FIRST_IN_BLOCK.format("async with manager:"), "pay"),
-    "async for": (FIRST_IN_BLOCK.format("async for _ in stream:"), "pay"),
-    "for": (FIRST_IN_BLOCK.format("for handle in handles:"), "child"),
-    "a comprehension": (AHEAD.format("found = [each async for each in stream]"), "pay"),
-    "unpacking": (AHEAD.format("[handle] = handles"), "child"),
-    "a property": (AHEAD.format("handle = order.handle"), "child"),
-}
-
-
-@cases(("text", "effects"), NO_CALL_IN_SIGHT)
-@virtual
-async def test_a_call_that_its_statement_makes_implicitly_survives_an_edit_beside_it(shop, text, effects):
-    await deployed(shop, INDIRECT + text)
-    await shop.finish()
-    assert sorted(shop.world.labels) == sorted([*effects.split(), "ship", *["mail"] * ("mail" in text)])

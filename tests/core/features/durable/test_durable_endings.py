@@ -1,4 +1,4 @@
-"""How the calls and attempts of a durable task end: tries, retries, undos, cancels, restarts and parking."""
+"""How the calls and attempts of a workflow end: tries, retries, cancels, restarts and parking."""
 
 import asyncio
 import itertools
@@ -8,11 +8,11 @@ from concurrent.futures import Future
 import pytest
 
 from converge.app import App, TaskFailed
-from tests.core.features.durable import durable_programs
-from tests.core.features.durable.durable_programs import cases, program, sample, virtual
+from tests.core.features.durable import workflow_shop
+from tests.core.features.durable.durable_programs import cases, program, virtual
 from tests.thorough import examples
 
-shop = durable_programs.shop
+shop = workflow_shop.shop
 
 
 def flaky(options, body="return await world.do('book')"):
@@ -47,12 +47,12 @@ async def test_a_stop_uses_up_no_try_and_gives_none_back(shop):
     assert (shop.world.effects, error.raised(TimeoutError)) == ("book book book", True)
 
 
-@pytest.mark.parametrize("is_durable", [True, False])
+@pytest.mark.parametrize("decorator", ["@app.workflow", "@app.task"])
 @cases(("ending", "tries"), {"GiveUp": ("GiveUp", 1), "another error": ("ValueError", 3)}, 2)
 @virtual
-async def test_only_giving_up_ends_the_tries_early(shop, is_durable, ending, tries):
+async def test_only_giving_up_ends_the_tries_early(shop, decorator, ending, tries):
     source = program(flaky("retries=2", f"await world.do('book'); raise {ending}('no')") + "await book()")
-    shop.deploy(source.replace("durable=True", f"durable={is_durable}"))
+    shop.deploy(source.replace("@app.workflow", decorator))
     shop.task_id = shop.module.job.submit().id
     async with shop.module.app.workers():
         with pytest.raises(TaskFailed, match=r"\bno$"):
@@ -65,9 +65,9 @@ def test_bad_options_of_a_step_are_refused():
         pass
 
     bad = {"retries": [-1, 1.5, True], "backoff": [-1, "1", float("nan")], "timeout": [0, float("inf")]}
-    for option, values in (bad | {"undoes": ["pay", book, [], (None,)]}).items():
+    for option, values in bad.items():
         for value in values:
-            with pytest.raises(ValueError if option in bad else TypeError, match=f"book: {option} (must|takes)"):
+            with pytest.raises(ValueError, match=f"book: {option} must"):
                 App().step(**{option: value})(book)
 
 
@@ -102,61 +102,6 @@ async def test_the_retry_of_a_step_ends_the_attempt_as_parking_does(shop, body, 
     shop.start(flaky("", "await world.do('book')\n    if world.labels.count('book') == 1: raise Retry(1)") + body)
     await shop.finish()
     assert shop.world.effects == effects
-
-
-def saga(before, undo, definitions=""):
-    """Return a program that calls `undo` if `ship` fails."""
-    return f"{definitions}\n---\n{before}\ntry:\n    await ship()\nexcept TaskFailed:\n    {undo}\n    raise"
-
-
-def undoing(target):
-    return f"@app.step(undoes={target})\nasync def undo(what: object = ''): await world.do('undo', what)"
-
-
-UNDOS = {
-    "by argument": (
-        saga("await pay('a'); await pay('b')", "await refund('a')"),
-        "pay:a pay:b ship refund:a pay:a ship",
-    ),
-    "by receipt": (
-        saga("await pay('a'); b = await pay('b'); await pay('c')", "await refund(b)"),
-        "pay:a pay:b pay:c ship refund:2 pay:b ship",
-    ),
-    "a tuple": (
-        saga("await pay(); await mail(); await alert()", "await undo()", undoing("(pay, mail)")),
-        "pay mail alert ship undo pay mail ship",
-    ),
-    "a subtask": (saga("await child.submit()", "await undo()", undoing("child")), "child ship undo child ship"),
-    "a later step took the receipt": (
-        saga("a = await pay(); await mail(a); await alert()", "await refund(a)"),
-        "pay mail:1 alert ship refund:1 pay mail:6 ship",
-    ),
-    "undoes nothing": (saga("await pay()", "await alert()"), "pay ship alert ship"),
-    "unmarked": (saga("await pay()", "await mail()"), "pay ship mail ship"),
-    "unmarked, with nothing to undo": (saga("", "await mail()"), "ship mail ship"),
-}
-
-
-@pytest.mark.parametrize("case", sample(UNDOS, 3))
-@virtual
-async def test_a_retry_does_again_what_was_undone(shop, caplog, case):
-    (text, effects), world = UNDOS[case], shop.world
-    world.failures["ship"] = 1
-    shop.start(text, "retries=1")
-    await shop.finish()
-    assert world.effects == effects
-    assert all(len(world.keys_of(each)) == world.labels.count(each) for each in world.labels if each != "ship")
-    assert caplog.text.count("may have undone") == caplog.text.count("although mail ran") == (case == "unmarked")
-
-
-@virtual
-async def test_no_retry_follows_an_undo_whose_target_is_in_doubt(shop):
-    shop.world.failures["ship"] = 1
-    shop.start(saga("await pay('a'); await pay('b')", "await refund('c')"), "retries=1")
-    await shop.fail("not clear which call of pay was undone by refund.*`converge retry --fresh`")
-    shop.retry()
-    await shop.fail("refund")
-    assert shop.world.effects == "pay:a pay:b ship refund:c"
 
 
 RAISE = "for each in found:\n    if isinstance(each, Exception): raise each\n"
@@ -266,15 +211,6 @@ async def test_a_cleanup_step_that_fails_gets_the_retries_of_its_task(shop):
 
 
 @virtual
-async def test_the_retry_of_a_cancelled_task_does_again_what_its_cleanup_undid(shop):
-    await cancelled(shop, f"await mail()\n{WAIT}except asyncio.CancelledError:\n    await refund()\n    raise")
-    shop.retry()
-    await shop.handle.send("never")
-    await shop.finish()
-    assert (shop.world.effects, len(shop.world.keys_of("pay"))) == ("mail pay refund pay", 2)
-
-
-@virtual
 async def test_a_deadline_runs_the_cleanup(shop):
     shop.start(CLEANUPS["finally"][0], deadline=5)
     await shop.work(10)
@@ -293,7 +229,7 @@ async def test_a_task_without_cleanup_gets_no_task_for_it(shop):
 @virtual
 async def test_the_handle_key_stream_and_parent_of_a_task_outlast_its_restarts(shop):
     shop.start("""
-        @app.task(durable=True)
+        @app.workflow
         async def count(turn: int) -> int:
             await emit("turn")
             await pay()
@@ -496,86 +432,39 @@ def test_timeouts_fire_and_races_replay_on_uvloop(shop):
     assert sorted(shop.world.labels) == ["mail:late", "pay:fast", "pay:slow", "ship:True"]
 
 
-SAGA = (
-    "try:\n    await {charge}\n    await ship()\nexcept BaseException:\n    await refund()\n    raise\nreturn 'shipped'"
-)
 UNFINISHED = {
-    "cancelled": ("@app.step", "pay()"),
-    "failed": ("@app.step", "pay()"),
-    "timed out": ("@app.step(timeout=0.5)", "pay()"),
-    "subtask": ("@app.task", "pay.submit()"),
+    "cancelled": ("@app.step(compensate=refund)", "pay()"),
+    "failed": ("@app.step(compensate=refund)", "pay()"),
+    "timed out": ("@app.step(compensate=refund, timeout=0.5)", "pay()"),
+    "subtask": ("@app.task(compensate=refund)", "pay.submit()"),
 }
 
 
 @pytest.mark.parametrize("how", UNFINISHED)
 @virtual
-async def test_a_call_that_was_undone_before_it_had_a_result_gets_a_new_key_too(shop, how, monkeypatch):
+async def test_a_call_that_was_undone_before_it_had_a_result_gets_a_new_key_too(shop, how):
     decorator, charge = UNFINISHED[how]
-    monkeypatch.setitem(durable_programs.FUNCTIONS, "pay", decorator)
     shop.world.failures["pay"], shop.world.seconds["pay"] = how == "failed", 0 if how == "failed" else 100
-    shop.start(SAGA.format(charge=charge))
+    shop.start(f"{decorator}\nasync def pay(): await world.do('pay')\n---\nawait {charge}\nawait ship()\nreturn 1")
     async with shop.module.app.workers():
         await asyncio.sleep(1)
         shop.tasks.cancel_task(shop.task_id)
-        await asyncio.sleep(5)
+        await asyncio.sleep(60)
     shop.world.seconds.clear()
     shop.retry()
-    assert await shop.finish() == "shipped"
+    assert await shop.finish() == 1
     assert (shop.world.effects, len(shop.world.keys_of("pay"))) == ("pay refund pay ship", 2)
 
 
-UNCLEAR = {
-    "inside a subtask": (
-        "@app.task(durable=True)\nasync def child(): await pay()\n---\nawait child.submit()\n"
-        + SAGA.format(charge="mail()"),
-        "has not called itself; .* undoes=child",
-    ),
-    "still running": (SAGA.format(charge="gather(pay(), ship(1))"), "refund began before pay had ended"),
-}
-
-
-@cases(("text", "why"), UNCLEAR)
 @virtual
-async def test_no_retry_follows_an_undo_that_may_have_missed_its_call(shop, text, why):
-    shop.world.failures.update(["ship", "ship:1"])
-    shop.world.seconds["pay"] = 1
-    shop.start(text, "retries=3")
-    await shop.fail(f"{why}.*--fresh")
-    assert shop.world.labels[-1] == "refund"
-
-
-@virtual
-async def test_one_retry_finishes_a_failed_undo_and_tries_again(shop):
-    shop.world.failures.update(["ship", "refund"])
-    shop.start("await pay()\n" + SAGA.format(charge="mail()"), "retries=1")
-    assert await shop.finish() == "shipped"
-    assert shop.world.effects == "pay mail ship refund refund pay ship"
-
-
-@cases(("text", "is_followed"), {"alone": ("{}", True), "in a loop": ("for each in [1]: {}", False)})
-@virtual
-async def test_a_cleanup_gets_past_changed_arguments_or_fails(shop, text, is_followed):
-    text += "\nawait pay()\ntry:\n    await receive('go')\nfinally:\n    await refund()"
-    shop.start(text.format("await mail(1)"))
-    await shop.work()
-    shop.deploy(durable_programs.program(text.format("await mail(2)")))
-    shop.tasks.cancel_task(shop.task_id)
-    await shop.work(10)
-    cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
-    assert shop.world.effects == ("mail:1 pay refund" if is_followed else "mail:1 pay")
-    assert cleanup.error is None if is_followed else "cannot get to where the task was" in cleanup.error
-
-
-@virtual
-async def test_a_cleanup_fails_if_its_replay_raises_before_the_place_of_the_cancel(shop):
+async def test_a_cleanup_waits_if_its_replay_raises_before_the_place_of_the_cancel(shop):
     shop.start(text := CLEANUPS["finally"][0])
     await shop.work()
-    shop.deploy(program("{}['setting']\n" + text))
-    shop.tasks.cancel_task(shop.task_id)
+    shop.edit("{}['setting']\n" + text)
+    shop.cancel()
     await shop.work(10)
-    cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
-    assert (shop.world.effects, cleanup.error) == ("pay", "KeyError: 'setting'")
-    shop.deploy(program(text))
-    shop.tasks.requeue(cleanup.id)
+    assert shop.world.effects == "pay"
+    assert "KeyError: 'setting'" in shop.why("~cleanup")
+    shop.edit(text)
     await shop.work(10)
     assert shop.world.effects == "pay refund"

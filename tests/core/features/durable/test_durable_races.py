@@ -266,32 +266,17 @@ def at_once(order, slot, _entry):
     return asyncio.sleep(0)
 
 
-def only_later(facts):
-    facts.appended = getattr(facts, "appended", len(facts._facts)) + 1
-    return [facts.appended + 1_000]
-
-
-def by_occurrence(calls, what, *_):
-    return min((slot for slots in calls._equal.get(what, {}).values() for slot in slots), default=None)
-
-
 RULES = {  # a seed that needs it, and what switches it off
     "results keep their order": (3, "concurrency.branch_scheduler.BranchScheduler.waiter", at_once),
     "timeouts are facts": (49, "concurrency.timers._SETTERS", ("sleep",)),
     "sleeps beside other branches are facts": (971, "concurrency.loop_events._MAX_ORDERED_SLEEPS", 0),
     "the ends of branches are facts": (9, "concurrency.loop_events.is_call", lambda _: True),
-    "an added call gets a place between others": (299, "concurrency.facts.Facts.new_place", only_later),
-    "an added wait holds the others back": (40, "lenient.detours.Detours.awaits_added", lambda *_: False),
-    "unchanged code replaces no call": (74, "lenient.detours.Detours.refusal", lambda *_: None),
-    "equal calls match by statement": (7, "lenient.calls.LenientCalls._match", by_occurrence),
-    "fields may be added": (114, "lenient.calls.LenientCalls._match_earlier", lambda *_: None),
     "waits end by their timestamps": (
         238,
         "concurrency.branch_scheduler.BranchScheduler._is_earliest",
         lambda *_: True,
     ),
     "a failure that was acted on stays": (11, "undo.failures.Failures._acted_on", lambda *_: set()),
-    "a retry does again what was undone": (1, "undo.failures.undone_by", lambda *_: (set(), [])),
     "a chosen call is stored before its effect": (584, "api.journal._may_overlap", lambda *_: True),
     "changed is false for the past": (61, "attempt.replay.Replay.is_changed", lambda *_: True),
     "a cancel is cleaned up": (7, "attempt.journal_writer.JournalWriter.expect_cleanup", lambda _: None),

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from converge._features.streams.events import send_event
+from converge.adapters import AgentTraits
 from converge.app import App, GiveUp, Member, Retry, Worker, current_journal, receive
 from converge.app._worker import _kind_of
-from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.pool_manager import PoolManager
 from converge.core.identity import Identity
 from converge.core.task import Task, TaskState
@@ -102,7 +102,7 @@ async def test_only_the_kind_that_began_a_task_resumes_it(app, paid, how, other,
     send_event(app.tasks, task, "go", True)
     async with desk(app, paid, other).workers():
         await asyncio.sleep(10)
-        assert "an agent of the kind `worker` can resume it" in why(app, task)
+        assert "an agent of the kind `workflow:worker` can resume it" in why(app, task)
     await work(desk(app, paid, *[other, Renamed][::order]))
     done = app.tasks.get_task(task)
     assert (done.result, done.attempt, paid) == ("Renamed", 2, ["Clerk"])
@@ -136,8 +136,10 @@ async def test_a_retry_stays_with_the_kind_unless_it_is_fresh(app, paid, fresh):
 
 
 @virtual
-async def test_a_task_with_nothing_recorded_is_free_for_any_kind(app, paid):
+async def test_a_task_for_which_an_adapter_has_recorded_nothing_is_free_for_any_kind(app, paid):
     class Unwilling(Clerk):
+        converge_traits = AgentTraits()
+
         async def work(self, task):
             raise Retry(2)
 
@@ -164,18 +166,6 @@ async def test_an_award_to_another_kind_lapses(app, paid):
     await award(desk(app, paid, NotDurable))
     await award(desk(app, paid, Clerk))
     assert (app.tasks.get_task(task).result, paid) == ("Clerk", ["Clerk"])
-
-
-@virtual
-async def test_a_function_stores_no_kind(app, monkeypatch):
-    @app.task(durable=True)
-    async def job() -> bool:
-        return await receive("go", bool)
-
-    monkeypatch.delattr(TaskRecord, "begin_journal")
-    async with app.workers():
-        send_event(app.tasks, (handle := await job.submit().stored()).id, "go", True)
-        assert await handle
 
 
 def test_the_stored_names_of_the_kinds_do_not_change():

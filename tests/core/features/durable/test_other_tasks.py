@@ -9,7 +9,7 @@ import pytest
 from converge.app import App, TaskFailed, check_workflows
 from converge.core.task import Task, TaskState
 from tests.core.features.durable import workflow_shop
-from tests.core.features.durable.durable_programs import Shop, cases, virtual
+from tests.core.features.durable.durable_programs import cases, virtual
 
 shop = workflow_shop.shop
 
@@ -69,11 +69,9 @@ LEARNED = {
 
 
 @pytest.mark.guarantee("Retention cannot change a replay")
-@pytest.mark.parametrize("kind", [workflow_shop.WorkflowShop, Shop], ids=["workflow", "durable=True"])
 @cases(("body", "learned"), LEARNED)
 @virtual
-async def test_what_was_learned_outlasts_the_other_task(shop, tmp_path, kind, body, learned):
-    shop = kind(tmp_path)
+async def test_what_was_learned_outlasts_the_other_task(shop, body, learned):
     start(shop, f"{body}\nawait pay(a)")
     await shop.work(30)
     delete_other(shop)

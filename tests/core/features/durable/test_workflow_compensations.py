@@ -299,16 +299,14 @@ def time_out(attempt):
     attempt.context.tasks.renew_claims(attempt.agent.id)
 
 
-def is_undo_waiting(store, task_id):
-    """Return whether the cleanup waits for the step, or the body has called its undo."""
+def is_cleanup_waiting(store, task_id):
     view = StoreView(store)
-    if (cleanup := view.task(f"{task_id}~cleanup")) is not None:
-        return "the end of charge, which may still run" in view.sentence(cleanup)
-    return "undo" in [step["name"] for step in view.describe_work(view.task(task_id))["steps"]["items"]]
+    cleanup = view.task(f"{task_id}~cleanup")
+    return cleanup is not None and "the end of charge, which may still run" in view.sentence(cleanup)
 
 
 @pytest.mark.guarantee("A workflow runs no step")
-@pytest.mark.parametrize("ending", ["cancel", "timeout of the step", "timeout of the task", "undo in the body"])
+@pytest.mark.parametrize("ending", ["cancel", "timeout of the step", "timeout of the task"])
 def test_no_undo_overtakes_the_thread_of_its_step(ending):
     store, seen, attempts = MemoryStore(), [], []
     app = App(store=store)
@@ -319,29 +317,17 @@ def test_no_undo_overtakes_the_thread_of_its_step(ending):
         seen.append(f"refund {result}")
         has_refunded.set()
 
-    is_in_body = ending == "undo in the body"
-    has_timeout = is_in_body or ending == "timeout of the step"
-
-    @app.step(compensate=None if is_in_body else refund, timeout=0.05 if has_timeout else None)
+    @app.step(compensate=refund, timeout=0.05 if ending == "timeout of the step" else None)
     def charge() -> str:
         has_begun.set()
         may_end.wait(30)
         seen.append("charged")
         return "payment"
 
-    @app.step(undoes=charge if is_in_body else ())
-    async def undo() -> None:
-        await refund("payment")
-
     @app.workflow(timeout=HOUR if ending == "timeout of the task" else None)
     async def order() -> None:
         attempts.append(Attempt.current())
-        try:
-            await charge()
-        except TaskFailed:
-            if is_in_body:
-                await undo()
-            raise
+        await charge()
 
     async def main():
         handle = order.submit()
@@ -351,7 +337,7 @@ def test_no_undo_overtakes_the_thread_of_its_step(ending):
         if ending == "timeout of the task":
             time_out(attempts[0])
         async with asyncio.timeout(20):
-            while not seen and not is_undo_waiting(store, handle.id):  # noqa: ASYNC110  # it is a state of the store
+            while not seen and not is_cleanup_waiting(store, handle.id):  # noqa: ASYNC110  # it is a state of the store
                 await asyncio.sleep(0.01)
         await asyncio.sleep(0.05)  # for an undo that does not wait to show itself; one that waits needs no pause
         may_end.set()
@@ -371,12 +357,6 @@ def test_a_compensation_that_could_not_work_is_refused_when_it_is_declared():
     async def book(trip: str) -> int: ...
 
     @app.step
-    async def other() -> None: ...
-
-    @app.step(undoes=other)
-    async def undo() -> None: ...
-
-    @app.step
     async def strict(result: int) -> None: ...
 
     async def hold(journey: str) -> int: ...
@@ -384,8 +364,6 @@ def test_a_compensation_that_could_not_work_is_refused_when_it_is_declared():
     for options, problem in [
         ({"compensate": release}, "needs 'trip', but gets only these, by name: journey, result"),
         ({"compensate": strict}, "must accept None as its result"),
-        ({"compensate": undo}, "undone twice"),
-        ({"undoes": book}, "undone twice"),
         ({"compensate": book}, "has a compensation itself"),
         ({"compensate": hold}, "takes a function with @app.step"),
     ]:

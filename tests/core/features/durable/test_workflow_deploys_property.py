@@ -31,6 +31,7 @@ from random import Random
 
 import pytest
 
+from converge._features.durable.concurrency.facts import Fact
 from converge.app import check_workflows
 from converge.coordination._journal import read_calls
 from converge.coordination.errors import InvalidTransition
@@ -45,7 +46,6 @@ from tests.core.features.durable.durable_programs import MODULE, Shop
 from tests.core.features.durable.edited_workflow_programs import EDITS, HARMLESS, Author
 
 ORDERS = 5
-WORKFLOW, DURABLE = "app.workflow(", "app.task(durable=True, "
 FUNCTIONS = ("step", "step", "task")  # what a call is made to, at random
 OLD, NEW, ROLLBACK = range(3)  # the numbers of the first deploys
 CALM = 6  # from this deploy on, nothing disturbs the tasks
@@ -167,14 +167,12 @@ class World:
 class Scenario(Shop):
     """The deploys of one seed. It collects the `faults`, and counts what it has `met`."""
 
-    def __init__(
-        self, folder, seed, *, new_store=SharedMemoryStore, decorator=WORKFLOW, functions=FUNCTIONS, talks=False
-    ):
+    def __init__(self, folder, seed, *, new_store=SharedMemoryStore, functions=FUNCTIONS, talks=False):
         super().__init__(folder)
         self.seed, self.random, self.new_store = seed, Random(seed), new_store
         self.operator = Random(f"redo {seed}")  # its own, so that its choices change no other
         author = Author(self.random, functions, talks=talks)
-        self.old = author.program(decorator)
+        self.old = author.program()
         self.edit = author.edit(self.old, EDITS[seed % len(EDITS)])
         self.statements = {each.label: each for each in (*self.edit.program.statements(), *self.old.statements())}
         self.orders = [Order(number) for number in range(ORDERS)]
@@ -573,8 +571,9 @@ def test_nor_in_workflows_that_talk(folder):
     assert {"deleted partners", "states", "replies", "misfits", "crashes", "requeues"} <= met.keys()
 
 
-def test_the_rules_catch_a_task_that_guesses(folder):
-    scenario = play(folder, 0, decorator=DURABLE)
+def test_the_rules_catch_a_task_that_guesses(folder, monkeypatch):
+    monkeypatch.setattr(Fact, "binds", False)
+    scenario = play(folder, 0)
     assert any(fault.startswith("1: two keys") for fault in scenario.faults), scenario.report()
 
 

@@ -1,13 +1,12 @@
 """A workflow runs nothing under code that does not fit its journal, and waits for code that does."""
 
 import asyncio
-import subprocess
 import sys
 from textwrap import indent
 
 import pytest
 
-from converge.app import App, changed
+from converge.app import App
 from converge.coordination.approvals import Approvals
 from converge.core._lineage import can_resume
 from converge.inspection import Selector
@@ -195,7 +194,7 @@ async def test_a_plain_retry_offers_a_misfit_again_after_a_fix_outside_the_code(
 async def test_code_that_did_not_fit_gets_the_task_once_an_old_worker_has_restarted_it(shop):
     text = "+ if not turn: await mail()\n  await receive('go')\n  if not turn: await restart(1)\n  return turn"
     await make_misfit(shop, text)
-    shop.deploy(workflow_shop.workflow(text))
+    shop.deploy(program(text))
     await shop.work()
     shop.edit(text)
     assert await shop.finish() == 1
@@ -209,7 +208,7 @@ async def test_a_misfit_holds_no_slot_of_a_limit_and_needs_one_after_a_rollback(
     await shop.finish()
     assert shop.world.effects == "pay ship mail ship"
     shop.world.seconds["pay"], shop.task_id = 50, misfit_id
-    shop.deploy(workflow_shop.workflow(RENAMED, options=limit))
+    shop.deploy(program(RENAMED, options=limit))
     shop.module.job.options(priority=1).submit()
     async with shop.module.app.workers():
         await asyncio.sleep(40)
@@ -293,25 +292,6 @@ async def test_a_deploy_of_an_imported_file_outside_the_project_is_a_deploy(shop
 
 
 @virtual
-async def test_a_task_moves_over_from_durable_true_and_does_not_move_back(shop):
-    text = "await pay()\nawait receive('first')\nawait ship()"
-    shop.deploy(program(text))
-    shop.task_id = shop.module.job.submit().id
-    await shop.work()
-    shop.edit(text)
-    await shop.handle.send("first")
-    await shop.work()
-    shop.deploy(program(text))
-    await shop.handle.send("go")
-    async with shop.module.app.workers():
-        await asyncio.sleep(5)
-        assert "only a function with `@app.workflow` can resume" in shop.why()
-    shop.edit(text)
-    await shop.work()
-    assert (shop.world.effects, shop.state) == ("pay ship", "completed")
-
-
-@virtual
 async def test_no_kind_of_an_earlier_release_resumes_a_workflow_or_its_cleanup(shop):
     shop.start(booking("await book('a')"))
     await shop.work()
@@ -326,7 +306,7 @@ async def test_no_kind_of_an_earlier_release_resumes_a_workflow_or_its_cleanup(s
 async def test_a_worker_class_is_a_workflow_too(shop):
     source = """
 class Clerk(Worker):
-    durable = "strict"
+    durable = True
     async def work(self, task):
         await STEP()
         await receive("go")
@@ -342,40 +322,31 @@ await mail()"""
     assert "calls mail where the task had called pay" in shop.why()
 
 
-def test_a_schedule_takes_strict_and_a_mistyped_value_is_refused(converge_sandbox):
+def test_a_schedule_takes_durable_and_a_plain_function_is_no_workflow(converge_sandbox):
     app = App()
 
     async def nightly() -> None: ...
 
     def plain() -> None: ...
 
-    with pytest.raises(ValueError, match="durable must be \"strict\", True or False, not 'Strict'"):
-        app.task(durable="Strict")(nightly)
     with pytest.raises(TypeError, match="a workflow needs a coroutine function"):
         app.workflow(plain)
     with pytest.raises(TypeError, match="leave that option out"):
         app.workflow(durable=True)
-    assert app.run(app.every("@daily", durable="strict")(nightly).submit()) is None
+    assert app.run(app.every("@daily", durable=True)(nightly).submit()) is None
 
 
-def test_any_other_text_still_means_durable_true(converge_sandbox):
-    app = App()
+@pytest.mark.parametrize("durable", [True, "strict", "1"])
+@virtual
+async def test_any_true_value_of_durable_makes_a_workflow(shop, durable):
+    def deploy(**options):
+        shop.deploy(program(RENAMED, **options).replace("@app.workflow(", f"@app.task(durable={durable!r}"))
 
-    @app.task(durable="1")
-    async def job() -> bool:
-        return changed("needs a journal")
-
-    assert app.run(job.submit()) is True
-
-
-def test_a_workflow_never_loads_the_rules_of_durable_true():
-    code = """
-import sys
-from converge.app import App, sleep
-app = App()
-@app.workflow
-async def job(): await sleep("s", 0)
-app.run(job.submit())
-print([name for name in sys.modules if "lenient" in name])
-"""
-    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "[]\n"
+    deploy()
+    shop.task_id = shop.module.job.submit().id
+    await shop.work()
+    deploy(is_new=True)
+    await shop.handle.send("go")
+    await shop.work()
+    assert shop.why().startswith("Waits for code that fits it")
+    assert shop.world.effects == "pay ship"

@@ -8,8 +8,7 @@ from converge.app import check_workflows
 from converge.coordination.task_io import send_event
 from converge.inspection import TaskSubmitter
 from tests.core.features.durable import workflow_shop
-from tests.core.features.durable.durable_programs import cases, virtual
-from tests.core.features.durable.workflow_shop import workflow
+from tests.core.features.durable.durable_programs import cases, program, virtual
 
 shop = workflow_shop.shop
 
@@ -178,7 +177,7 @@ UPLOAD = """\
 
 @virtual
 async def test_json_is_validated_once_and_not_in_each_replay(shop):
-    shop.deploy(workflow(UPLOAD).replace("turn: int = 0", "turn: Upload"))
+    shop.deploy(program(UPLOAD).replace("turn: int = 0", "turn: Upload"))
     shop.task_id = TaskSubmitter(shop.tasks).submit("job", {"turn": {"euros": 1}})
     send_event(shop.tasks, shop.task_id, "upload", {"euros": 2})
     await shop.work(10)

@@ -1,4 +1,4 @@
-"""The shop of durable_programs.py, with a workflow as its task and steps that have compensations."""
+"""The shop of durable_programs.py, with steps that have compensations, and what an operator does to its task."""
 
 import sys
 
@@ -15,22 +15,14 @@ async def book(what: str) -> int: return await world.do("book", what)
 """
 
 
-def workflow(text, **options):
-    return program(text, **options).replace("@app.task(durable=True, ", "@app.workflow(")
-
-
 def booking(body, definitions=""):
     return f"{BOOKING}{definitions}\n---\n{body}"
 
 
 class WorkflowShop(Shop):
-    def start(self, text, options="", **call_options):
-        self.deploy(workflow(text, options=options))
-        self.task_id = self.module.job.options(**call_options).submit().id
-
     def edit(self, text, options=""):
         """Deploy the new version of `text`."""
-        self.deploy(workflow(text, is_new=True, options=options))
+        self.deploy(program(text, is_new=True, options=options))
 
     def cancel(self):
         self.tasks.cancel_task(self.task_id)

@@ -159,7 +159,7 @@ async def test_a_workflow_that_waits_for_an_event_holds_up_only_a_schedule_in_co
     if is_stored:
         app.workflow(ask).schedule(NAME).set(MINUTE)
     else:
-        app.every(MINUTE, durable="strict")(ask)
+        app.every(MINUTE, durable=True)(ask)
     async with app:
         await minutes(3)
         assert (len(app.tasks.list_tasks()), len(skips(caplog))) == (runs, warnings)

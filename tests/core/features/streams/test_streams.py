@@ -77,7 +77,7 @@ async def test_a_tool_emits_for_its_task(isolation):
 async def test_a_replay_emits_and_sends_nothing_twice():
     app, runs = App(), []
 
-    @app.task(durable=True)
+    @app.workflow
     async def listen() -> list[int]:
         return [(await receive("review", Review)).day.day for _ in range(2)]
 
@@ -85,7 +85,7 @@ async def test_a_replay_emits_and_sends_nothing_twice():
     async def step() -> None:
         await emit("step")
 
-    @app.task(durable=True, retries=1, backoff=0)
+    @app.workflow(retries=1, backoff=0)
     async def work(listener: str) -> None:
         await asyncio.gather(emit("same"), emit("same"))
         await step()
