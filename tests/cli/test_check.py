@@ -57,7 +57,7 @@ async def book(trip: str) -> None:
     await receive("confirm")
 
 class Cart(Worker):
-    durable = "strict"
+    durable = True
 
     async def work(self, task):
         await current_journal().save_session([await current_journal().load_session()])

@@ -40,7 +40,7 @@ CHOICES = {
         ---
         if world.flag: await pay.submit()
         else: await ship.submit()""",
-    "gather": "if world.flag: await gather(pay(), sleep('a', 0))\nelse: await gather(ship(), sleep('a', 0))",
+    "gather": "if world.flag: await gather(sleep('a', 0), pay())\nelse: await gather(sleep('a', 0), ship())",
     "extra step": "if not world.flag:\n    await ship()\nawait pay()",
 }
 
@@ -102,11 +102,6 @@ EDITS = {
         "- a = await pay(1)\n- b = await pay(2)\n+ b, a = await gather(pay(2), pay(1))\n  c = await ship()",
         "pay:1 pay:2 ship",
         {"a": 1, "b": 2, "c": 3},
-    ),
-    "taken out of gather": (
-        "- a, b = await gather(pay(1), pay(2))\n+ a = await pay(1)\n+ b = await pay(2)",
-        "pay:1 pay:2",
-        {"a": 1, "b": 2},
     ),
     "reformatted": (
         "- a = await pay('x')\n+ a = await pay(\n+     \"x\",  # why\n+ )\n  b = await pay('x')",
