@@ -267,18 +267,18 @@ def at_once(order, slot, _entry):
 
 
 RULES = {  # a seed that needs it, and what switches it off
-    "results keep their order": (3, "concurrency.branch_scheduler.BranchScheduler.waiter", at_once),
-    "timeouts are facts": (49, "concurrency.timers._SETTERS", ("sleep",)),
-    "sleeps beside other branches are facts": (971, "concurrency.loop_events._MAX_ORDERED_SLEEPS", 0),
-    "the ends of branches are facts": (9, "concurrency.loop_events.is_call", lambda _: True),
+    "results keep their order": (0, "concurrency.branch_scheduler.BranchScheduler.waiter", at_once),
+    "timeouts are facts": (107, "concurrency.timers._SETTERS", ("sleep",)),
+    "sleeps beside other branches are facts": (488, "concurrency.loop_events._MAX_ORDERED_SLEEPS", 0),
+    "the ends of branches are facts": (16, "concurrency.loop_events.is_call", lambda _: True),
     "waits end by their timestamps": (
         238,
         "concurrency.branch_scheduler.BranchScheduler._is_earliest",
         lambda *_: True,
     ),
-    "a failure that was acted on stays": (11, "undo.failures.Failures._acted_on", lambda *_: set()),
-    "a chosen call is stored before its effect": (584, "api.journal._may_overlap", lambda *_: True),
-    "changed is false for the past": (61, "attempt.replay.Replay.is_changed", lambda *_: True),
+    "a failure that was acted on stays": (40, "undo.failures.Failures._acted_on", lambda *_: set()),
+    "a chosen call is stored before its effect": (109, "api.journal._may_overlap", lambda *_: True),
+    "changed is false for the past": (3, "attempt.replay.Replay.is_changed", lambda *_: True),
     "a cancel is cleaned up": (7, "attempt.journal_writer.JournalWriter.expect_cleanup", lambda _: None),
 }
 
