@@ -305,7 +305,6 @@ class InlineCalls(Repayments):
     def add_workflow(self):
         @self.app.step(name=f"{self.AGENT}_step")
         async def repay(order: int) -> str:
-            self.save(f"task of {order}", current_call().task_id)
             return await self.repay(order)
 
         async def repay_order(order: int) -> str:

@@ -882,7 +882,10 @@ class ToolBesideWorkflow(Cases):
 
 
 class InlineWorkflow(Interrupted):
-    """A workflow takes a `RunContext`, so it runs inside its tool call. It is in the second of its two steps."""
+    """A workflow takes a `RunContext`, so it runs inside its tool call. It is in the second of its two steps.
+
+    The upgrade removes that parameter, which `app.add` refuses.
+    """
 
     def define(self):
         @self.app.step
@@ -891,13 +894,17 @@ class InlineWorkflow(Interrupted):
             if part == 2:
                 await self.hang_until_the_upgrade()
 
-        @self.app.workflow
-        async def pay_in_parts(context: RunContext) -> str:
+        async def pay_in_parts() -> str:
             await pay_part(1)
             await pay_part(2)
             return "paid"
 
-        self.agent = self.app.add("part_payer", Agent(model_calling(("pay_in_parts", {})), tools=[pay_in_parts]))
+        async def pay_with_context(context: RunContext) -> str:
+            return await pay_in_parts()
+
+        pay_with_context.__name__ = "pay_in_parts"
+        workflow = self.app.workflow(pay_in_parts if self.is_upgraded else pay_with_context)
+        self.agent = self.app.add("part_payer", Agent(model_calling(("pay_in_parts", {})), tools=[workflow]))
 
 
 class InferredCalls(NestedCalls):

@@ -828,11 +828,12 @@ async def test_a_tool_beside_a_workflow_runs_again_under_its_key(upgrade):
 
 
 @since(0, 9)
-async def test_a_workflow_inside_its_tool_call_keeps_the_keys_of_its_steps(upgrade):
+async def test_a_workflow_that_has_begun_inside_its_tool_call_stops(upgrade):
     bank = upgrade(programs_0_9.InlineWorkflow)
     first, second = bank.effects
-    assert await bank.finish() == "Done."
-    assert bank.effects == [first, second, first, second]
+    with pytest.raises(TaskFailed, match="has begun it inside its tool call"):
+        await bank.finish()
+    assert bank.effects == [first, second]
 
 
 @since(0, 9)
@@ -917,21 +918,12 @@ async def test_a_call_that_has_run_without_approval_is_replayed_without_a_reques
 
 
 @only(0, 8)
-@pytest.mark.parametrize("program", [old_rules.InlineCalls, old_rules.InlineCallsOfGraph])
-async def test_a_workflow_that_has_begun_inline_keeps_its_key_and_the_next_is_a_subtask(upgrade, program):
+@pytest.mark.parametrize("program", [old_rules.InlineCalls, old_rules.InlineCallsOfGraph, old_rules.InlineCallsInRerun])
+async def test_a_task_that_has_run_a_workflow_inline_stops_before_it_pays_again(upgrade, program):
     shop = upgrade(program)
-    assert await shop.finish() == "Done."
-    assert without_keys(shop.effects) == [*"1223"]
-    assert len(set(shop.effects)) == len(keys_in(shop.effects)) == 3
-    assert [shop.saved(f"task of {order}") == shop.saved("task") for order in shop.ORDERS] == [True, True, False]
-
-
-@only(0, 8)
-async def test_a_rerun_keeps_the_keys_of_the_workflows_that_have_run_inline(upgrade):
-    shop = upgrade(old_rules.InlineCallsInRerun)
-    assert await shop.finish() == "Done."
-    assert without_keys(shop.effects) == [*"12123"]
-    assert len(set(shop.effects)) == len(keys_in(shop.effects)) == 3
+    with pytest.raises(TaskFailed, match="begun it inside its tool call"):
+        await shop.finish()
+    assert without_keys(shop.effects) == [*"12"]
 
 
 @only(0, 8)

@@ -113,31 +113,52 @@ async def test_parallel_workflows_all_begin_and_each_call_gets_its_own_result(of
         return "noted"
 
     orders = range(12)  # more than the threads of a sync node
-    model = in_turns([*(("review", {"order": order}) for order in orders), ("note", {"text": "a"})], "Done.")
+    model = in_turns([("note", {"text": "a"}), *(("review", {"order": order}) for order in orders)], "Done.")
     clerk = office.app.add("clerk", build(model, [as_tool(office.review), note]))
     async with office.app:
         handle = clerk.submit("Go.")
         await office.decide(*reversed(orders))
         assert await handle == "Done."
         assert len(await shown(handle)) == 2 * 13
-    assert told(model) == [*(f"pay {order}" for order in orders), "noted"]
+    assert told(model) == ["noted", *(f"pay {order}" for order in orders)]
     assert len(office.reviews) == 12
-    assert keys == [keys[0]] * (1 if build is create_agent else 2)
+    assert len(keys) == 1
 
 
-@pytest.mark.parametrize(("build", "warnings"), [(with_tool_node, 1), (create_agent, 0)])
-async def test_the_start_warns_of_a_tool_that_would_run_twice(office, caplog, build, warnings):
-    def note(text: str) -> None:
+@pytest.mark.parametrize("build", [with_tool_node, in_sync_subgraph])
+async def test_the_tools_beside_a_workflow_run_after_it_and_once_through_a_restart(store, office, build):
+    notes = []
+
+    def note(text: str) -> str:
         """Write a note."""
+        notes.append(text)
+        return f"noted {text}"
 
-    @tool(read_only=True)
-    def look_up(order: int) -> None:
-        """Look an order up."""
+    calls = [("note", {"text": str(number)}) for number in range(12)]  # more than the threads of a sync node
+    model = in_turns([*calls, ("review", {"order": 1})], "Done.")
+    task_id = await office.begin(build(model, [office.review, note]))
+    assert notes == []
 
-    clerk = office.app.add("clerk", build(in_turns("Done."), [office.review, note, langchain_tool(look_up)]))
+    second = Office(store, office.reviews)
+    clerk = second.app.add("clerk", build(model, [second.review, note]))
+    async with second.app:
+        await second.decide(1)
+        assert await clerk.handle(task_id) == "Done."
+    assert sorted(map(int, notes)) == [*range(12)]
+    assert told(model) == [*(f"noted {number}" for number in range(12)), "pay 1"]
+
+
+@pytest.mark.parametrize("build", [with_tool_node, in_sync_subgraph])
+async def test_a_tool_runs_beside_a_workflow_whose_arguments_are_invalid(office, build):
+    def note() -> str:
+        """Write a note."""
+        return "noted"
+
+    model = in_turns([("note", {}), ("review", {"order": "many"})], "Done.")
+    clerk = office.app.add("clerk", build(model, [office.review, note]))
     async with office.app:
         await clerk.submit("Go.")
-    assert caplog.text.count("clerk: if a model calls note together with the workflow review") == warnings
+    assert told(model)[0] == "noted"
 
 
 async def test_invalid_arguments_open_no_subtask_and_are_shown(office):
@@ -237,8 +258,8 @@ async def test_a_graph_that_a_task_invokes_is_refused_with_the_cure(office):
             await consult.submit()
 
 
-@pytest.mark.parametrize("place", ["own node", "other app"])
-async def test_a_coroutine_runs_inline_where_no_subtask_can(app, place):
+@pytest.mark.parametrize(("place", "cure"), [("own node", "to a ToolNode"), ("other app", "use one App for both")])
+async def test_a_coroutine_is_refused_where_no_subtask_can_run_it(app, place, cure):
     @(app if place == "own node" else App("memory")).workflow
     async def double(number: int) -> int:
         """Double a number."""
@@ -256,8 +277,8 @@ async def test_a_coroutine_runs_inline_where_no_subtask_can(app, place):
     own = builder.add_edge(START, "think").compile()
     clerk = app.add("clerk", own if place == "own node" else create_agent(model, [as_coroutine(double)]))
     async with app:
-        assert await clerk.submit("Go.") == "Done."
-    assert told(model) == ["4"]
+        with pytest.raises(TaskFailed, match=cure):
+            await clerk.submit("Go.")
 
 
 async def test_a_middleware_that_catches_the_interrupt_fails_the_task(office):

@@ -2,6 +2,7 @@
 
 - `AgentTraits` and `ToolTraits` say what an agent and its tools are.
 - `AgentSteps` records the loop of an agent, and `ToolUse` applies all rules to one call of a tool.
+- `ReplyReused` ends a model call whose reply a rerun has already.
 - `Rights` says which tools a model may be offered.
 - `adapter_state` is where the hooks of an adapter keep what they learn during a task, a step or a tool.
 - `key_of` gives the key of a call without counting that as a payment.
@@ -11,10 +12,10 @@
 
 from converge.adapters._keys import key_of
 from converge.adapters._state import adapter_state
-from converge.adapters._steps import AgentSteps
+from converge.adapters._steps import AgentSteps, ReplyReused
 from converge.adapters._tool_use import ToolUse
 from converge.core._agent_traits import AgentTraits
 from converge.core._grants.rights import Rights
 from converge.core._tool_traits import ToolTraits
 
-__all__ = ["AgentSteps", "AgentTraits", "Rights", "ToolTraits", "ToolUse", "adapter_state", "key_of"]
+__all__ = ["AgentSteps", "AgentTraits", "ReplyReused", "Rights", "ToolTraits", "ToolUse", "adapter_state", "key_of"]

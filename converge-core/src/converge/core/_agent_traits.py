@@ -37,6 +37,8 @@ class AgentTraits:
     """Returns what `App.add` has returned for each agent that the model can ask, by name. `"*": None` is any agent."""
     list_warnings: Callable[[], Iterable[str]] = tuple
     """Returns warnings about the configuration. A run logs each once, however many replicas the agent has."""
+    list_tools_of: Callable[[Any], Iterable[ToolTraits]] = lambda _agent: ()
+    """Takes an agent of the framework, and returns its tools. `App.add` checks the workflows among them."""
     replace_model: Callable[[Any, Any], Callable[[], None]] | None = None
     """For `Sandbox.replace_model`: takes an agent and a provider, and sends the agent's requests to that provider.
 
@@ -60,6 +62,8 @@ class AgentTraits:
         for name in ("list_tools", "list_agents", "list_warnings"):
             if not callable(getattr(self, name)):
                 self._reject(name, "a function without parameters")
+        if not callable(self.list_tools_of):
+            self._reject("list_tools_of", "a function")
         for name in ("replace_model", "defer_model_errors"):
             if getattr(self, name) is not None and not callable(getattr(self, name)):
                 self._reject(name, "a function or None")

@@ -190,7 +190,9 @@ def _describe_reply(span: Span, reply: dict[str, Any]) -> None:
     usage = reply["usage"]
     span.kind, span.name = "model", reply.get("model") or "call"
     span.note = f"{usage.get('input_tokens', 0):,} tokens in · {usage.get('output_tokens', 0):,} out"
-    if reply.get("cost") is not None:
+    if reply.get("is_reused"):
+        span.note = "reused from an earlier run"
+    elif reply.get("cost") is not None:
         span.note += f" · cost {reply['cost']:.4f}"
     span.calls = [(call["name"], call["arguments"]) for call in reply["tool_calls"]]
     sent = "\n\n".join(f"{message['role']}: {message['text']}" for message in reply["sent"])

@@ -48,8 +48,11 @@ class OfferedTools:
         return cls(functions=functions, hosted=hosted)
 
 
-def declare_request(offered: OfferedTools, digest: str | None) -> None:
-    """Tell the journal of a request. Under `may`, raise `GiveUp` if nothing would check one of its tools."""
+def declare_request(offered: OfferedTools, digest: str | None) -> bool:
+    """Tell the journal of a request, and return whether it is a step. Raises as `AgentSteps.note_request` does.
+
+    Under `may`, raise `GiveUp` if nothing would check one of its tools.
+    """
     has_may = is_under_may()
     if has_may:
         refuse_unchecked((OfferedTool(name, is_hosted=True) for name in offered.hosted), USE_OWN_TOOLS)
@@ -62,3 +65,4 @@ def declare_request(offered: OfferedTools, digest: str | None) -> None:
     has_steps = AgentSteps.note_request(digest, offered.functions, hosted)
     if has_may and not has_steps:
         refuse_unchecked((OfferedTool(name, is_hosted=False) for name in offered.functions), ADD_THE_AGENT)
+    return has_steps

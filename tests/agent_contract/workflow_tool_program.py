@@ -1,4 +1,4 @@
-"""A program of 0.8 that gives a workflow to a Pydantic AI agent, which answers with the results of its calls."""
+"""A program that gives a workflow to a Pydantic AI agent, which answers with the results of its calls."""
 
 from pydantic_ai import Agent, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel

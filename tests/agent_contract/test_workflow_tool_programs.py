@@ -1,7 +1,4 @@
-"""A program of 0.8 that gives a workflow to a Pydantic AI agent still finishes, however it is run.
-
-0.8 ran the workflow inline, inside its tool call. It still runs there wherever no subtask could do its work.
-"""
+"""However a program is run, a workflow among the tools of an added agent is a subtask, or is refused."""
 
 import asyncio
 import shutil
@@ -10,17 +7,20 @@ import sys
 from pathlib import Path
 
 import pytest
-from pydantic_ai import RunContext
+from agents import RunContextWrapper
+from langchain.tools import ToolRuntime
+from pydantic_ai import Agent, ModelResponse, ModelRetry, RunContext, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
 
-from converge.app import App, current_call
+from converge.app import App, TaskFailed, current_call
 from converge.pydantic_ai import durable
-from tests.agent_contract import inline_program
-from tests.agent_contract.inline_program import add_pay, agent_with
+from tests.agent_contract import workflow_tool_program
+from tests.agent_contract.workflow_tool_program import add_pay, agent_with
 from tests.mcp.conftest import eventually
+from tests.releases.agent_kinds import add_graph, add_openai_agent, add_pydantic_ai
 
 PATIENCE_SEC = 120
 ANSWER = "paid-6 | paid-4"
-INLINE = "runs inside its tool call"
 CONVERGE = [sys.executable, "-m", "converge.cli"]
 ASK = f"from shop import clerk\nprint(clerk.submit('6 4').result({PATIENCE_SEC}))"
 
@@ -30,12 +30,6 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("CONVERGE_STORE", raising=False)
     return tmp_path
-
-
-@pytest.fixture
-def short_wait_for_workers(monkeypatch):
-    """For a test in which no worker can come."""
-    monkeypatch.setattr("converge.adapters._workflow_call._WORKER_START_SEC", 0)
 
 
 @pytest.fixture
@@ -99,31 +93,85 @@ async def test_so_are_those_of_a_durable_agent_in_a_workflow(payments):
     assert_paid_by_subtasks(payments, task_id)
 
 
+async def test_a_workflow_with_another_store_is_refused(new_app, payments):
+    app = new_app("shop.db")
+    clerk = app.add("clerk", agent_with(add_pay(new_app("bank.db"), payments)))
+    with pytest.raises(TaskFailed, match="its app has another store; use one App for both"):
+        await finish(app, clerk)
+    assert payments == []
+
+
+async def test_without_a_worker_the_subtask_waits(new_app, payments):
+    shop = new_app("shop.db")
+    bank = new_app("shop.db")
+    clerk = shop.add("clerk", agent_with(add_pay(bank, payments)))
+    async with shop.workers():
+        handle = clerk.submit("6 4")
+        await eventually(lambda: len(shop.tasks.list_tasks()) == 2)
+        assert payments == []
+        async with bank.workers():
+            assert await handle == ANSWER
+    assert_paid_by_subtasks(payments, handle.id)
+
+
 @pytest.mark.parametrize(
-    ("store", "other_store"),
-    [(None, None), ("shop.db", None), (None, "bank.db"), ("shop.db", "bank.db"), ("shop.db", "shop.db")],
+    ("add", "context_type"),
+    [(add_pydantic_ai, RunContext), (add_openai_agent, RunContextWrapper), (add_graph, ToolRuntime)],
 )
-@pytest.mark.usefixtures("short_wait_for_workers")
-async def test_a_workflow_of_another_app_runs_inline(new_app, store, other_store, payments, caplog):
-    app = new_app(store)
-    clerk = app.add("clerk", agent_with(add_pay(new_app(other_store), payments)))
-    task_id, answer = await finish(app, clerk)
-    assert (answer, payments) == (ANSWER, [(6, task_id), (4, task_id)])
-    assert INLINE in caplog.text
-
-
-@pytest.mark.usefixtures("short_wait_for_workers")
-async def test_an_inline_call_counts_towards_the_totals_of_a_grant(payments):
+def test_add_refuses_a_workflow_that_takes_the_context_of_its_framework(add, context_type):
     app = App("memory")
-    clerk = app.add("clerk", agent_with(add_pay(App("memory"), payments)))
-    limited = clerk.options(user="ann", may={"pay": {"euros": {"total": 10}}})
-    task_id, answer = await finish(app, limited, "6 5 4 1")
-    assert payments == [(6, task_id), (4, task_id)]
-    assert "4 is left" in answer
+
+    @app.workflow
+    async def pay(context: context_type, euros: int) -> None:
+        """Pay."""
+
+    with pytest.raises(TypeError, match=r"clerk: the workflow pay cannot be a tool.*'context'.*remove that"):
+        add(app, "clerk", str, [], [pay])
+
+
+@pytest.mark.parametrize("add", [add_pydantic_ai, add_openai_agent, add_graph])
+def test_add_refuses_a_workflow_with_the_compensation_of_another_app(add):
+    bank = App("memory")
+
+    @bank.step
+    async def take_back(euros: int) -> None:
+        pass
+
+    @bank.workflow(compensate=take_back)
+    async def pay(euros: int) -> None:
+        """Pay."""
+
+    add(bank, "cashier", str, [], [pay])
+    with pytest.raises(TypeError, match="take_back is no step of the agent's app; use one App for both"):
+        add(App("memory"), "clerk", str, [], [pay])
+
+
+async def test_a_failed_call_of_a_tool_is_not_repeated_as_a_subtask_after_a_deploy(new_app, payments):
+    async def pay(euros: int) -> str:
+        payments.append((euros, current_call().task_id))
+        raise ModelRetry("the answer of the bank was lost")
+
+    def repeating(tool, *, is_down):
+        def reply(messages, _info):
+            if is_down and len(messages) > 1:
+                raise ValueError("the model is down")
+            return ModelResponse([ToolCallPart("pay", {"euros": 6})])
+
+        return Agent(FunctionModel(reply), tools=[tool])
+
+    old = new_app("shop.db")
+    with pytest.raises(TaskFailed) as failed:
+        await finish(old, old.add("clerk", repeating(pay, is_down=True)))
+    new = new_app("shop.db")
+    clerk = new.add("clerk", repeating(add_pay(new, payments), is_down=False))
+    async with new.workers():
+        with pytest.raises(TaskFailed, match="has begun it inside its tool call"):
+            await clerk.handle(new.tasks.requeue(failed.value.task_id))
+    assert len(payments) == 1
 
 
 @pytest.mark.parametrize("place", ["task", "step", "workflow", "tool"])
-async def test_an_agent_that_a_function_runs_itself_runs_the_workflow_inline(place, payments):
+async def test_an_agent_that_a_function_runs_itself_calls_the_workflow_directly(place, payments):
     app = App("memory")
     agent = agent_with(add_pay(app, payments))
 
@@ -158,26 +206,13 @@ async def test_so_does_an_agent_outside_any_task():
     assert app.tasks.list_tasks() == []
 
 
-async def test_a_workflow_that_takes_the_run_context_runs_inline(payments, caplog):
-    app = App("memory")
-
-    @app.workflow
-    async def pay(context: RunContext, euros: int) -> str:
-        payments.append((context.tool_name, current_call().task_id))
-        return f"paid-{euros}"
-
-    task_id, answer = await finish(app, app.add("clerk", agent_with(pay)))
-    assert (answer, payments) == (ANSWER, [("pay", task_id)] * 2)
-    assert "no task can take the parameter 'context'" in caplog.text
-
-
 # -- in processes
 
 
 @pytest.fixture
 def program(folder, monkeypatch):
     """Make the program `shop` of this folder, with a store that processes share."""
-    shutil.copy(inline_program.__file__, folder / "shop.py")
+    shutil.copy(workflow_tool_program.__file__, folder / "shop.py")
     monkeypatch.setenv("CONVERGE_STORE", f"sqlite:{folder / 'shop.db'}")
     return folder / "shop.py"
 
@@ -189,18 +224,17 @@ def output_of(*command, code=0):
 
 
 def ask_under_converge_run(*arguments):
-    """Have a worker with these arguments do one task, and return its log."""
+    """Have a worker with these arguments do one task."""
     log = Path("worker.log")
     with log.open("w") as file, subprocess.Popen([*CONVERGE, "run", *arguments], stdout=file, stderr=file) as worker:
         try:
             assert output_of(sys.executable, "-c", ASK).strip() == ANSWER
         finally:
             worker.terminate()
-    return log.read_text()
 
 
 def test_under_converge_run_the_calls_are_subtasks_which_a_backtest_follows(program):
-    assert INLINE not in ask_under_converge_run("shop.py")
+    ask_under_converge_run("shop.py")
 
     # The model is asked again, and gives its calls other ids.
     program.write_text(program.read_text().replace("tools=[pay]", "tools=[pay], instructions='Be brief.'"))
@@ -227,12 +261,3 @@ async def test_converge_check_replays_a_parked_agent_and_its_subtask(program, ne
     program.write_text(program.read_text().replace("await transfer(euros)", "await transfer(euros + 1)"))
     said = await asyncio.to_thread(output_of, *check, code=1)
     assert subtask_id[:8] in said
-
-
-def test_a_run_of_only_the_agent_runs_the_workflow_inline(program):
-    assert INLINE in ask_under_converge_run("shop.py", "--only", "clerk")
-
-
-def test_so_does_a_config_that_lists_only_the_agent(program):
-    Path("converge.toml").write_text('[[agents]]\nfunction = "shop:clerk"')
-    assert INLINE in ask_under_converge_run("converge.toml")
