@@ -167,7 +167,7 @@ async def test_a_reused_reply_is_streamed_and_is_no_spending(shop):
     assert [item["turn"] for item in items if item["type"] == "turn"] == [1, 2, 3]
 
     view = StoreView(shop.app.tasks.store)
-    usage = view.work(view.find(rerun.id))["usage"]
+    usage = view.describe_work(view.task(rerun.id))["usage"]
     assert (usage["calls"], usage["input_tokens"], usage["output_tokens"]) == (1, 10, 5)
 
 

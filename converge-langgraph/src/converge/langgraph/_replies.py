@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from langchain_core.messages import BaseMessageChunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk
-from pydantic import BaseModel
+from pydantic import BaseModel, PydanticInvalidForJsonSchema
 from pydantic_core import to_json
 
 if TYPE_CHECKING:
@@ -47,7 +48,8 @@ def _without_random_id(block: str | dict[str, Any]) -> object:
 def _describe(value: object) -> object:
     """Return what stands for an option that is no JSON, such as the class of a structured output."""
     if isinstance(value, type) and issubclass(value, BaseModel):
-        return value.model_json_schema()
+        with suppress(PydanticInvalidForJsonSchema):
+            return value.model_json_schema()
     return re.sub(r" at 0x\w+", "", repr(value))
 
 
