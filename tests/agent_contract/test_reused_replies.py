@@ -85,10 +85,21 @@ KINDS = {
 }
 
 
+def as_workflow(app, function):
+    step = app.step(name="transfer")(function)
+
+    @app.workflow
+    async def refund(reason: str) -> str:
+        """Pay back."""
+        return await step(reason)
+
+    return refund
+
+
 class Shop:
     """An agent with its tools. `runs` has the handle of each task of that agent."""
 
-    def __init__(self, app, model, add):
+    def __init__(self, app, model, add, *, has_workflow):
         self.app = app
         self.model = model
         self.status = "broken"
@@ -111,7 +122,7 @@ class Shop:
                 await asyncio.Event().wait()
             return "paid"
 
-        self.cashier = add(app, model, [look_up, refund])
+        self.cashier = add(app, model, [look_up, as_workflow(app, refund) if has_workflow else refund])
 
     async def ask_in_each_attempt(self, attempts, *, error=ConnectionError, between=lambda: None, **options):
         """Return the answer that the caller gets in its last attempt."""
@@ -129,12 +140,18 @@ class Shop:
             return await complaint.submit()
 
 
+@pytest.fixture
+def has_workflow():
+    return False
+
+
 @pytest.fixture(params=KINDS)
-def shop(request, tmp_path):
+def shop(request, tmp_path, has_workflow):
     with RewordingModel() as model:
-        yield Shop(App(f"sqlite:{tmp_path}/store.db"), model, KINDS[request.param])
+        yield Shop(App(f"sqlite:{tmp_path}/store.db"), model, KINDS[request.param], has_workflow=has_workflow)
 
 
+@pytest.mark.parametrize("has_workflow", [False, True], ids=["tool", "workflow"])
 async def test_a_rewording_model_pays_once_and_only_its_later_replies_are_new(shop):
     assert await shop.ask_in_each_attempt(3) == "Answer 5."
     assert shop.model.rounds == [0, 1, 2, 2, 2]
@@ -192,3 +209,29 @@ async def test_after_retry_all_replies_are_new(shop):
 
     await shop.ask_in_each_attempt(2, error=Retry, between=stop_paying)
     assert shop.model.rounds == [0, 1, 2, 0, 1, 2]
+
+
+async def test_each_of_two_equal_requests_gets_its_own_reply(tmp_path):
+    app = App(f"sqlite:{tmp_path}/store.db")
+    drafts = []
+    with RewordingModel() as model:
+
+        async def draft(_state):
+            drafts.append((await chat(model).ainvoke("Draft a letter.")).text)
+
+        def post(_state):
+            current_call().once_key  # noqa: B018  # which counts as a payment
+
+        builder = StateGraph(MessagesState).add_sequence([("first", draft), ("second", draft), post])
+        writer = app.add("writer", builder.add_edge(START, "first").compile())
+
+        @app.task(retries=1, backoff=0)
+        async def write() -> None:
+            await writer.submit("Go.")
+            assert len(drafts) == 4
+
+        async with app.workers():
+            await write.submit()
+    first, second = drafts[:2]
+    assert first != second
+    assert drafts[2:] == [first, second]

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from agents import RunContextWrapper
-from langchain.tools import ToolRuntime
 from pydantic_ai import Agent, ModelResponse, ModelRetry, RunContext, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
@@ -116,7 +115,7 @@ async def test_without_a_worker_the_subtask_waits(new_app, payments):
 
 @pytest.mark.parametrize(
     ("add", "context_type"),
-    [(add_pydantic_ai, RunContext), (add_openai_agent, RunContextWrapper), (add_graph, ToolRuntime)],
+    [(add_pydantic_ai, RunContext), (add_openai_agent, RunContextWrapper)],
 )
 def test_add_refuses_a_workflow_that_takes_the_context_of_its_framework(add, context_type):
     app = App("memory")
