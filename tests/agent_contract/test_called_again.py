@@ -17,12 +17,14 @@ from tests.agent_contract.test_ways_to_a_tool import FRAMEWORKS
 
 any_framework = pytest.mark.parametrize("framework", FRAMEWORKS.values(), ids=FRAMEWORKS)
 LOOK = ("look_up", {})
+_lookups = count()
 
 
 @tool(read_only=True)
 async def look_up() -> str:
     """Find the order."""
-    return "found"
+    # No two results are equal, so a rerun asks the model for each reply after this call.
+    return f"found {next(_lookups)}"
 
 
 class Till:
@@ -87,7 +89,8 @@ async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, mo
     till = Till(is_async=is_async)
     cashier = app.add("cashier", framework.build(model.url, "Help.", [till.refund, look_up], ()))
     first = [LOOK, LOOK, LOOK, *refunds(10, 20, 10)]
-    await ask_in_each_attempt(app, cashier, model, first, refunds(20, 10, 10), [LOOK, *refunds(10, 10, 20, 30)])
+    second = [LOOK, *refunds(20, 10, 10)]
+    await ask_in_each_attempt(app, cashier, model, first, second, [LOOK, *refunds(10, 10, 20, 30)])
     assert till.pattern == "abc" + "bac" + "acbd"
     assert warnings(caplog) == []
 
@@ -96,7 +99,7 @@ async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, mo
 async def test_an_agent_that_is_asked_again_and_omits_a_call_warns(app, model, framework, caplog):
     till = Till()
     cashier = app.add("cashier", framework.build(model.url, "Help.", [till.refund, look_up], ()))
-    await ask_in_each_attempt(app, cashier, model, [LOOK, *refunds(10)], refunds(11))
+    await ask_in_each_attempt(app, cashier, model, [LOOK, *refunds(10)], [LOOK, *refunds(11)])
     (warning,) = warnings(caplog)
     assert "its calls of refund differ" in warning
 
