@@ -64,7 +64,10 @@ async def test_why_shows_the_calls_side_by_side_and_the_alerts_lead_there_withou
             for task_id in (handle.id, stopped_id):
                 out = converge(command, task_id).out
                 assert "has stopped, because its call of charge may repeat an earlier payment" in out.lower()
-                assert "  now:       charge(order='B', invoice=2)\n  earlier 1: charge(order='B', invoice=1) in task" in out
+                assert (
+                    "  now:       charge(order='B', invoice=2)\n  earlier 1: charge(order='B', invoice=1) in task"
+                    in out
+                )
                 assert "  earlier 2: charge(order='<b>A', invoice=1) in task" in out
                 assert f"converge retry {stopped_id[:8]} --same\n" in out
         explained = json.loads(converge("why", stopped_id, "--json").out)

@@ -5,10 +5,9 @@ from itertools import count
 
 import pytest
 
-from converge.app import App, Retry, current_call
+from converge.app import App, Retry
 from converge.coordination.errors import InvalidTransition
-from converge.coordination.retention import Sweeper
-from converge.inspection import StoreView
+from converge.coordination.retention import Retention, Sweeper
 from tests.core.features.durable.paying import NEW, SAME, Bank, run_and_answer
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
@@ -97,7 +96,10 @@ def test_after_an_error_a_subscriber_stops_when_it_reads_its_key(shop, place, se
         await shop.publish("A", second)
 
     (stop,) = run_and_answer(shop.app, place(shop, work).submit, [answer])
-    assert (stop["call"], stop["earlier"][0]["call"]) == (f"orders/invoice(event='{second}')", "orders/invoice(event='A')")
+    assert (stop["call"], stop["earlier"][0]["call"]) == (
+        f"orders/invoice(event='{second}')",
+        "orders/invoice(event='A')",
+    )
     assert sum(shop.bank.balances.values()) == (10 if answer == SAME else 20)
     assert shop.seen == ["A", second]
 
@@ -218,15 +220,19 @@ def test_the_event_outlasts_a_cancel_of_its_publisher(shop):
     assert shop.bank.balances == {"A": 10}
 
 
-def test_retention_deletes_the_events_of_a_publisher_that_never_ends(shop):
+def test_retention_deletes_the_events_of_a_publisher_that_still_runs(shop):
     @shop.app.task
     async def place() -> None:
         await shop.orders.publish("A")
-        await asyncio.sleep(30 * 86_400)
+        await asyncio.sleep(3_600)
 
     async def main():
         handle = place.submit()
-        await asyncio.sleep(9 * 86_400)
+        await asyncio.sleep(60)
+        sweeper = Sweeper(shop.app.tasks.store, Retention(completed_sec=10))
+        while sweeper.step():
+            pass
+        await asyncio.sleep(900)
         return handle.id, [task.id for task in shop.app.tasks.list_tasks()]
 
     publisher_id, left = shop.app.run(main())

@@ -8,7 +8,7 @@ from itertools import count, repeat
 
 import pytest
 
-from converge.app import App, Retry, TaskFailed, current_call, restart, sleep, tool
+from converge.app import App, Retry, TaskFailed, restart, sleep, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from tests.core.features.durable.paying import LEAVE, NEW, SAME, Bank, run_again
 

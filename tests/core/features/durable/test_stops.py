@@ -359,7 +359,9 @@ def run_clerk(shop, *scripts, answers=()):
 
     async def work():
         for letter in scripts[min(next(runs), len(scripts) - 1)]:
-            async with InnerCall("transfer" if letter == "T" else "refund" if letter.isupper() else "find", {"of": letter}):
+            async with InnerCall(
+                "transfer" if letter == "T" else "refund" if letter.isupper() else "find", {"of": letter}
+            ):
                 if letter.isupper():
                     shop.bank.book(letter)
 

@@ -332,7 +332,7 @@ def test_a_schedule_takes_durable_and_a_plain_function_is_no_workflow(converge_s
     with pytest.raises(TypeError, match="a workflow needs a coroutine function"):
         app.workflow(plain)
     with pytest.raises(TypeError, match="leave that option out"):
-        app.workflow(durable=True)
+        app.workflow(durable=False)
     assert app.run(app.every("@daily", durable=True)(nightly).submit()) is None
 
 

@@ -116,11 +116,15 @@ class CallEvent:
     def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
         """See `Origin`. The tasks become subtasks of the publisher."""
         call = self._call
+        # The topic may belong to an app with another store, where no task can have this parent.
+        is_publisher_here = store.last_known(str(call.task_id)) or store.read(str(call.task_id))
         for task in tasks:
+            task.constraints["once_key"] = digest(self._key, task.objective)
+            if not is_publisher_here:
+                continue
             task.constraints |= {
                 "parent": [call.task_id, call.epoch],
                 "detached": True,
-                "once_key": digest(self._key, task.objective),
                 PUBLISHER: digest(call._once_key),
             }
             doubt = inherit(call._doubt, show_task(task)) if call._doubt else None
