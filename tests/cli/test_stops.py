@@ -120,3 +120,35 @@ async def test_retry_refuses_what_is_no_answer(converge, shop):
     assert "has not stopped before a payment" in converge("retry", handle.id, "--new").err
     assert converge("forget", handle.id).code == 0
     assert shop.app.tasks.store.list("memo:") == []
+
+
+@pytest.mark.parametrize("by_selector", [False, True])
+async def test_retry_asks_about_a_step_in_except_until_it_gets_same(converge, shop, by_selector):
+    @shop.app.step
+    async def pay() -> None:
+        shop.bank.book("A")
+
+    @shop.app.step
+    async def alert(text: str) -> None:
+        alerts.append(text)
+
+    @shop.app.workflow
+    async def order() -> None:
+        await pay()
+        try:
+            assert alerts
+        except AssertionError:
+            await alert("it has failed")
+            raise
+
+    alerts = []
+    async with shop.app.workers():
+        handle = order.submit()
+        await asyncio.gather(handle, return_exceptions=True)
+        which = ["--name", "order", "--yes"] if by_selector else [handle.id]
+        refused = converge("retry", *which)
+        assert refused.code == 1
+        assert "alert ran after a failure, and may have taken back pay" in refused.err
+        assert converge("retry", *which, "--same").code == 0
+        await order.handle(f"{handle.id}~2")
+    assert len(shop.bank.keys) == 1

@@ -11,11 +11,13 @@ from multiprocessing.pool import ThreadPool
 
 import pytest
 
+from converge.adapters import key_of
 from converge.app import App, Worker, current_call, current_journal, recall, remember, tool
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ToolFailed, ToolNotStarted
 from converge.core.tools import ToolRegistry
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView
 from converge.plugins import default_manager
 from converge.runtime._main_guard import importing_program
 from converge.runtime.errors import Refused
@@ -262,3 +264,33 @@ async def test_without_a_plugin_a_tool_without_a_timeout_gets_no_warning(caplog)
     async with app.workers():
         assert await caller.submit("Go.", calls=[["pay", {"euros": 1}]]) == [["done", "paid", False]]
     assert "has no timeout" not in caplog.text
+
+
+async def test_a_key_that_leaves_the_worker_counts_as_read():
+    keys = []
+    reasons = ["broken", "damaged"]
+
+    async def run(_job, call):
+        keys.append(key_of(call))
+
+    class Refunder(Caller):
+        async def work(self, task):
+            await current_journal().execute(InvokeTool("needs_its_worker", {"what": reasons[len(keys)]}), key="1")
+
+    with default_manager().override("executor", "own", executor_with(run)):
+        app = App("memory", executor={"use": "own"})
+        refunder = app.add("refunder", Refunder)
+
+        @app.task(retries=1, backoff=0)
+        async def complaint() -> None:
+            await refunder.submit("Refund.")
+            assert len(keys) == 2
+
+        async with app.workers(), asyncio.timeout(60):
+            handle = await complaint.submit().stored()
+            while not StoreView(app.tasks.store).stops(handle.id):
+                await asyncio.sleep(0.01)
+            assert len(keys) == 1
+            app.tasks.answer_stop(handle.id, same_as=1)
+            await handle
+    assert keys[0] == keys[1]

@@ -50,10 +50,16 @@ def is_retry_by_person(constraints: Mapping[str, Plain]) -> bool:
     return "resumes" in constraints and ("parent" not in constraints or bool(constraints.get("detached")))
 
 
-def question_about(refunds: Sequence[PossibleRefund], log: JournalLog, task_id: str) -> str:
-    """Return what to ask a person about the `refunds` in the journal of a task, and how to answer."""
+def names_in(refunds: Sequence[PossibleRefund], log: JournalLog) -> tuple[list[str], list[str]]:
+    """Return the names of the steps in `except`, and of the payments that they may have taken back."""
     steps = dict.fromkeys(log.calls[refund.step_key]["name"] for refund in refunds)
     payments = dict.fromkeys(log.calls[refund.payment_key]["name"] for refund in refunds)
+    return [*steps], [*payments]
+
+
+def question_about(refunds: Sequence[PossibleRefund], log: JournalLog, task_id: str) -> str:
+    """Return what to ask a person about the `refunds` in the journal of a task, and how to answer."""
+    steps, payments = names_in(refunds, log)
     redo = " ".join(f"--redo {name}" for name in payments)
     return (
         f"{' and '.join(steps)} ran after a failure, and may have taken back {' and '.join(payments)}. If so, use "

@@ -25,6 +25,7 @@ class JournalCalls(NamedTuple):
 
     calls: dict[str, Entry]
     error: str | None = None
+    log: JournalLog | None = None
 
 
 class _KeptJournal(NamedTuple):
@@ -50,7 +51,7 @@ class JournalCache:
             return JournalCalls({}, str(error))
         if log.pages >= _MIN_PAGES:
             self._keep(journal_id, log)
-        return JournalCalls(log.calls)
+        return JournalCalls(log.calls, log=log)
 
     def _take_valid(self, journal_id: str) -> JournalLog | None:
         """Remove a journal from the cache, and return it if the store still has its pages.

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._payments.stops import Stops
+from converge.coordination._refunds import names_in, possible_refunds
 from converge.coordination.errors import UnknownTask
 
 if TYPE_CHECKING:
+    from converge.coordination._journal import JournalLog
     from converge.coordination._payments.stops import Question
     from converge.coordination._tasks.store import TaskStore
     from converge.core._doubts import Reason
@@ -28,6 +30,14 @@ def describe_stops(tasks: TaskStore, task_id: str) -> list[dict[str, Any]]:
     except UnknownTask:  # it has just been deleted
         return []
     return [*map(_describe, questions)]
+
+
+def describe_refunds(log: JournalLog | None) -> dict[str, Any]:
+    """Return the `refund_question` of `StoreView.describe_work` for the journal of a failed task, if it has one."""
+    if log is None or not (refunds := possible_refunds(log)):
+        return {}
+    steps, payments = names_in(refunds, log)
+    return {"refund_question": {"steps": steps, "payments": payments}}
 
 
 def _describe(question: Question) -> dict[str, Any]:

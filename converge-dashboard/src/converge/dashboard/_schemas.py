@@ -63,6 +63,13 @@ class Change(Reason):
     attempt: int | None = None
 
 
+class Retry(Change):
+    """`same` says that a step in `except` has refunded no payment. `redo` names the steps to run anew."""
+
+    same: bool = False
+    redo: tuple[str, ...] = ()
+
+
 class StopAnswer(Strict):
     """`same_as` is the number of the earlier payment that the call repeats, from 1, or null for a new payment."""
 
