@@ -45,7 +45,7 @@ class Shop:
         """Return the handle of `sell`, and the id of the task that has stopped. Workers have to run."""
         handle = await self.sell.submit().stored()
         async with asyncio.timeout(60):
-            while "stopped" not in (view := StoreView(self.app.tasks.store)).sentence(view.task(handle.id)):
+            while "stopped" not in (view := StoreView(self.app.tasks.store)).sentence(view.task(handle.id)):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         return handle, view.stops(handle.id)[0]["task_id"]
 

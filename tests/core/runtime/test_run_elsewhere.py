@@ -288,7 +288,7 @@ async def test_a_key_that_leaves_the_worker_counts_as_read():
 
         async with app.workers(), asyncio.timeout(60):
             handle = await complaint.submit().stored()
-            while not StoreView(app.tasks.store).stops(handle.id):
+            while not StoreView(app.tasks.store).stops(handle.id):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             assert len(keys) == 1
             app.tasks.answer_stop(handle.id, same_as=1)

@@ -1,11 +1,6 @@
 """`key_of`: the key of a call, for an adapter's own use."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from converge.core.tools import ToolCall
+from converge.core.tools import ToolCall
 
 
 def key_of(call: ToolCall) -> str:

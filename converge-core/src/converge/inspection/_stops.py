@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from converge.coordination._migrations.payments import OLD_REASONS
 from converge.coordination._payments.stops import Stops
 from converge.coordination._refunds import names_in, possible_refunds
 from converge.coordination.errors import UnknownTask
@@ -18,8 +19,7 @@ _REASONS: Final[dict[Reason, str]] = {
     "differs": "The work has started over, and makes this call although it has not repeated an earlier payment.",
     "equal event": "Its publisher has raised an error, and has then published an equal event.",
     "maybe undone": "The work has started over, and a step in an except block may have refunded the earlier payment.",
-    "shared key": "An earlier release has begun this task, and has given all calls of its agent one key.",
-    "unrecorded": "An earlier release may have made this payment, and has kept no record of its key.",
+    **OLD_REASONS,
 }
 
 

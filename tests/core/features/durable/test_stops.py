@@ -354,7 +354,7 @@ def test_a_caller_that_fails_while_it_waits_takes_the_answer_into_its_retry(shop
 
 
 def run_clerk(shop, *scripts, answers=()):
-    """The n-th run makes the calls of the n-th script, or else of the last: a capital pays, and another letter looks."""
+    """The n-th run follows the n-th script, or else the last: a capital pays, and another letter looks."""
     runs = count()
 
     async def work():

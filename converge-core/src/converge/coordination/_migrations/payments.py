@@ -9,7 +9,7 @@ Up to 0.9, each event of a task, a step or a tool had a random key. The publishe
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import JournalLog
@@ -21,9 +21,16 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from converge.coordination._tasks.record import TaskRecord
+    from converge.core._doubts import Reason
     from converge.core._running_task import InnerRequest
     from converge.core.store import Store
     from converge.core.task import Task
+
+OLD_REASONS: Final[dict[Reason, str]] = {
+    "shared key": "An earlier release has begun this task, and has given all calls of its agent one key.",
+    "unrecorded": "An earlier release may have made this payment, and has kept no record of its key.",
+}
+"""What a person is told of the doubts that only such tasks have."""
 
 
 def read_old_inner_calls(store: Store, task: Task | TaskRecord, request: InnerRequest) -> dict[str, str]:

@@ -4,7 +4,7 @@
 - `stored_calls`: reading the calls that may have paid, from journals and attachments.
 - `inner_calls`: the calls of an agent that a task, a step or a tool runs itself.
 - `stops`: the questions of stopped tasks, and the answers.
-- `asking`: which earlier payments a question lists.
+- `questions`: which earlier payments a question lists.
 
 `_features.durable.reruns` does the same for the calls in a journal, and `_features.topics.reruns` for events.
 """

@@ -81,18 +81,18 @@ class Stops:
 
     def stopped_ids(self) -> set[str]:
         """Return the ids of the tasks with an unanswered question, and of their callers. They may have ended."""
-        return {task_id for question in self._unanswered() for task_id in question.task_ids}
+        return {task_id for question in self._read_unanswered() for task_id in question.task_ids}
 
     def open_questions(self) -> list[Question]:
         """Return the unanswered questions of the task, or else those of its subtasks at any depth."""
-        return self._those_of_task(self._unanswered())
+        return self._those_of_task(self._read_unanswered())
 
     def answer(self, *, same_as: int | None) -> list[str]:
         """Answer `open_questions` with their earlier payment number `same_as`, from 1, or with "new" for None.
 
         Return the ids of all tasks whose questions that settles. The caller wakes them.
         """
-        unanswered = self._unanswered()
+        unanswered = self._read_unanswered()
         questions = self._those_of_task(unanswered)
         self._require_one_decision(questions, is_same=same_as is not None)
 
@@ -108,7 +108,7 @@ class Stops:
             self._tasks.store.put_many(dict(map(wake_up, running)))
         return settled
 
-    def _unanswered(self) -> list[Question]:
+    def _read_unanswered(self) -> list[Question]:
         """Return the unanswered questions under the root."""
         store = self._tasks.store
         keys = store.list(attachment_key(self._root, _QUESTION))

@@ -30,7 +30,7 @@ class EarlierCall(NamedTuple):
     task_id: str
     """See `Payment.task_id`."""
     has_paid: bool | None = None
-    """Whether it has read its key, or a call within it has. None if that is not known, as for a call that a crash has interrupted."""
+    """Whether it has read its key, or a call within it has. None if that is not known, as after a crash."""
     shown: str = ""
     """The call with its arguments, if those are known."""
     paid_with: str = ""

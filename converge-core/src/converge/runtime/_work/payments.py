@@ -7,7 +7,7 @@ import threading
 import time
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from converge.coordination._payments.inner_calls import InnerRun, record_inner_call, share_key
 from converge.coordination._payments.stops import Stops
@@ -18,19 +18,35 @@ from converge.core._user_code import FailureStreak, may_pass
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
+    from converge.coordination.task_manager import TaskManager
     from converge.core._running_task import KeyUse
     from converge.core.plain import Plain
-    from converge.runtime._work.job import Attempt
+    from converge.core.task import Task
 
 _T = TypeVar("_T")
+
+
+class _Attempt(Protocol):
+    """What `Payments` needs of an `Attempt`."""
+
+    held: Task | TaskRecord
+
+    @property
+    def tasks(self) -> TaskManager | None: ...
+    @property
+    def state(self) -> str: ...
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop: ...
+    def stop_for(self, key: str, doubt: Doubt) -> None: ...
 
 
 class Payments:
     """Hands the keys of its calls to the code of `attempt`. Thread-safe."""
 
-    def __init__(self, attempt: Attempt) -> None:
-        self._attempt: Attempt = weakref.proxy(attempt)  # a cycle would keep a parked task in memory
+    def __init__(self, attempt: _Attempt) -> None:
+        self._attempt: _Attempt = weakref.proxy(attempt)  # a cycle would keep a parked task in memory
         self.keys_read: dict[str, str] = {}
         """The keys that were paid with, by the keys of their calls. A durable task moves them into its journal."""
         self.outer_keys: set[str] = set()
@@ -49,7 +65,7 @@ class Payments:
 
     def read_answers(self) -> Answers:
         """Read what people have answered for this task, its callers and their other subtasks. Blocks."""
-        self.answers = Stops(self._tasks, self._attempt.task_id).answers()
+        self.answers = Stops(self._tasks, self._attempt.held.id).answers()
         return self.answers
 
     def choose_inner_key(self, request: InnerRequest) -> tuple[str, Plain]:
@@ -72,7 +88,7 @@ class Payments:
                 doubt = None
                 use = use._replace(inner=None)
             elif use.is_payment:
-                self.answers = self.outlast_outage(partial(share_key, self._tasks, self._attempt.task_id, doubt))
+                self.answers = self.outlast_outage(partial(share_key, self._tasks, self._attempt.held.id, doubt))
 
         if use.is_payment and doubt is not None:
             key = self.answers.key_for(use.key, doubt)

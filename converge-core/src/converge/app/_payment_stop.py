@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from converge.app._endings import Parked
 from converge.app._writes import outlast_outage
-from converge.coordination._payments.asking import ask
+from converge.coordination._payments.questions import ask
 from converge.coordination._payments.unrepeated import function_in
 from converge.coordination._tasks.record import STOP_SEC, WAITS_FOR_ANSWER
 from converge.core._user_code import undo_cancel
