@@ -204,6 +204,22 @@ def test_all_callees_with_other_arguments_are_compared(shop):
     assert shop.bank.balances == {"A": 10}
 
 
+def test_a_callee_with_other_arguments_is_new_work_once_the_left_out_one_is_repeated(shop):
+    @shop.app.workflow
+    async def checkout(order: str) -> None:
+        if order.isupper():
+            await shop.charge(order, 0)
+
+    scripts = iter(["A", "bAC"])
+
+    async def work():
+        for order in next(scripts):
+            await checkout.submit(order)
+
+    run_again(shop.app, work, ConnectionError())
+    assert shop.bank.balances == {"A": 10, "C": 10}
+
+
 def test_a_key_that_a_bare_thread_reads_counts_as_read_and_stops(shop, converge_sandbox):
     keys = []
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -154,5 +155,6 @@ def function_in(shown: str) -> str:
     return shown.partition("(")[0]
 
 
-def _words_in(text: str) -> set[str]:
-    return {*re.findall(r"\w+", text)}
+@lru_cache(4_096)  # each call in doubt of a batch is compared with the same earlier ones
+def _words_in(text: str) -> frozenset[str]:
+    return frozenset(re.findall(r"\w+", text))

@@ -5,7 +5,7 @@ Other arguments give other keys. So if the caller has left out a run that has pa
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from converge._features.durable.reruns.search import RunSearch
 from converge.coordination._attachments import attach
@@ -24,13 +24,20 @@ if TYPE_CHECKING:
 _MAX_TRIES: Final = 100
 
 
+class _PaidRun(NamedTuple):
+    """A run with other arguments that has paid."""
+
+    payment: Payment
+    batch: str
+    submitted_at: float
+
+
 class LeftOutRuns:
     """Finds the runs that callers have left out, for all tasks of one worker. Thread-safe."""
 
     def __init__(self) -> None:
-        # By the try of a caller: the left-out runs that have paid. Without this, each callee of a batch would read the
-        # journals of all earlier ones.
-        self._paid: dict[str, dict[str, Payment]] = {}
+        # By the try of a caller, and then by task id. Without this, each callee of a batch would read all earlier ones.
+        self._paid_runs: dict[str, dict[str, _PaidRun]] = {}
 
     def doubt_about(self, tasks: TaskStore, first: TaskRecord, answers: Answers) -> Plain:
         """Return and store the doubt of the callee whose run `first` has begun, or None if it has none."""
@@ -40,40 +47,51 @@ class LeftOutRuns:
         if parent is None or parent.attempt is None or not times:
             return None
         this_try = digest(parent.id, times, [*first.required_capabilities])
-        paid = self._paid.get(this_try)
-        if paid == {}:
-            return None
-
-        first_try_at, this_try_at, *_ = cast("list[float]", times)
-        search = RunSearch(tasks, first)
-        runs = search.runs_with_other_arguments(first_try_at, this_try_at)
-        # After `Retry`, other arguments mean other work.
-        runs = [run for run in runs if not search.has_caller_raised_retry(run.submitted_at, first.submitted_at)]
-        runs = [run for run in runs if _batch_of(run) not in answers.dismissed]
-        if paid is None:
-            paid = {run.id: _as_payment(tasks, run) for run in runs if payments_under(tasks, run.id, answers)}
-        runs = [run for run in runs if run.id in paid]
-        self._remember(this_try, {run.id: paid[run.id] for run in runs})
-        if not runs:
+        if (paid_runs := self._paid_runs.get(this_try)) is None:
+            paid_runs = _read_paid_runs(tasks, first, answers)
+            if len(self._paid_runs) >= _MAX_TRIES:
+                self._paid_runs = {}
+            self._paid_runs[this_try] = paid_runs
+        left = {run.payment: run for run in [*paid_runs.values()] if run.batch not in answers.dismissed}
+        if not left:
             return None
 
         shown = show_task(tasks.one_whole(first))
-        earlier = most_similar_first((paid[run.id] for run in runs), shown)
-        batches = tuple(sorted({*map(_batch_of, runs)}))
+        search = RunSearch(tasks, first)
+        earlier: list[Payment] = []
+        for payment in most_similar_first(left, shown):
+            # The caller may have submitted that run again since it was read.
+            executions = search.executions_of({"once_key": payment.key})
+            if any(run.rules.parent == parent and run.submitted_at > left[payment].submitted_at for run in executions):
+                paid_runs.pop(payment.task_id, None)
+                del left[payment]
+                continue
+            earlier.append(payment)
+            if len(earlier) == MAX_LISTED:
+                break
+        if not earlier:
+            return None
+
+        batches = tuple(sorted({run.batch for run in left.values()}))
         key = once_key_of(first.id, first.constraints)
-        doubt = Doubt("differs", key, shown, this_try, batches, tuple(earlier[:MAX_LISTED]), len(earlier) > MAX_LISTED)
+        doubt = Doubt("differs", key, shown, this_try, batches, tuple(earlier), has_more=len(left) > len(earlier))
         attach(tasks.store, first, TASK_DOUBT, doubt.to_plain())
         return doubt.to_plain()
 
-    def _remember(self, this_try: str, paid: dict[str, Payment]) -> None:
-        if len(self._paid) >= _MAX_TRIES:
-            self._paid = {}
-        self._paid[this_try] = paid
 
-
-def _as_payment(tasks: TaskStore, run: TaskRecord) -> Payment:
-    key = once_key_of(run.id, run.constraints)
-    return Payment(key, show_task(tasks.one_whole(run)), run.id, is_certain=False, within="subtask")
+def _read_paid_runs(tasks: TaskStore, first: TaskRecord, answers: Answers) -> dict[str, _PaidRun]:
+    """Return the runs of the function of `first` that have paid, and that its caller has not submitted again."""
+    first_try_at, this_try_at, *_ = cast("list[float]", first.constraints[RUNS_AGAIN])
+    search = RunSearch(tasks, first)
+    paid_runs = {}
+    for run in search.runs_with_other_arguments(first_try_at, this_try_at):
+        # After `Retry`, other arguments mean other work.
+        is_other_work = search.has_caller_raised_retry(run.submitted_at, first.submitted_at)
+        if not is_other_work and payments_under(tasks, run.id, answers):
+            key = once_key_of(run.id, run.constraints)
+            payment = Payment(key, show_task(tasks.one_whole(run)), run.id, is_certain=False, within="subtask")
+            paid_runs[run.id] = _PaidRun(payment, _batch_of(run), run.submitted_at)
+    return paid_runs
 
 
 def _batch_of(run: TaskRecord) -> str:
