@@ -717,6 +717,15 @@ def test_a_task_whose_subtask_has_left_a_warning_is_shown(upgrade, written):
     assert json.loads(shown.stdout)["id"] == task_id
 
 
+@since(0, 9)
+async def test_the_worker_deletes_the_list_of_recent_warnings(upgrade, store):
+    diner = upgrade(programs_0_8.Warnings)
+    assert store.get("effect-warnings:recent")
+    async with diner.app.workers():
+        assert is_taken_over(store)
+    assert store.get("effect-warnings:recent") is None
+
+
 @pytest.mark.usefixtures("written")
 async def test_the_replay_log_and_the_llm_recording_are_read(tmp_path):
     log = ReplayLog()
