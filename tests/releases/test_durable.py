@@ -574,6 +574,24 @@ def without_keys(effects):
     return [effect.partition(": ")[0] for effect in effects]
 
 
+def booked(effects):
+    """Return what a bank makes of `effects`: it ignores each one whose key it has seen."""
+    by_key = {}
+    for effect in effects:
+        payment, _, key = effect.partition(": ")
+        by_key.setdefault(key, payment)
+    return [*by_key.values()]
+
+
+async def wait_for_stop(program, task_id):
+    """Return the question of a task or of its subtask, once the task that asks it is parked."""
+    view = StoreView(program.store)
+    await until(lambda: view.stops(task_id))
+    (stop,) = view.stops(task_id)
+    await until(lambda: program.app.tasks.get_task(stop["task_id"]).assigned_to is None)
+    return stop
+
+
 @since(0, 9)
 async def test_each_undo_runs_once_and_a_retry_repeats_the_undone_charge_under_a_new_key(upgrade):
     shop = upgrade(programs_0_9.Undos)
@@ -628,39 +646,55 @@ async def test_a_durable_task_that_has_left_out_a_step_goes_on(upgrade, store):
 
 
 @since(0, 9)
-async def test_a_rerun_pays_under_the_key_of_an_equal_call_and_warns_of_any_other(upgrade, caplog):
+async def test_a_rerun_pays_under_the_key_of_an_equal_call_and_stops_before_any_other(upgrade):
     school = upgrade(programs_0_9.Callees)
     async with school.app.workers():
+        for name in ("amount", "arguments"):
+            stop = await wait_for_stop(school, school.saved(name))
+            assert without_keys(school.effects_of(name)) == ["pay 10"]
+            assert [payment["call"].partition("(")[0] for payment in stop["earlier"]] == ["pay_fee"]
+            school.app.tasks.answer_stop(school.saved(name), same_as=1)
         await asyncio.gather(*(school.enrol.handle(school.saved(name)) for name in school.NAMES))
     effects = {name: school.effects_of(name) for name in school.NAMES}
-    assert {name: (without_keys(paid), len(set(paid))) for name, paid in effects.items()} == {
-        "same": (["pay 10"] * 2, 1),
-        "amount": (["pay 10", "pay 20"], 2),
-        "arguments": (["pay 10"] * 2, 2),
-        "polling": (["pay 10"] * 3, 1),
+    assert {name: without_keys(requests) for name, requests in effects.items()} == {
+        "same": ["pay 10"] * 2,
+        "amount": ["pay 10", "pay 20"],
+        "arguments": ["pay 10"] * 2,
+        "polling": ["pay 10"] * 3,
     }
-    assert "its calls of pay_fee differ" in caplog.text
-    assert "its arguments differ" in caplog.text
+    assert [booked(requests) for requests in effects.values()] == [["pay 10"]] * 4
 
 
 @since(0, 9)
-async def test_an_agent_that_a_task_runs_itself_keeps_the_key_of_that_task(upgrade):
+@pytest.mark.parametrize(
+    ("same_as", "payments"), [(None, ["refund 1", "refund 2"]), (1, ["refund 1"])], ids=["new", "same"]
+)
+async def test_an_agent_that_a_task_runs_itself_keeps_the_key_of_that_task_for_one_call(upgrade, same_as, payments):
     shop = upgrade(programs_0_9.OwnAgents)
+    first = {name: f"refund 1: {shop.saved(name)}" for name in shop.NAMES}
     async with shop.app.workers():
+        stop = await wait_for_stop(shop, shop.saved("two"))
+        assert (stop["call"], shop.effects_of("two")) == ("make_good(order=2)", [first["two"]] * 2)
+        shop.app.tasks.answer_stop(shop.saved("two"), same_as=same_as)
         for name in shop.NAMES:
             assert await shop.placate.handle(shop.saved(name)) == "Done."
-    for name, orders in (("one", [1, 1]), ("two", [1, 1, 2])):
-        assert shop.effects_of(name) == [f"refund {order}: {shop.saved(name)}" for order in orders]
+    assert shop.effects_of("one") == [first["one"]] * 2
+    assert without_keys(shop.effects_of("two")) == [*["refund 1"] * 3, "refund 2"]
+    assert booked(shop.effects_of("two")) == payments
 
 
 @since(0, 9)
-async def test_an_interrupted_publisher_warns_of_its_second_event_and_a_workflow_makes_none(upgrade, store, caplog):
+async def test_the_second_event_of_an_interrupted_publisher_stops_and_a_workflow_makes_none(upgrade, store):
     club = upgrade(programs_0_9.Publishers)
     async with club.app.workers():
         await asyncio.gather(*(club.sign_up.handle(club.saved(name)) for name in club.NAMES))
-        await until(lambda: len(club.effects) > len(club.NAMES))
-    assert [without_keys(club.effects_of(name)) for name in club.NAMES] == [["bonus", "bonus"], ["bonus"]]
-    assert "signups" in caplog.text
+        stop = await wait_for_stop(club, club.saved("task"))
+        # The key of the first event is not known, so the repeat can only be cancelled.
+        with pytest.raises(InvalidTransition, match=f"cancel task {stop['task_id']}"):
+            club.app.tasks.answer_stop(stop["task_id"], same_as=1)
+        club.app.tasks.cancel_task(stop["task_id"])
+    assert [StoreView(store).stops(club.saved(name)) for name in club.NAMES] == [[], []]
+    assert [without_keys(club.effects_of(name)) for name in club.NAMES] == [["bonus"], ["bonus"]]
 
 
 @since(0, 9)
@@ -875,16 +909,20 @@ async def test_the_result_that_was_emitted_for_a_paused_call_hides_no_later_one(
     assert hotel.effects == ["open 1", "open 2"]
 
 
-def keys_in(effects):
-    return {effect.partition(": ")[2] for effect in effects}
+async def finish_with_one_shared_key(shop):
+    """The release has made two payments with one key, so the bank has ignored the second. That one is new."""
+    first, second = shop.effects
+    async with shop.app.workers():
+        stop = await wait_for_stop(shop, shop.saved("task"))
+        assert (stop["call"], shop.effects) == ("repay(order=2)", [first, second, first])
+        shop.app.tasks.answer_stop(stop["task_id"], same_as=None)
+        assert await shop.function.handle(shop.saved("task")) == "Done."
+    assert booked(shop.effects) == [*"123"]
 
 
 @only(0, 6)
-async def test_inner_calls_keep_the_key_of_their_tool(upgrade):
-    shop = upgrade(old_rules.InnerCallsWithOneKey)
-    assert await shop.finish() == "Done."
-    assert without_keys(shop.effects) == [*"12123"]
-    assert len(keys_in(shop.effects)) == 1
+async def test_the_first_inner_call_keeps_the_key_of_its_tool_and_the_second_stops(upgrade):
+    await finish_with_one_shared_key(upgrade(old_rules.InnerCallsWithOneKey))
 
 
 @only(0, 6)
@@ -928,11 +966,8 @@ async def test_a_task_that_has_run_a_workflow_inline_stops_before_it_pays_again(
 
 @only(0, 8)
 @pytest.mark.parametrize("program", [old_rules.InferredCallsWithOneKey, old_rules.InferredCallsInRerun])
-async def test_inferred_calls_keep_the_key_of_their_tool(upgrade, program):
-    shop = upgrade(program)
-    assert await shop.finish() == "Done."
-    assert without_keys(shop.effects) == [*"12123"]
-    assert len(keys_in(shop.effects)) == 1
+async def test_the_first_inferred_call_keeps_the_key_of_its_tool_and_the_second_stops(upgrade, program):
+    await finish_with_one_shared_key(upgrade(program))
 
 
 @only(0, 8)
