@@ -6,11 +6,12 @@
 - `Rights` says which tools a model may be offered.
 - `adapter_state` is where the hooks of an adapter keep what they learn during a task, a step or a tool.
 - `key_of` gives the key of a call without counting that as a payment.
+- `doubt_within` says whether a call with a key of the adapter's making may repeat a payment.
 
 `converge.extensions.llm.adapters` adds the history and the kept fields of a session, and the tools of a request.
 """
 
-from converge.adapters._keys import key_of
+from converge.adapters._keys import doubt_within, key_of
 from converge.adapters._state import adapter_state
 from converge.adapters._steps import AgentSteps, ReplyReused
 from converge.adapters._tool_use import ToolUse
@@ -18,4 +19,14 @@ from converge.core._agent_traits import AgentTraits
 from converge.core._grants.rights import Rights
 from converge.core._tool_traits import ToolTraits
 
-__all__ = ["AgentSteps", "AgentTraits", "ReplyReused", "Rights", "ToolTraits", "ToolUse", "adapter_state", "key_of"]
+__all__ = [
+    "AgentSteps",
+    "AgentTraits",
+    "ReplyReused",
+    "Rights",
+    "ToolTraits",
+    "ToolUse",
+    "adapter_state",
+    "doubt_within",
+    "key_of",
+]

@@ -1,5 +1,7 @@
-"""`key_of`: the key of a call, for an adapter's own use."""
+"""`key_of` and `doubt_within`: the key and the doubt of a call, for an adapter's own use."""
 
+from converge.core._doubts import Doubt
+from converge.core.plain import Plain
 from converge.core.tools import ToolCall
 
 
@@ -9,3 +11,14 @@ def key_of(call: ToolCall) -> str:
     Reading `call.once_key` counts as a payment, and may stop the task. This does neither, so never pay with the result.
     """
     return call._once_key
+
+
+def doubt_within(outer: ToolCall, key: str) -> Plain:
+    """Return the `doubt` for a call with `key` that an adapter makes within `outer`, or None. It is plain data.
+
+    A call with a doubt stops its task when it reads its key. Give a call the same doubt in each attempt.
+    """
+    doubt = Doubt.from_plain(outer._doubt)
+    # An earlier run has paid with this very key, so the call repeats that payment, although `outer` differs.
+    is_repeat = doubt is not None and doubt.reason == "differs" and any(paid.key == key for paid in doubt.earlier)
+    return None if is_repeat else outer._doubt

@@ -29,6 +29,11 @@ def note_payments(replay: Replay, call: Call, key: str) -> None:
         paid_with = next((read[node_key] for node_key in read.keys() - tool_keys), paid_with)
 
     has_paying_agent = key in payments.outer_keys
+    # Likewise, an agent that a node runs itself pays within the key of that node.
+    if replay.attempt.agent.runs_own_tools and (node_keys := payments.outer_keys - replay.writer.outside_steps.keys()):
+        payments.outer_keys -= node_keys
+        has_paying_agent = True
+        paid_with = paid_with or min(node_keys)
     if has_paying_agent or key in payments.derived_keys:
         fields["has_subtasks"] = True
     if paid_with is not None or has_paying_agent:
