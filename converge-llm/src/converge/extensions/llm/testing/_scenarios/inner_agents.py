@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 import pytest
 
-from converge.app import TaskFailed
 from converge.extensions.llm.testing._base import ContractBase, scenario
 from converge.extensions.llm.testing._processes import kill_worker
 from converge.extensions.llm.testing._scenarios.shared import (
@@ -14,6 +14,7 @@ from converge.extensions.llm.testing._scenarios.shared import (
     PAY,
     WHOLE,
 )
+from converge.inspection import StoreView
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -67,17 +68,17 @@ class InnerAgentScenarios(ContractBase):
 
         # A framework that resumes its inner agent asks only for the second round.
         model.script("inner", ("pay", "a cup of tea") if is_reworded else PAY, ("pay", "cake"))
+        view = StoreView(scene.app.tasks.store)
         async with scene.app.workers():
-            try:
-                answer = await agent.handle(task_id)
-            except TaskFailed as failed:
-                answer = failed.reason
-        assert ("pay", "a cup of tea") not in scene.effects
-        if answer == outer.answer:
-            *for_tea, for_cake = scene.keys
-            assert (set(for_tea), scene.effects[-1]) == ({key}, ("pay", "cake"))
-            assert for_cake != key
-        else:
-            assert is_reworded, answer
-            assert "calls pay with other arguments" in answer
-            assert scene.keys == [key]
+            answer = asyncio.ensure_future(agent.handle(task_id))
+            while not (answer.done() or view.stops(task_id)):
+                await asyncio.wait([answer], timeout=0.02)
+            assert ("pay", "a cup of tea") not in scene.effects
+            if not answer.done():
+                assert is_reworded, "an equal call has stopped its task"
+                assert scene.keys == [key]
+                scene.app.tasks.answer_stop(task_id, same_as=1)
+            assert await answer == outer.answer
+        *for_tea, for_cake = scene.keys
+        assert (set(for_tea), scene.effects[-1]) == ({key}, ("pay", "cake"))
+        assert for_cake != key
