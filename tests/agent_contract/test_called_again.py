@@ -6,9 +6,7 @@ from itertools import count
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import ToolRetryMiddleware
-from langgraph.graph import END, START, StateGraph
 from pydantic_ai import ApprovalRequired, ModelRetry, RunContext
-from typing_extensions import TypedDict
 
 from converge.app import App, TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
@@ -65,10 +63,6 @@ def app(tmp_path):
     return App(f"sqlite:{tmp_path}/store.db")
 
 
-def warnings(caplog):
-    return [line for line in caplog.messages if "may be doubled" in line]
-
-
 async def ask_in_each_attempt(app, agent, model, *scripts):
     left = [*scripts]
 
@@ -85,23 +79,13 @@ async def ask_in_each_attempt(app, agent, model, *scripts):
 @pytest.mark.guarantee("In a rerun, an equal")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
-async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, model, framework, is_async, caplog):
+async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, model, framework, is_async):
     till = Till(is_async=is_async)
     cashier = app.add("cashier", framework.build(model.url, "Help.", [till.refund, look_up], ()))
     first = [LOOK, LOOK, LOOK, *refunds(10, 20, 10)]
     second = [LOOK, *refunds(20, 10, 10)]
     await ask_in_each_attempt(app, cashier, model, first, second, [LOOK, *refunds(10, 10, 20, 30)])
     assert till.pattern == "abc" + "bac" + "acbd"
-    assert warnings(caplog) == []
-
-
-@any_framework
-async def test_an_agent_that_is_asked_again_and_omits_a_call_warns(app, model, framework, caplog):
-    till = Till()
-    cashier = app.add("cashier", framework.build(model.url, "Help.", [till.refund, look_up], ()))
-    await ask_in_each_attempt(app, cashier, model, [LOOK, *refunds(10)], [LOOK, *refunds(11)])
-    (warning,) = warnings(caplog)
-    assert "its calls of refund differ" in warning
 
 
 def repeating_agent(framework, model, function):
@@ -171,32 +155,3 @@ async def test_a_repeat_that_stops_to_ask_for_approval_has_the_key_too(app, mode
             await asyncio.sleep(0.02)
     first, repeat = keys
     assert first == repeat
-
-
-class Order(TypedDict):
-    checks: int
-
-
-@pytest.mark.parametrize(("checks", "is_warned"), [([2, 2], False), ([1, 2], True), ([2, 1], True)])
-async def test_a_node_that_a_rerun_reaches_on_another_path_warns(app, caplog, checks, is_warned):
-    keys = []
-    runs = count()
-
-    def charge(_order: Order) -> None:
-        keys.append(current_call().once_key)
-
-    builder = StateGraph(Order).add_node("check", lambda order: {"checks": order["checks"] - 1}).add_node(charge)
-    builder.add_node("plan", lambda _order: {"checks": checks[next(runs)]})
-    builder.add_edge(START, "plan").add_edge("plan", "check").add_edge("charge", END)
-    builder.add_conditional_edges("check", lambda order: "check" if order["checks"] else "charge")
-    order = app.add("order", builder.compile())
-
-    @app.task(retries=1, backoff=0)
-    async def place() -> None:
-        await order.submit({"checks": 0})
-        assert len(keys) == 2
-
-    async with app.workers():
-        await place.submit()
-    assert (keys[0] != keys[1]) == is_warned
-    assert ["charge" in warning for warning in warnings(caplog)] == [True] * is_warned

@@ -17,6 +17,7 @@ from converge.extensions.llm import InnerCall, LLMAgent, OpenAIProvider
 from converge.extensions.llm.testing._model import Model
 from converge.runtime.errors import Refused
 from tests.agent_contract import nesting_tools, test_langgraph, test_llm_agent, test_openai_agents, test_pydantic_ai
+from tests.agent_contract.test_stopped_agents import wait_for_stop
 from tests.integrations.langgraph.conftest import eventually
 
 
@@ -83,19 +84,22 @@ class Shop:
             return answer
 
         built = KINDS[outer].build(model.url, "Delegate.", [consult], ())
-        self._agent = KINDS[outer].add(self.app, "clerk", built, **options)
+        self.agent = KINDS[outer].add(self.app, "clerk", built, **options)
 
     @property
     def keys(self):
         return {key for _, key in self.payments}
 
-    async def ask(self, *rounds, then=None):
+    def script(self, *rounds, then=None):
         """Let the inner model make these `rounds`. With `then`, the attempt ends there, and the next one gets those."""
         self._rounds_after_interruption = then
         self.inner = self._model.script("inner", *rounds)
-        outer = self._model.script("outer", ("consult", self.inner.prompt))
+        return self._model.script("outer", ("consult", self.inner.prompt))
+
+    async def ask(self, *rounds, then=None):
+        outer = self.script(*rounds, then=then)
         async with self.app:
-            assert await self._agent.ask(outer.prompt) == outer.answer
+            assert await self.agent.ask(outer.prompt) == outer.answer
 
 
 @pytest.mark.guarantee("Each call of an agent")
@@ -116,13 +120,22 @@ async def test_a_call_keeps_its_key_in_another_round_of_the_next_attempt(model, 
 
 @pytest.mark.guarantee("Each call of an agent")
 @pytest.mark.parametrize(("outer", "inner"), UNRECORDED)
-async def test_a_call_in_other_words_fails_the_task_and_is_not_made(model, outer, inner):
+async def test_a_call_in_other_words_stops_the_task_until_a_person_gives_it_the_earlier_key(model, outer, inner):
     shop = Shop(model, outer, inner)
-    with pytest.raises(
-        TaskFailed, match=r'calls pay with other .*"a cake"}.* may repeat {"text": "cake"}\..*read_only'
-    ):
-        await shop.ask(TEA, CAKE, then=[TEA, ("pay", "a cake")])
-    assert [text for text, _ in shop.payments] == ["tea", "cake", "tea"]
+    outer_script = shop.script(TEA, CAKE, then=[TEA, ("pay", "a cake")])
+    async with shop.app:
+        handle = shop.agent.submit(outer_script.prompt)
+        stop = await wait_for_stop(shop.app, handle)
+        assert (stop["call"], [call["call"] for call in stop["earlier"]]) == (
+            "pay(text='a cake')",
+            ["pay(text='cake')"],
+        )
+        assert [text for text, _ in shop.payments] == ["tea", "cake", "tea"]
+        assert len(outer_script.requests) == 1
+        shop.app.tasks.answer_stop(handle.id, same_as=1)
+        assert await handle == outer_script.answer
+    (_, tea), (_, cake), *_ = shop.payments
+    assert shop.payments[3:] == [("tea", tea), ("a cake", cake)]
 
 
 @pytest.mark.parametrize("inner", FRAMEWORKS)
@@ -282,7 +295,7 @@ async def test_an_agent_in_the_process_of_a_plain_tool_has_keys_and_rules_too(mo
     assert "delete needs a person's approval" in inner.requests[-1].text
 
 
-async def test_outside_an_agents_task_an_inner_call_keeps_the_key_and_only_refuses():
+async def test_outside_an_agents_task_an_inner_call_has_its_own_key_and_refuses_too():
     app = App("memory")
 
     @app.task
@@ -291,7 +304,7 @@ async def test_outside_an_agents_task_an_inner_call_keeps_the_key_and_only_refus
         with pytest.raises(Refused, match="needs a person's approval"), InnerCall("pay", {}, needs_approval=True):
             return False
         async with InnerCall("pay", {}):
-            return current_call().once_key == outer.once_key
+            return current_call().once_key != outer.once_key
 
     with InnerCall("pay", {}):
         assert not InnerCall.is_needed()
