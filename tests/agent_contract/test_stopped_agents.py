@@ -9,6 +9,7 @@ from langgraph.types import interrupt
 from typing_extensions import TypedDict
 
 from converge.app import App, current_call
+from converge.coordination.errors import InvalidTransition
 from converge.inspection import StoreView
 from tests.agent_contract.test_called_again import LOOK, look_up
 from tests.agent_contract.test_grants import PYDANTIC_AI, Model, refunds
@@ -197,14 +198,18 @@ def pay_in_agent(_app, model, bank):
 any_node = pytest.mark.parametrize("make_node", [pay_in_node, pay_in_workflow, pay_in_agent])
 
 
-def submit_graph_twice(app, charge, checks, *last_nodes):
+def add_graph(app, charge, checks, *last_nodes):
     """The node `charge` comes after as many other nodes as `checks` has for that run."""
     runs = count()
     builder = StateGraph(Order).add_node("check", lambda order: {"checks": order["checks"] - 1})
     builder.add_node("plan", lambda _order: {"checks": checks[next(runs)]}).add_sequence([charge, *last_nodes])
     builder.add_edge(START, "plan").add_edge("plan", "check")
     builder.add_conditional_edges("check", lambda order: "check" if order["checks"] else "charge")
-    order = app.add("order", builder.compile())
+    return app.add("order", builder.compile())
+
+
+def submit_graph_twice(app, charge, checks, *last_nodes):
+    order = add_graph(app, charge, checks, *last_nodes)
     return submit_twice(app, lambda: order.submit({"checks": 0}))
 
 
@@ -229,6 +234,29 @@ async def test_a_node_that_a_rerun_reaches_on_another_path_stops(app, model, ban
         app.tasks.answer_stop(handle.id, same_as=answer)
         await handle
     assert (len(bank.requests), bank.balances) == (2, {"A": 10 if answer == SAME else 20})
+
+
+async def test_the_answer_same_is_refused_if_the_earlier_node_has_left_no_key(app, bank, monkeypatch):
+    # A worker that is killed inside a step notes nothing of its payments.
+    monkeypatch.setattr("converge._features.durable.api.journal.note_payments", lambda *_: None)
+
+    async def charge(_order: Order) -> None:
+        bank.book("A")
+        await asyncio.Event().wait()
+
+    async def order_until_paid():
+        order.submit({"checks": 0})
+        await (asyncio.Event().wait() if bank.requests else eventually(lambda: bank.requests))
+
+    order = add_graph(app, charge, [1, 2])
+    submit = submit_twice(app, order_until_paid)
+    async with app.workers():
+        handle = submit()
+        await wait_for_stop(app, handle)
+        with pytest.raises(InvalidTransition, match="the key of the earlier payment is not known"):
+            app.tasks.answer_stop(handle.id, same_as=SAME)
+        app.tasks.cancel_task(handle.id)
+    assert len(bank.requests) == 1
 
 
 async def test_a_node_keeps_the_answered_key_when_it_starts_again_after_an_interrupt(app, bank):

@@ -154,13 +154,15 @@ def _with_answer(answers: Answers, question: Question, same_as: int | None) -> A
     task_id = question.task_id
     if same_as is None:
         return answers.with_new(doubt)
+    unknown_key = f"the key of the earlier payment is not known; if {doubt.call} repeats it, cancel task {task_id}"
     if not doubt.earlier:
-        text = f"the key of the earlier payment is not known; if {doubt.call} repeats it, cancel task {task_id}"
-        raise InvalidTransition(text, task_id)
+        raise InvalidTransition(unknown_key, task_id)
     if not 1 <= same_as <= len(doubt.earlier):
         raise InvalidTransition(f"choose an earlier payment from 1 to {len(doubt.earlier)}, not {same_as}", task_id)
 
     payment = doubt.earlier[same_as - 1]
+    if not payment.has_key:
+        raise InvalidTransition(unknown_key, task_id)
     # Two calls with one key would pay once, unless the program is known to add to its key.
     if doubt.reason != "shared key" and payment.key in answers.repeated_by(doubt.run):
         text = f"another call has already been answered as {payment.call}; choose another payment, or answer new"

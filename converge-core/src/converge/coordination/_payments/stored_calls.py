@@ -109,6 +109,8 @@ class StoredRun:
             paid_with=entry.get("paid_with", ""),
             within=within,
             doubt=entry.get("doubt"),
+            # The node of a graph has a key of its own, which its step notes only at its end.
+            has_key="paid_with" in entry or not entry["name"].startswith("node "),
         )
 
     def call_outside(self, call: OutsideCall) -> EarlierCall:

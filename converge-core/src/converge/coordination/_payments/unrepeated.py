@@ -39,6 +39,8 @@ class EarlierCall(NamedTuple):
     within: Within = None
     doubt: Plain = None
     """The doubt with which it was made. An equal call gets it too, and so gets the same answer."""
+    has_key: bool = True
+    """See `Payment.has_key`."""
 
     def as_payment(self, answers: Answers) -> Payment | None:
         """Return the call as a payment. None if it has never been given its key."""
@@ -46,7 +48,8 @@ class EarlierCall(NamedTuple):
         if key is None:
             return None
         is_certain = bool(self.has_paid) and self.within is None
-        return Payment(self.paid_with or key, self.shown or f"{self.name}(…)", self.task_id, is_certain, self.within)
+        shown = self.shown or f"{self.name}(…)"
+        return Payment(self.paid_with or key, shown, self.task_id, is_certain, self.within, self.has_key)
 
 
 class _Group:
