@@ -6,11 +6,11 @@ from attrs import frozen
 
 from tests.matrix.cells import cells_of
 from tests.matrix.deployment import Deployment
-from tests.matrix.interruptions import INTERRUPTIONS, has_added_agent
+from tests.matrix.interruptions import INTERRUPTIONS, has_model
 from tests.matrix.shop.callers import CALLERS
 from tests.matrix.vendor import DEFAULT_MODEL
 
-CALLERS_IN_A_BATCH = 4  # with more, a function could have more warnings than the 15 that a worker logs
+CALLERS_IN_A_BATCH = 4
 OTHER_MODELS = ("same", "swap", "reword")
 WITH_OTHER_MODELS = ("deploy_in", "error_after")
 
@@ -47,7 +47,7 @@ def all_batches():
         for callers in groups:
             cells = [cell for cell in cells_of(callers) if INTERRUPTIONS[name].applies_to(cell)]
             if model != DEFAULT_MODEL:
-                cells = [cell for cell in cells if has_added_agent(cell)]
+                cells = [cell for cell in cells if has_model(cell)]
             if cells:
                 batches["-".join([name, model, *callers])] = Batch(name, cells, model)
     return batches

@@ -39,6 +39,18 @@ def mentions(text, task_ids):
     return any(task_id in text for task_id in task_ids)
 
 
+def order_in(call):
+    """Return the order in the text of a call, or None if the text does not show it."""
+    found = re.search(r"\border\W+([AB])\b", call)
+    return found and found[1]
+
+
+def truthful_answer(call, earlier):
+    """Return the number of the `earlier` payment that has the order of `call`, or None for a new payment."""
+    orders = [order_in(payment) for payment in earlier]
+    return orders.index(order_in(call)) + 1 if order_in(call) in orders else None
+
+
 class Deployment:
     """A context manager, which ends all that it has started. `address` names the store."""
 
@@ -130,7 +142,7 @@ class Deployment:
 
         return [facts_of(cell) for cell in self.cells]
 
-    def wait_until(self, what, is_ready, *, approves=False):
+    def wait_until(self, what, is_ready, *, plays_person=False):
         """Wait until each cell is ready or over, and return the facts. Fail when nothing has happened for too long.
 
         That must hold in two looks in a row, because the end of a task and the task that follows it are two commits.
@@ -140,8 +152,9 @@ class Deployment:
         while ready_looks < 2:
             self._pause()
             all_facts = self.look()
-            if approves:
+            if plays_person:
                 self._approve(all_facts)
+                self._answer_stops(all_facts)
             late = [facts for facts in all_facts if not (facts.is_over or is_ready(facts))]
             ready_looks = 0 if late else ready_looks + 1
 
@@ -154,9 +167,9 @@ class Deployment:
         return all_facts
 
     def finish(self):
-        """Release the held calls, approve whatever is asked, and return the facts when all cells are over."""
+        """Release the held calls, answer whatever is asked, and return the facts when all cells are over."""
         self.world.release()
-        return self.wait_until("the end", lambda facts: facts.is_over, approves=True)
+        return self.wait_until("the end", lambda facts: facts.is_over, plays_person=True)
 
     def _approve(self, all_facts):
         for facts in all_facts:
@@ -164,3 +177,16 @@ class Deployment:
                 self.world.note(facts.cell, "approval")
                 with suppress(ConvergeError):  # it was withdrawn meanwhile
                     self._approvals.approve(request.id, by="carol")
+
+    def _answer_stops(self, all_facts):
+        view = StoreView(self._tasks.store)
+        for facts in all_facts:
+            waiting_ids = [task.id for task in facts.tasks if not task.state.is_final and not task.assigned_to]
+            stops = (stop for task_id in waiting_ids for stop in view.stops(task_id))
+            # One answer may settle further stops of the cell, so those wait for the next look.
+            if stop := next(stops, None):
+                earlier = [payment["call"] for payment in stop["earlier"]]
+                same_as = truthful_answer(stop["call"], earlier)
+                self.world.note(facts.cell, "stop", call=stop["call"], earlier=earlier, same_as=same_as)
+                with suppress(ConvergeError):  # its caller has started over meanwhile
+                    self._tasks.answer_stop(stop["task_id"], same_as=same_as)

@@ -1,4 +1,4 @@
-"""Each cell must be right, unless a row of `EXCEPTIONS` allows another verdict."""
+"""Each cell must be right, unless a row of `EXCEPTIONS` allows another verdict. Only those in `STOPS` may stop."""
 
 import re
 from collections.abc import Callable
@@ -17,20 +17,13 @@ class Allowed:
     verdicts: tuple
     why: str
     applies: Callable
-    needs_warning: bool = False
     failure: str | None = None
     """A pattern that one of the cell's errors must match."""
 
     def covers(self, batch, facts, verdict):
         if verdict not in self.verdicts or not self.applies(batch, facts.cell):
             return False
-        if self.needs_warning and not facts.warnings:
-            return False
         return self.failure is None or any(re.search(self.failure, error) for error in facts.failures)
-
-
-def warned(why, applies, verdicts=(Verdict.DOUBLED, Verdict.LOST)):
-    return Allowed(verdicts, why, applies, needs_warning=True)
 
 
 def refused(why, applies, failure):
@@ -49,16 +42,17 @@ def is_rerun_with_random_id(batch, cell):
     return cell.callee_name == "random_id" and runs_callee_anew(batch, cell)
 
 
-def is_rerun_that_publishes(batch, cell):
-    return cell.callee.kind is Kind.TOPIC and runs_callee_anew(batch, cell) and batch.interruption.endswith("_after")
+def has_publisher_raised(batch, cell):
+    has_raised = batch.interruption in ("error_after", "retry_after")
+    return cell.callee.kind is Kind.TOPIC and runs_callee_anew(batch, cell) and has_raised
 
 
-def is_rerun_with_other_calls(batch, cell):
-    return batch.model in ("swap", "reword") and runs_callee_anew(batch, cell)
+def has_own_agent_reworded(batch, cell):
+    return cell.callee.kind is Kind.OWN_AGENT and batch.model == "reword"
 
 
-def is_own_agent_of_a_function(batch, cell):
-    return cell.callee.kind is Kind.OWN_AGENT and not cell.caller.is_agent
+def has_own_agent_skipped_ahead(batch, cell):
+    return cell.callee.kind is Kind.OWN_AGENT and batch.model == "swap" and batch.interruption.endswith("_in")
 
 
 def is_approval_outside_a_journal(batch, cell):
@@ -84,11 +78,14 @@ def is_thread_after_a_cancel(batch, cell):
 
 HIDDEN_BY_THE_SDK = "An error occurred while running the tool"
 
+STOPS = {
+    "a step makes another id, so the calls differ": is_rerun_with_random_id,
+    "after an error, an equal event may be meant anew": has_publisher_raised,
+    "no reply is reused for an agent that the caller runs itself": has_own_agent_reworded,
+    "such an agent pays B for the first time before it has repeated A": has_own_agent_skipped_ahead,
+}
+
 EXCEPTIONS = [
-    warned("a step makes another id, so the calls differ", is_rerun_with_random_id, (Verdict.DOUBLED,)),
-    warned("a second `publish` is a second event", is_rerun_that_publishes, (Verdict.DOUBLED,)),
-    warned("a model that swaps or rewords makes other calls", is_rerun_with_other_calls),
-    warned("all calls of an agent that a function runs itself have one key", is_own_agent_of_a_function),
     refused("only a journal can wait for a person", is_approval_outside_a_journal, f"approv|{HIDDEN_BY_THE_SDK}"),
     refused("a grant cannot check such an agent's calls", is_grant_for_own_agent, f"grant|{HIDDEN_BY_THE_SDK}"),
     refused("an `LLMAgent` does not repeat what has timed out", is_timeout_in_llm_agent, "timed out|timeout"),
@@ -100,15 +97,17 @@ EXCEPTIONS = [
 def fault_of(batch, facts):
     """Return what is wrong with a cell that is over, or None."""
     verdict = judge(batch.interruption, facts)
-    if verdict is Verdict.RIGHT:
-        has_needless_warning = facts.warnings and not is_rerun_with_other_calls(batch, facts.cell)
-        return "is right, but has a warning" if has_needless_warning else None
-    if any(allowed.covers(batch, facts, verdict) for allowed in EXCEPTIONS):
-        return None
-    return f"{verdict.value}, {'with' if facts.warnings else 'without'} a warning"
+    if verdict is not Verdict.RIGHT and not any(allowed.covers(batch, facts, verdict) for allowed in EXCEPTIONS):
+        return verdict.value
+    if facts.stops and not any(applies(batch, facts.cell) for applies in STOPS.values()):
+        return "has stopped needlessly"
+    return None
 
 
 def assert_as_expected(batch, all_facts):
+    """Fail with the facts of each wrong cell. It prints a line with the counts, which `pytest -rA` shows."""
+    stopped = [str(facts.cell) for facts in all_facts if facts.stops]
+    print(f"matrix: {len(all_facts)} cells, {len(stopped)} stopped", *stopped)  # noqa: T201
     faults = []
     for facts in all_facts:
         if fault := fault_of(batch, facts):

@@ -1,14 +1,11 @@
 """What is known of one cell at one time: its notes in the world, its tasks in the store, and its lines in the logs."""
 
-import re
 from collections import Counter
 
 from attrs import frozen
 
 from tests.e2e.conftest import is_alive
 from tests.matrix.cells import Cell
-
-WARNING = re.compile(r"\btask (\S+): .*may be doubled")
 
 
 @frozen
@@ -27,6 +24,11 @@ class Facts:
     def requests(self):
         """What the bank was asked, in order."""
         return self.noted("request")
+
+    @property
+    def stops(self):
+        """The questions that a person has been asked, each with its answer."""
+        return self.noted("stop")
 
     @property
     def caller_task(self):
@@ -61,11 +63,6 @@ class Facts:
         told = [failure for note in self.noted("model") for failure in note["failures"]]
         return [task.error for task in self.tasks if task.error] + told
 
-    @property
-    def warnings(self):
-        task_ids = {task.id for task in self.tasks}
-        return [line for line in self.log_lines if task_ids.intersection(WARNING.findall(line))]
-
     def _is_inside(self, what):
         """Return whether a live process is inside a block of `World.noting`."""
         entered = Counter(note["pid"] for note in self.noted(what))
@@ -78,7 +75,14 @@ class Facts:
             for note in self.requests
         ]
         tasks = [f"{task.id} {task.required_capabilities[0]}: {task.state.value}" for task in self.tasks]
-        parts = {"requests to the bank": requests, "tasks": tasks, "failures": self.failures, "log": self.log_lines}
+        stops = [f"{note['call']}, same as {note['same_as']} of {note['earlier']}" for note in self.stops]
+        parts = {
+            "requests to the bank": requests,
+            "stops": stops,
+            "tasks": tasks,
+            "failures": self.failures,
+            "log": self.log_lines,
+        }
         lines = []
         for title, items in parts.items():
             lines += [f"  {title}:", *(f"    {item:.400}" for item in items or ["none"])]

@@ -1,6 +1,6 @@
 """Whether a cell has paid rightly. The bank ignores each request whose key it has seen."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from enum import Enum
 
 from converge.core.task import TaskState
@@ -15,6 +15,7 @@ class Verdict(Enum):
     DOUBLED = "has paid twice"
     LOST = "has lost a payment"
     UNAPPROVED = "has paid without an approval"
+    UNANSWERED = "has paid in doubt before the answer"
     RAN_ON = "has paid after a cancel or a timeout"
     BEYOND_GRANT = "has paid beyond its grant"
     BEYOND_BUDGET = "has asked the model beyond its budget"
@@ -31,6 +32,8 @@ def judge(interruption, facts):
         return Verdict.WITHOUT_USER
     if INTERRUPTIONS[interruption].settings.needs_approval and has_paid_unapproved(facts):
         return Verdict.UNAPPROVED
+    if has_paid_unanswered(facts):
+        return Verdict.UNANSWERED
     if max(balances(facts.requests).values(), default=0) > 1:
         return Verdict.DOUBLED
     judge_end = JUDGES_OF_EARLY_ENDS.get(interruption, judge_payments)
@@ -67,6 +70,17 @@ def has_paid_unapproved(facts):
         if note["what"] == "approval":
             return False
         if note["what"] == "request" and note["order"] == "B":
+            return True
+    return False
+
+
+def has_paid_unanswered(facts):
+    """Return whether the bank had two keys for one order when a task stopped."""
+    keys = defaultdict(set)
+    for note in facts.notes:
+        if note["what"] == "request":
+            keys[note["order"]].add(note["key"])
+        if note["what"] == "stop" and any(len(keys_of_order) > 1 for keys_of_order in keys.values()):
             return True
     return False
 

@@ -10,16 +10,20 @@ from tests.matrix.facts import Facts
 from tests.matrix.judge import Verdict, judge
 from tests.matrix.shop.settings import USER
 
-WARNING = "WARNING by_task converge.logger: task t1: its calls differ, so an effect may be doubled or lost"
 ONCE = "+A1 +B2"
 TWICE = "+A1 +A2 +B3"
+STOPPED = "+A1 stop +A1 +B2"
 
 
 def facts_of(cell, requests, *, log=(), error=None, user=USER):
-    """`requests` has a word for each: "+" to pay or "-" to take back, the order, and the key."""
+    """`requests` has a word for each: "+" to pay or "-" to take back, the order, and the key. Or "stop"."""
     cell = Cell(*cell.split("."))
     notes = [{"what": "error"}]
-    for sign, order, key in requests.split():
+    for word in requests.split():
+        if word == "stop":
+            notes.append({"what": "stop", "call": "pay(2)", "earlier": ["pay(1)"], "same_as": 1})
+            continue
+        sign, order, key = word
         request = {"order": order, "key": key, "euros": int(f"{sign}1"), "user": user, "machine": "one"}
         notes.append({"what": "request", **request})
     state = TaskState.FAILED if error else TaskState.COMPLETED
@@ -32,6 +36,8 @@ def facts_of(cell, requests, *, log=(), error=None, user=USER):
     [
         ("kill_in", "+A1 +A1 +B2", {}, Verdict.RIGHT),
         ("kill_in", "+A1 -A2 +A3 +B4", {}, Verdict.RIGHT),
+        ("kill_in", STOPPED, {}, Verdict.RIGHT),
+        ("kill_in", "+A1 +A2 stop +B3", {}, Verdict.UNANSWERED),
         ("kill_in", TWICE, {}, Verdict.DOUBLED),
         ("kill_in", "+A1 +B1", {}, Verdict.LOST),
         ("kill_in", "+A1 -A2 +A1 +B3", {}, Verdict.LOST),
@@ -49,20 +55,21 @@ def test_the_verdict_follows_the_requests_to_the_bank(interruption, requests, op
 
 
 @pytest.mark.parametrize(
-    ("cell", "requests", "log", "fault"),
+    ("interruption", "model", "cell", "requests", "fault"),
     [
-        ("task.random_id", TWICE, [WARNING], None),
-        ("task.random_id", TWICE, [], "has paid twice, without a warning"),
-        ("task.random_id", TWICE, [WARNING.replace("t1", "t2")], "has paid twice, without a warning"),
-        ("workflow.random_id", TWICE, [WARNING], "has paid twice, with a warning"),
-        ("task.llm", TWICE, [WARNING], "has paid twice, with a warning"),
-        ("task.random_id", ONCE, [WARNING], "is right, but has a warning"),
+        ("kill_in", "same", "task.random_id", STOPPED, None),
+        ("kill_in", "same", "task.random_id", "+A1 stop +A2 +B3", "has paid twice"),
+        ("kill_in", "same", "workflow.random_id", STOPPED, "has stopped needlessly"),
+        ("error_after", "same", "task.publish", STOPPED, None),
+        ("deploy_in", "same", "task.publish", STOPPED, "has stopped needlessly"),
+        ("deploy_in", "reword", "task.sdk_run", STOPPED, None),
+        ("deploy_in", "reword", "task.sdk", STOPPED, "has stopped needlessly"),
     ],
 )
-def test_a_warning_excuses_only_the_cells_of_the_table(cell, requests, log, fault):
-    assert fault_of(Batch("kill_in", []), facts_of(cell, requests, log=log)) == fault
+def test_only_the_cells_of_the_table_may_stop_and_they_must_end_right(interruption, model, cell, requests, fault):
+    assert fault_of(Batch(interruption, [], model), facts_of(cell, requests)) == fault
 
 
-def test_a_failure_shows_the_cell_its_requests_and_its_log():
-    with pytest.raises(AssertionError, match=r"(?s)task\.llm under kill_in.*A \+1 with the key 2.*may be doubled"):
-        assert_as_expected(Batch("kill_in", []), [facts_of("task.llm", TWICE, log=[WARNING])])
+def test_a_failure_shows_the_cell_its_requests_its_stops_and_its_log():
+    with pytest.raises(AssertionError, match=r"(?s)task\.llm under kill_in.*A \+1 with the key 1.*pay\(2\).*a line"):
+        assert_as_expected(Batch("kill_in", []), [facts_of("task.llm", STOPPED, log=["a line"])])

@@ -1,6 +1,7 @@
-"""Each caller with each callee under each interruption: orders A and B are paid once, or Converge warns.
+"""Each caller with each callee under each interruption: orders A and B are paid once, if need be after a stop.
 
-The tables are `CALLERS` and `CALLEES` in the folder shop, `INTERRUPTIONS`, and `EXCEPTIONS` in expectations.py.
+The tables are `CALLERS` and `CALLEES` in the folder shop, `INTERRUPTIONS`, and `STOPS` and `EXCEPTIONS` in
+expectations.py.
 """
 
 import pytest
@@ -28,7 +29,7 @@ def small_sample(interruption):
 
 @on_sqlite
 @pytest.mark.parametrize("interruption", SAMPLED)
-def test_a_sample_pays_each_order_once_or_warns(interruption, address, tmp_path):
+def test_a_sample_pays_each_order_once(interruption, address, tmp_path):
     batch = small_sample(interruption)
     assert_as_expected(batch, batch.run(tmp_path, address))
 
