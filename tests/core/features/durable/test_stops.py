@@ -398,6 +398,45 @@ def test_its_differing_call_of_any_tool_stops(shop, other, answer):
     assert shop.bank.balances == ({"A": 10} if answer == SAME else {"A": 10, other: 10})
 
 
+@pytest.mark.parametrize("is_parallel", [False, True])
+def test_after_the_first_answer_it_is_not_started_over_for_each_further_wording(shop, is_parallel):
+    runs = count()
+
+    async def pay(order, run):
+        async with InnerCall("refund", {"order": order, "reason": f"wording {run}"}):
+            shop.bank.book(order)
+
+    async def work():
+        run = next(runs)
+        for orders in ["AB"] if is_parallel else "AB":
+            await asyncio.gather(*(pay(order, run) for order in orders))
+
+    run_again(shop.app, work, ConnectionError(), answers=[SAME, SAME, SAME])
+    assert (next(runs), shop.bank.balances) == (3, {"A": 10, "B": 10})
+
+
+def test_such_a_wait_is_a_need_and_gives_up_its_worker_after_ten_minutes(shop):
+    runs = count()
+
+    @shop.app.task(retries=1, backoff=0)
+    async def clerk() -> None:
+        async with InnerCall("refund", {"reason": f"wording {next(runs)}"}):
+            shop.bank.book("A")
+        raise ConnectionError
+
+    async def main():
+        handle = clerk.submit()
+        await asyncio.sleep(10)
+        shop.app.tasks.answer_stop(handle.id, same_as=1)
+        for seconds, state in [(60, "assigned"), (600, "pending")]:
+            await asyncio.sleep(seconds)
+            view = StoreView(shop.app.tasks.store)
+            assert (view.task(handle.id).state, [need.kind for need in view.needs()]) == (state, ["payment"])
+
+    shop.app.run(main())
+    assert len(shop.bank.keys) == 1
+
+
 def test_its_lookups_write_nothing(shop):
     run_clerk(shop, "abc")
     assert shop.app.tasks.store.list("memo:") == []

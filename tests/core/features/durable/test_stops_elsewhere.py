@@ -61,7 +61,7 @@ cashier = app.add("cashier", "llm", model=ScriptedProvider(reply), tools=[refund
 
 @app.task(isolation="process")
 def own_agent() -> None:
-    with InnerCall("refund", {"reason": "first" if len(Path("bank").read_text()) == 0 else "second"}):
+    with InnerCall("refund", {"reason": word()}):
         book()
 
 
@@ -84,12 +84,11 @@ async def sell(how: str) -> None:
 async def main():
     Path("bank").touch()
     handle = await sell.submit(sys.argv[1]).stored()
-    while not StoreView(app.tasks.store).stops(handle.id):
+    while len(Path("bank").read_text().splitlines()) < 2:
+        if StoreView(app.tasks.store).stops(handle.id):
+            app.tasks.answer_stop(handle.id, same_as=1)
         await asyncio.sleep(0.05)
-    app.tasks.answer_stop(handle.id, same_as=1)
     await handle
-    while len(Path("bank").read_text().split("\\n")) < 3:
-        await asyncio.sleep(0.05)
 
 
 if __name__ == "__main__":

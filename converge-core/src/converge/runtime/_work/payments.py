@@ -10,7 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from converge.coordination._payments.inner_calls import InnerRun, record_inner_call, share_key
+from converge.coordination._payments.questions import ask
 from converge.coordination._payments.stops import Stops
+from converge.coordination._payments.unrepeated import function_in
+from converge.coordination._tasks.record import TaskRecord
+from converge.core._claim_id import claim_id
 from converge.core._doubts import Answers, Doubt, Stopped
 from converge.core._running_task import InnerRequest
 from converge.core._user_code import FailureStreak, may_pass
@@ -18,13 +22,14 @@ from converge.core._user_code import FailureStreak, may_pass
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination.task_manager import TaskManager
     from converge.core._running_task import KeyUse
     from converge.core.plain import Plain
     from converge.core.task import Task
 
+MAX_WAIT_SEC = 600.0
+"""For how long an inner call keeps its worker while it waits for an answer. Its task is then parked."""
 _T = TypeVar("_T")
 
 
@@ -57,6 +62,8 @@ class Payments:
         """As of `read_answers`. Whoever gives a doubt to a call of the attempt calls that first."""
         self._lock = threading.Lock()
         self._inner_runs: dict[str, InnerRun] = {}  # by `InnerRequest.run`
+        self._asked_key: str | None = None  # see `keeps_waiting`
+        self._asked_at = 0.0
 
     @property
     def _tasks(self) -> TaskStore:
@@ -77,6 +84,37 @@ class Payments:
             if request.run not in self._inner_runs:
                 self._inner_runs[request.run] = InnerRun(self._tasks, self._attempt.held, request, self.read_answers())
         return self._inner_runs[request.run].choose(request)
+
+    def keeps_waiting(self, key: str, stored_doubt: Plain) -> bool:
+        """See `Job`."""
+        doubt = Doubt.from_plain(stored_doubt)
+        assert doubt is not None  # the caller has checked
+        # Only a tool that has paid is sure to read its key, and only a person who has answered is likely to be near.
+        function = function_in(doubt.call)
+        has_paid = any(earlier.is_certain and function_in(earlier.call) == function for earlier in doubt.earlier)
+        if not has_paid or not self.answers.same:
+            return False
+        with self._lock:
+            return self.outlast_outage(partial(self._ask_or_look, key, doubt))
+
+    def _ask_or_look(self, key: str, doubt: Doubt) -> bool:
+        """Ask about a call, unless that has been done, and return whether it still has to wait."""
+        is_answered = self.read_answers().key_for(key, doubt) is not None
+        # A task has one question at a time, so parallel calls take turns.
+        if self._asked_key is None and not is_answered:
+            ask(self._tasks, self._attempt.held.id, key, doubt)
+            self._note_question(function_in(doubt.call))
+            self._asked_key = key
+            self._asked_at = time.monotonic()
+        elif self._asked_key == key and is_answered:
+            self._note_question(None)
+            self._asked_key = None
+        return not is_answered and time.monotonic() < self._asked_at + MAX_WAIT_SEC
+
+    def _note_question(self, function: str | None) -> None:
+        task = self._attempt.held
+        assert self._attempt.tasks is not None  # it has given the task
+        self._attempt.tasks._change(task.id, TaskRecord.note_question, task.assigned_to, claim_id(task), function)
 
     def use_key(self, use: KeyUse) -> str | None:
         """See `Job`. This blocks only for an inner call, which it records."""
