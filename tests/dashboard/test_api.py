@@ -1,5 +1,6 @@
 """The API on the dashboard's server, as a program uses it."""
 
+import asyncio
 import json
 from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
@@ -21,6 +22,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
 from converge.ops import read_audit
+from tests.cli.test_stops import Shop
 from tests.dashboard.browser import wait_until
 from tests.dashboard.office import open_office
 from tests.dashboard.scene import KEY, Past, serving
@@ -259,7 +261,15 @@ def test_waits_are_bounded_hold_no_thread_and_end_with_their_client(monkeypatch)
         wait_until(lambda: api("GET /tasks/slow?wait=0.01")[0] == 202)
 
 
-READS = ["GET /openapi.json", "GET /tasks", "GET /tasks/t", "GET /approvals", "GET /schedules", "GET /stored-schedules"]
+READS = [
+    "GET /openapi.json",
+    "GET /tasks",
+    "GET /tasks/t",
+    "GET /tasks/t/stops",
+    "GET /approvals",
+    "GET /schedules",
+    "GET /stored-schedules",
+]
 READS += ["GET /tasks/t/state"]
 ACTS = [
     *(f"POST /stored-schedules/f/s/{action}" for action in ("pause", "resume", "delete")),
@@ -267,6 +277,7 @@ ACTS = [
     *(f"POST /bulk/{action}" for action in ("cancel", "retry", "release", "forget")),
     *("POST /approvals/a/approve", "POST /approvals/a/deny", "POST /controls/pause", "POST /controls/resume"),
 ]
+ACTS += ["POST /tasks/t/answer"]
 SUBMITS = ["POST /tasks/f", "POST /tasks/t/events/e", "POST /schedules/s/run", "POST /stored-schedules/f/s/backfill"]
 SUBMITS += ["POST /tasks/t/questions/q"]
 PROXIED = {"allow_submit": True, "user_header": "X-User", "operators": ["ann"]}
@@ -312,3 +323,22 @@ def check_rights(api, user, allowed, hint):
 def test_flags_that_cannot_apply_are_refused(flags, text):
     result = CliRunner().invoke(dashboard, flags)
     assert (result.exit_code, text in result.stderr) == (2, True)
+
+
+async def test_a_stop_is_read_and_answered(tmp_path):
+    def answer():
+        with client(store) as api:
+            assert api("GET /tasks/nobody/stops")[0] == 404
+            status, (stop,) = api(f"GET /tasks/{handle.id}/stops")
+            assert (status, stop["call"], len(stop["earlier"])) == (200, "charge(order='B', invoice=2)", 2)
+            assert api(f"POST /tasks/{stop['task_id']}/answer", {"same_as": 3})[0] == 409
+            assert api(f"POST /tasks/{stop['task_id']}/answer", {})[0] == 400
+            assert api(f"POST /tasks/{stop['task_id']}/answer", {"same_as": 1})[0] == 200
+
+    with SQLiteStore(tmp_path / "run.db") as store:
+        shop = Shop(store)
+        async with shop.app.workers():
+            handle, _stopped_id = await shop.run_until_stop()
+            await asyncio.to_thread(answer)
+            await handle
+    assert shop.bank.keys[2] == shop.bank.keys[1]

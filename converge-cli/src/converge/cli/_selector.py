@@ -277,6 +277,8 @@ def _is_confirmed(
     if not preview.count:
         warn_of_unknown(view, selector)
         click.echo(f"{_DONE[action]} 0 tasks.")
+        if options.get("same"):
+            click.echo("A selector answers no stop; `converge alerts` names the ids to answer by.", err=True)
         return False
     note = {"cancel": ", with their subtasks", "forget": ", with their subtasks and retries"}.get(action, "")
     note = " (of those that wait, only the ones in a backoff)" if now else note

@@ -121,6 +121,21 @@ class Task(Struct):
     history: list[Object]
 
 
+class Payment(Struct):
+    call: str
+    task_id: str | None
+
+
+class Stop(Struct):
+    """The `call` of the task `task_id` has stopped, as it may repeat one of the `earlier` payments."""
+
+    task_id: str
+    reason: str
+    call: str
+    earlier: list[Payment]
+    has_more: bool
+
+
 class Tasks(Struct):
     """For more, pass `next` as `after`. If it `is_partial`, so many match that some were skipped: select fewer."""
 

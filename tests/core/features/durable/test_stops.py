@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from converge.app import App, TaskFailed, current_call
+from converge.coordination._journal import read_calls
 from converge.coordination.errors import InvalidTransition
 from converge.extensions.llm import InnerCall
 from converge.inspection import StoreView
@@ -282,6 +283,39 @@ def test_no_except_block_goes_on_from_a_stop_and_the_callers_wait(shop):
 
     shop.app.run(main())
     assert (seen, shop.bank.balances) == ([], {"A": 10})
+
+
+def test_a_test_that_gives_no_answer_fails_soon_and_says_so(shop):
+    checkout = shop.workflow_of(in_a_step(shop))
+
+    @shop.app.task(retries=1, backoff=0)
+    async def sell() -> None:
+        await checkout.submit()
+        raise ConnectionError
+
+    with pytest.raises(RuntimeError, match=r"answer_stop`; checkout waits for an answer about its call of charge"):
+        shop.app.run(sell.submit())
+
+
+def test_a_step_that_is_known_to_pay_stores_its_arguments_before_a_crash_can_lose_them(shop):
+    stored = []
+
+    @shop.app.step
+    async def pay(order: str) -> None:
+        await asyncio.sleep(1)
+        stored.append([call.get("shown") for call in read_calls(shop.app.tasks.store, current_call().task_id).values()])
+        shop.bank.book(order)
+
+    @shop.app.workflow
+    async def checkout(order: str) -> None:
+        await pay(order)
+
+    async def work():
+        await checkout.submit("A")
+        await checkout.submit("B")
+
+    run_again(shop.app, work)
+    assert stored == [[None], ["pay(order='B')"]]
 
 
 def test_a_step_that_swallows_the_stop_gets_no_outcome(shop):

@@ -37,7 +37,10 @@ def note_payments(replay: Replay, call: Call, key: str) -> None:
     if has_paying_agent or key in payments.derived_keys:
         fields["has_subtasks"] = True
     if paid_with is not None or has_paying_agent:
-        fields |= {"paid": True, "shown": call.shown}
+        fields["paid"] = True
+        replay.writer.paying_steps.add(call.name)
+        if "shown" not in replay.entries[call.entry_key]:
+            fields["shown"] = call.shown
     if paid_with not in (None, key):
         fields["paid_with"] = str(paid_with)
     if fields:
