@@ -273,11 +273,10 @@ READS = [
 READS += ["GET /tasks/t/state"]
 ACTS = [
     *(f"POST /stored-schedules/f/s/{action}" for action in ("pause", "resume", "delete")),
-    *(f"POST /tasks/t/{action}" for action in ("cancel", "retry", "release")),
+    *(f"POST /tasks/t/{action}" for action in ("cancel", "retry", "release", "answer")),
     *(f"POST /bulk/{action}" for action in ("cancel", "retry", "release", "forget")),
     *("POST /approvals/a/approve", "POST /approvals/a/deny", "POST /controls/pause", "POST /controls/resume"),
 ]
-ACTS += ["POST /tasks/t/answer"]
 SUBMITS = ["POST /tasks/f", "POST /tasks/t/events/e", "POST /schedules/s/run", "POST /stored-schedules/f/s/backfill"]
 SUBMITS += ["POST /tasks/t/questions/q"]
 PROXIED = {"allow_submit": True, "user_header": "X-User", "operators": ["ann"]}
