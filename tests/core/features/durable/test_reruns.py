@@ -104,6 +104,29 @@ def test_a_run_may_leave_out_payments_and_differ_in_calls_that_read_no_key(app, 
     assert bank.balances == dict.fromkeys("".join(scripts).replace("-", ""), 10)
 
 
+def test_a_stop_shows_no_hidden_input(app, bank):
+    @tool
+    async def pay(reason: str, card: str) -> str:
+        """Pay."""
+        bank.book("A")
+        return "paid"
+
+    numbers = count()
+
+    def reply(messages):
+        call = ToolCall("1", "pay", {"reason": f"wording {next(numbers)}"})
+        return "done" if messages[-1].role == "tool" else Reply("", (call,))
+
+    def instructions() -> str:
+        return f"Request {next(numbers)}."
+
+    model = ScriptedProvider(reply)
+    cashier = app.add("cashier", LLMAgent, model, tools=[pay], system_prompt=instructions, hidden=["card"])
+    (stop,) = run_again(app, lambda: cashier.ask("Pay.", card="4111-1111"), ConnectionError(), answers=[SAME])
+    assert "wording" in stop["call"]
+    assert "4111" not in str(stop)
+
+
 def test_lookups_may_differ(app, bank):
     cashier = add_cashier(app, bank, "??A?", "A")
     run_again(app, lambda: cashier.ask("Pay."), ConnectionError())
