@@ -154,7 +154,7 @@ class Deployment:
             all_facts = self.look()
             if plays_person:
                 self._approve(all_facts)
-                self._answer_stops(all_facts)
+            self._answer_stops(all_facts)  # at any time, since the timeout of a caller runs on
             late = [facts for facts in all_facts if not (facts.is_over or is_ready(facts))]
             ready_looks = 0 if late else ready_looks + 1
 
@@ -181,8 +181,9 @@ class Deployment:
     def _answer_stops(self, all_facts):
         view = StoreView(self._tasks.store)
         for facts in all_facts:
-            waiting_ids = [task.id for task in facts.tasks if not task.state.is_final and not task.assigned_to]
-            stops = (stop for task_id in waiting_ids for stop in view.stops(task_id))
+            waiting_ids = [task.id for task in facts.tasks if not task.state.is_final]
+            stopped_ids = [task.id for task in view.tasks_by_id(waiting_ids) if view.why(task).code == "stopped"]
+            stops = (stop for task_id in stopped_ids for stop in view.stops(task_id))
             # One answer may settle further stops of the cell, so those wait for the next look.
             if stop := next(stops, None):
                 earlier = [payment["call"] for payment in stop["earlier"]]
