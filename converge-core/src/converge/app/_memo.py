@@ -19,7 +19,7 @@ class Memo:
     """
 
     def __init__(self, name: str, about: Plain = None) -> None:
-        call = current_call()
+        call = current_call()._memo_owner
         job = current_job.get()
         self._taken = call._memos
         for number in count():  # take the first key that no other memo of this attempt has
