@@ -229,7 +229,7 @@ def test_retention_deletes_the_events_of_a_publisher_that_still_runs(shop):
     async def main():
         handle = place.submit()
         await asyncio.sleep(60)
-        sweeper = Sweeper(shop.app.tasks.store, Retention(completed_sec=10))
+        sweeper = Sweeper(shop.app.tasks.store, Retention(completed_tasks_sec=10))
         while sweeper.step():
             pass
         await asyncio.sleep(900)

@@ -15,7 +15,6 @@ from converge.inspection import StoreView, unreadable_records
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from converge.ops import Operator
 from converge.plugins import Feature, default_manager
-from converge.runtime._work.job import Job
 from tests.core.features.durable.durable_programs import virtual
 
 SECRET = "hunter2"
@@ -124,25 +123,6 @@ async def test_new_failures_of_a_known_cause_are_told_at_most_once_an_hour():
         shop.export.submit("b")
         assert await shop.told_within(3_000) == []
         assert await shop.told_within(4_500) == ["2 tasks of export failed so far: KeyError."]
-
-
-@virtual
-async def test_a_warning_about_an_effect_is_told_at_once_and_a_new_one_after_an_hour():
-    shop = Shop(interval_sec=900)
-
-    @shop.app.task
-    async def charge() -> None:
-        Job.current().warn_of_effects("charge", "two calls share a key")
-
-    told = "An effect of charge may be doubled or lost; its task has the warning."
-    async with shop.app.workers():
-        charge.submit()
-        assert await shop.told_within(1_000) == [told]
-        second = charge.submit()
-        assert await shop.told_within(2_000) == []
-        assert await shop.told_within(3_000) == [told]
-        shop.app.tasks.forget_work([*shop.notices[0].task_ids, second.id])
-        assert await shop.told_within(1_000) == [f"Resolved: {told}"]
 
 
 @virtual

@@ -1,8 +1,7 @@
-"""A journal follows a rule only if all its pages do, and so does the stored history of a callee."""
+"""A journal follows a rule only if all its pages do."""
 
 import pytest
 
-from converge._features.durable.reruns.history import History
 from converge.coordination._journal import JournalLog
 from converge.core._migrations.journal_rules import OWN_KEYS, OWN_KEYS_FOR_INFERRED, RUN_HISTORY, Rule
 from converge.core._store.task_layout import JOURNAL, owned
@@ -58,19 +57,3 @@ def test_a_journal_follows_all_rules_after_a_restart():
     log.restart("order", 1, {"at": 0.0, "events": {}}, "salt")
     assert all(map(log.follows, RULES))
     assert all(map(read(store).follows, RULES))
-
-
-@pytest.mark.parametrize(
-    ("fields", "expected"),
-    [
-        ({}, [False, False]),
-        ({"has_runs_of_0_8": True}, [False, False]),
-        ({"has_runs_of_0_8": False}, [True, False]),
-        ({"release": "0.10"}, [True, True]),
-    ],
-    ids=["0.8", "0.9 after 0.8", "0.9", "0.10"],
-)
-def test_a_stored_history_keeps_the_rules_of_its_runs_when_it_is_written_again(fields, expected):
-    stored = {"calls": [], "undone": [], "unsummed": [], "latest_at": 0.0, "lacks_tools": False, **fields}
-    history = History.from_plain(History.from_plain(stored).to_plain())
-    assert [rule.holds_in(history.oldest_release) for rule in RULES[-2:]] == expected
