@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import chdir, closing
 from http.client import HTTPConnection
 from pathlib import Path
 from unittest.mock import patch
@@ -25,6 +25,7 @@ from converge.core.task import Task
 from converge.dashboard._command import _key, dashboard
 from converge.dashboard._pages import Pages
 from converge.dashboard._replay import REPLAY_KEY, summarize
+from converge.dashboard._server import Dashboard
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime.errors import ConfigError
@@ -142,6 +143,31 @@ def test_the_command_says_what_to_do_when_it_cannot_start(tmp_path: Path) -> Non
         assert "already in use. Choose another port" in error("--listen", str(taken.getsockname()[1]))
     with pytest.raises(ConfigError, match="cannot see a store in memory"), serve_dashboard(Config()):
         pass
+
+
+def keys_of_command(tmp_path, *arguments, given=None):
+    """Return the key in the link that the command prints, and the key that its server accepts."""
+    SQLiteStore(tmp_path / "a.db").close()
+    environment = {"CONVERGE_STORE": f"sqlite:{tmp_path}/a.db", "CONVERGE_DASHBOARD_KEY": given}
+    with (
+        chdir(tmp_path),
+        patch.object(Dashboard, "serve", autospec=True) as serve,
+        patch("os.nice"),
+        patch("gc.freeze"),
+    ):
+        result = CliRunner().invoke(dashboard, ["--listen", "0", *arguments], env=environment)
+    return result.output.partition("#key=")[2].strip(), serve.call_args.args[0]._key
+
+
+def test_the_link_of_a_read_only_dashboard_has_a_lasting_key_of_its_own(tmp_path):
+    viewer_key, accepted = keys_of_command(tmp_path, "--read-only")
+    assert viewer_key == accepted == keys_of_command(tmp_path, "--read-only")[0]
+    assert keys_of_command(tmp_path)[1] not in viewer_key
+
+
+@pytest.mark.parametrize("flags", [[], ["--read-only"]])
+def test_a_given_key_is_not_printed(tmp_path, flags):
+    assert keys_of_command(tmp_path, *flags, given="k" * 20) == ("$CONVERGE_DASHBOARD_KEY", "k" * 20)
 
 
 def test_actions_are_bounded(address: str) -> None:
