@@ -16,6 +16,7 @@ from typing import Any
 
 PATIENCE_SEC = 60
 PARCEL = '{"parcel": "books", "kg": 2}'
+OFFERS = "--offer bike --offer negotiate"
 
 
 def expect(is_met: bool, what: str) -> None:
@@ -129,7 +130,7 @@ def play(depot: Terminal, courier: Terminal, drone: Terminal | None, auditor: Te
 
     explain("It invites the courier, who joins with an ordinary app and a store of its own.")
     invitation = depot.run("converge guests invite courier --may work --may bid --may vote").strip()
-    visit = courier.start(f"converge guests join courier.py '{invitation}'")
+    visit = courier.start(f"converge guests join courier.py '{invitation}' {OFFERS}")
     courier_id = read_id(visit)
 
     if drone is None:
@@ -170,7 +171,7 @@ def play(depot: Terminal, courier: Terminal, drone: Terminal | None, auditor: Te
 
     explain("The depot invites the courier back, and they negotiate a contract.")
     invitation = depot.run("converge guests invite courier --may work --may bid --may vote").strip()
-    courier_id = read_id(courier.start(f"converge guests join courier.py '{invitation}'"))
+    courier_id = read_id(courier.start(f"converge guests join courier.py '{invitation}' {OFFERS}"))
     deal = json.loads(depot.run("converge submit contract --wait"))
     expect(deal["offers"] == [280, 380, 300, 340], "them to meet at 340 euros")
 

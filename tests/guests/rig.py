@@ -76,7 +76,9 @@ class Host:
         folder = self.folder / invitation.name
         signer = signer or Signer.of_file(folder / "key.pem", create=True)
         connection = HostConnection(invitation._replace(url=self.urls[gateway] + _invitations.PATH), signer)
-        running = asyncio.create_task(Visit(connection, Jobs(app, **options), folder).run(lambda _: None))
+        everything = [name for name, agent in app.agents.items() if hasattr(agent, "submit")]
+        jobs = Jobs(app, **{"offers": everything, **options})
+        running = asyncio.create_task(Visit(connection, jobs, folder).run(lambda _: None))
         try:
             yield running
         finally:

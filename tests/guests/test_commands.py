@@ -144,6 +144,16 @@ def test_a_mistake_is_refused_and_changes_nothing(store, arguments, text):
     assert store.changes() == before
 
 
+def test_a_guest_with_several_functions_has_to_choose_its_offers(store, tmp_path):
+    functions = "".join(f"@app.task\ndef {name}() -> None: ...\n" for name in ("ocr", "export_customers"))
+    (tmp_path / "two_functions.py").write_text(f"from converge.app import App\napp = App('memory')\n{functions}")
+    invitation = converge("guests", "invite", "lab").strip().replace("https://hub.example.org", "http://127.0.0.1:9")
+    command = [sys.executable, "-m", "converge.cli", "guests", "join", "two_functions.py", invitation]
+    refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert refused.returncode == 1
+    assert "--offer NAME; this app has ocr, export_customers" in refused.stderr
+
+
 def test_revoke_says_how_to_remove_the_seat_that_stays(store):
     app = App(store)
     app.pool("fleet", governance="democratic").add(app.add("lab", "guest"))

@@ -50,6 +50,7 @@ def gateway(folder, address):
 def lab(folder, url, invitation):
     """Run guest_app.py as a guest of the gateway at `url`, with a store of its own. Yields the id of its key."""
     invitation = re.sub(r"http://[\d.]+:\d+", url, invitation)  # each gateway has another port
-    arguments = ("join", "tests.releases.guest_app", invitation, "--state", "lab")
+    offers = ("--offer", "lab", "--offer", "mirror", "--offer", "ocr")
+    arguments = ("join", "tests.releases.guest_app", invitation, "--state", "lab", *offers)
     with running(folder, "sqlite:lab.db", *arguments) as (_, output):
         yield output.split()[-1]

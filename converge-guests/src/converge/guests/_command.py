@@ -283,7 +283,7 @@ def rotate(lost: bool, key_file: Path | None, store: str | None) -> None:
 @guests.command()
 @click.argument("program")
 @click.argument("invitation", envvar="CONVERGE_INVITATION")
-@click.option("--offer", multiple=True, metavar="NAME", help="A function or agent for the host.  [default: all]")
+@click.option("--offer", multiple=True, metavar="NAME", help="A function or agent to offer.  [default: the only one]")
 @click.option("--agent", metavar="NAME", help="The agent that votes, bids and is asked.  [default: the only one]")
 @click.option("--state", type=Path, default=".converge/guests", show_default=True, help="For its key and receipts.")
 @click.option("--grace", type=_duration, metavar="TIME", help="To finish its open tasks after SIGTERM.")
