@@ -42,7 +42,7 @@ def plain():
 async def broken():
     raise KeyError("price")
 """
-LINES = ["info of coroutine", "warning of coroutine", "info of plain", "warning of plain", "broken(), failed"]
+LINES = ["info of coroutine", "warning of coroutine", "info of plain", "warning of plain", "broken, failed"]
 
 TO_FILE = {
     "version": 1,
@@ -136,7 +136,7 @@ def test_a_program_that_sets_up_nothing_gets_warnings_in_the_format_of_the_run(r
     output = run("", body=body)
     assert counts(output) == [0, 1, 0, 1, 1]
     assert re.search(r'Z WARNING  plain root: warning of plain task_id="[\w-]+"\n', output)
-    failure = r"Z ERROR    converge.runtime.loop: broken: task \w+, broken\(\), failed: KeyError: 'price' task_id=\S+\n"
+    failure = r"Z ERROR    converge.runtime.loop: broken: task \w+, broken, failed: KeyError: 'price' task_id=\S+\n"
     assert re.search(failure + r"    Traceback .*\n.*in broken\n.*\n    KeyError: 'price'\n", output)
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 PATIENCE_SEC = 60.0
 ERROR = "FileNotFoundError: [Errno 2] No such file or directory: 'notes.txt'"
-FAILED = f"of 2 of task words, count(path='notes.txt'), failed: {ERROR}"
+FAILED = f"of 2 of task words, count, failed: {ERROR}"
 LOG = f"""
 TIME WARNING  converge.runtime.loop: count: attempt 1 {FAILED}; again in 1 s
 TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED} task_id="words"

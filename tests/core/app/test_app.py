@@ -178,7 +178,7 @@ async def test_the_log_has_a_line_for_each_attempt_and_the_users_part_of_the_tra
     async with app:
         with pytest.raises(TaskFailed) as failed:
             await function.submit("boom")
-    task = f"task {failed.value.task_id[:8]}, {function.name}(how='boom'), failed: ValueError: boom"
+    task = f"task {failed.value.task_id[:8]}, {function.name}, failed: ValueError: boom"
     first, last = caplog.records
     assert first.getMessage() == f"{function.name}: attempt 1 of 2 of {task}; again at once"
     assert last.getMessage() == f"{function.name}: attempt 2 of 2 of {task}"
@@ -195,7 +195,7 @@ async def test_what_passes_through_several_agents_is_logged_in_full_by_the_first
         with pytest.raises(AnswerFailed, match=r"^clerk: task \w{8} failed: ValueError: boom$"):
             await functions.clerk.ask("boom")
     assert [record.exc_text is not None for record in caplog.records] == [False, True, False]
-    assert caplog.records[-1].getMessage().startswith("clerk(question='boom') failed: task ")
+    assert caplog.records[-1].getMessage().startswith("clerk failed: task ")
 
 
 async def test_a_function_can_put_its_task_back(tmp_path: Path) -> None:

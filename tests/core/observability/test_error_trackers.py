@@ -38,7 +38,7 @@ async def test_failures_have_one_template_and_their_exception_also_after_a_dict_
 
     first, second = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert first.msg == second.msg
-    assert "charge(order=2), failed: KeyError: 'price'" in second.getMessage()
+    assert "charge, failed: KeyError: 'price'" in second.getMessage()
     kind, error, stack = second.exc_info
     assert (kind, str(error)) == (KeyError, "'price'")
     assert [frame.line for frame in traceback.extract_tb(stack)] == ['raise KeyError("price")']
@@ -111,7 +111,7 @@ def test_sentry_gets_one_event_for_each_final_failure_with_only_its_own_user(tra
     by_user = {event.get("user", {}).get("id", ""): event for event in events}
     assert by_user.keys() == {"ann", "bob", ""}
     for user, event in by_user.items():
-        assert f"user={user!r}" in event["logentry"]["formatted"]
+        assert "user=" not in event["logentry"]["formatted"]
         assert {"ann", "bob"} & {*event.get("tags", ())} == {user} - {""}
         assert init == "hook" or event["tags"]["shop"] == "north"
         crumbs = [crumb["message"] for crumb in event["breadcrumbs"]["values"] if crumb["category"] == "shop"]
@@ -161,3 +161,9 @@ def test_sentry_gets_no_local_variables_from_our_loggers_or_from_tasks_with_hidd
         ("%s failed: %s", False),
         ("without hidden inputs", True),
     ]
+
+
+@pytest.mark.slow
+def test_the_process_of_a_plain_task_masks_the_hidden_inputs_of_each_task(track):
+    events = track("two customers", init="import", program=PROGRAM.with_name("tracked_variables.py"))
+    assert [event["extra"]["card"] for event in events if "card" in event["extra"]] == ["<hidden>"] * 8

@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -42,12 +43,12 @@ async def in_worker(card: str) -> None:
 @tool
 def in_process(card: str) -> None:
     """Log in a process."""
-    log.error("in a process")
+    log.error("in a process", extra={"card": card})
 
 
 @app.task(concurrency=1)
 def plain_subtask(card: str) -> None:
-    log.error("in a subtask")
+    log.error("in a subtask", extra={"card": card})
 
 
 @tool
@@ -66,13 +67,19 @@ async def ordinary(item: str) -> None:
     log.error("without hidden inputs")
 
 
+async def two_customers():
+    """Let the subtasks of two tasks wait for one process, which must not get them in one batch."""
+    card = os.environ["HIDDEN"]
+    await asyncio.gather(desk.ask("Hi", card=card), desk.ask("Hi", card=card[::-1]))
+
+
 def model(messages):
     calls = (ToolCall(tool.name, tool.name, {}) for tool in TOOLS)
     return "Done." if messages[-1].role == "tool" else Reply("", (*calls,))
 
 
 TOOLS = [in_worker, in_process, with_subtasks]
-desk = app.add("desk", LLMAgent, ScriptedProvider(model), tools=TOOLS, hidden=["card"])
+desk = app.add("desk", LLMAgent, ScriptedProvider(model), tools=TOOLS, hidden=["card"], concurrency=2)
 
 
 def log_as_a_client(card):
@@ -84,6 +91,9 @@ def log_as_a_client(card):
 
 
 async def main():
+    if sys.argv[1:] == ["two customers"]:
+        await two_customers()
+        return
     await desk.ask("Hi", card=os.environ["HIDDEN"])
     with suppress(TaskFailed):
         await slow.submit()

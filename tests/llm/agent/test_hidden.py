@@ -156,8 +156,8 @@ def test_the_line_of_a_failed_task_has_no_hidden_value(kind, written):
     front = app.add("front", kind, ScriptedProvider(['{"cannot": "no"}']), hidden=["customer"])
     run(app, lambda: failing(front, customer=SECRET, topic="fees"))
     text = written()
-    assert "Help.(customer=<hidden>, topic='fees')" in text
-    assert_hidden(text)
+    assert ", front, failed" in text
+    assert SECRET not in text
 
 
 def test_the_lines_of_retries_and_timeouts_have_no_hidden_value(written):
@@ -172,7 +172,7 @@ def test_the_lines_of_retries_and_timeouts_have_no_hidden_value(written):
     run(app, lambda: failing(front.options(timeout=1, retries=1), customer=SECRET))
     text = written()
     assert "attempt 2 of 2" in text
-    assert_hidden(text)
+    assert SECRET not in text
 
 
 def specialist(app, kind):
@@ -244,4 +244,4 @@ def test_the_line_of_a_task_without_hidden_inputs_stays(caplog):
             await lookup.submit("ann")
 
     run(app, main)
-    assert "lookup(customer='ann'), failed: KeyError: 'ann'" in caplog.records[-1].getMessage()
+    assert "lookup, failed: KeyError: 'ann'" in caplog.records[-1].getMessage()

@@ -33,8 +33,7 @@ async def begin_hiding(attempt: Attempt) -> None:
     """Keep the hidden inputs of a task, and of the tasks above it, out of what `attempt` logs."""
     known = _known_hidden_inputs(attempt.context)
     hidden_now.set(None)  # a slot runs one job after the other
-    # A schedule leaves its name in the `evaluator` of its tasks.
-    is_scheduled = attempt.held.evaluator.startswith("schedule ")
+    is_scheduled = _is_scheduled(attempt.held)
     is_handed_over = is_scheduled or _origin_task_id(attempt.held) is not None
     if attempt.agent.id in known.names or is_handed_over:
         task = attempt.task
@@ -45,6 +44,11 @@ async def begin_hiding(attempt: Attempt) -> None:
             else await _read_inherited_values(attempt.context, task, known)
         )
         _hide(known, task, known.own_values(task).plus(inherited))
+
+
+def may_hide_more(task: Task | TaskRecord, other: Task | TaskRecord) -> bool:
+    """Return whether `begin_hiding` may find values for `task` that it does not find for `other`, of one function."""
+    return _is_scheduled(task) or _origin_task_id(task) not in (None, _origin_task_id(other))
 
 
 async def hide_in_failure(attempt: Attempt, error: Exception) -> None:
@@ -85,6 +89,11 @@ async def hidden_in_question(context: AgentContext | None, question: Message) ->
 def _known_hidden_inputs(context: AgentContext) -> HiddenInputs:
     assert context.tasks is not None  # there is a task, or the caller has checked
     return context.tasks._terms.hidden
+
+
+def _is_scheduled(task: Task | TaskRecord) -> bool:
+    # A schedule leaves its name in the `evaluator` of its tasks.
+    return task.evaluator.startswith("schedule ")
 
 
 def _origin_task_id(task: Task | TaskRecord) -> str | None:

@@ -1,9 +1,10 @@
 """The frames between a runtime and its workers: four bytes of length (big-endian), then plain data as msgpack.
 
 runtime → worker   [tool, fields of the call, params, maximum size of the result in bytes, is an import, loggers,
-                   agent's name, more, may have hidden inputs], one at a time; `tool` is [origin, module, path,
+                   agent's name, more, hidden], one at a time; `tool` is [origin, module, path,
                    is_class] until it is loaded, then its number in the order of loading; `loggers` is None while they
-                   have not changed; `more` is None, or the packed [fields, params] of further calls of that tool
+                   have not changed; `more` is None, or the packed [fields, params] of further calls of that tool;
+                   `hidden` is None, or the [names, texts] of the `HiddenValues` of these calls
 worker → runtime   ["loaded"] when the tool is imported and `run` begins (at its first call in this process only),
                    then for each call ["done", packed value, reusable, goes on] or ["failed", why, reusable, goes on];
                    `why` is [text, traceback], with an empty traceback unless the tool has a bug;

@@ -19,6 +19,7 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from converge._features.processes.log_records import Sent, fingerprint, handle_record, pack_record, set_variables
+from converge.core._hidden_now import hidden_now
 from converge.observability._run_log import current_fallback
 from converge.observability.logging import _all_loggers, _enable_own_loggers, logged_agent
 from converge.observability.tracing import continuing
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from io import TextIOWrapper
 
+    from converge.core._hidden import HiddenValues
     from converge.core.tools import ToolCall
     from converge.runtime._work.slots import Slots
 
@@ -182,6 +184,7 @@ class LogReceiver:
     def __init__(self, pipe: int) -> None:
         self.agent: str | None = None
         self._slots: weakref.ref[Slots] | None = None  # of the worker whose jobs the process runs
+        self._hidden: HiddenValues | None = None  # for a Sentry that only this process has set up
         self._pipe = pipe
         self._is_closed = False
         self._received = bytearray()
@@ -194,6 +197,7 @@ class LogReceiver:
         """Log further records as part of the running agent, and of its attempts."""
         attempt = Attempt.current()
         self.agent = logged_agent.get()
+        self._hidden = hidden_now.get()
         self._slots = None if attempt is None else weakref.ref(attempt.slot.slots)
 
     def close(self) -> None:
@@ -233,6 +237,7 @@ class LogReceiver:
         """Handle a record as if its agent had logged it here, in its job and its trace. Call it in a new context."""
         set_variables(sent)
         logged_agent.set(self.agent)
+        hidden_now.set(self._hidden)
         slots = None if self._slots is None else self._slots()
         if attempt is not None and slots is not None:
             task_id, number = attempt

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from attrs import evolve, frozen
 
+from converge.core._hidden import HiddenValues
+from converge.core._hidden_now import hidden_now
 from converge.core._meters import meter_names, metered
 from converge.core._rejections import as_rejection, is_rejection
 from converge.core._user_code import as_exception, describe
@@ -18,6 +20,7 @@ from converge.core.errors import ToolFailed
 from converge.core.plain import pack, unpack_own
 from converge.core.tools import ToolCall, calling
 from converge.observability._error_copy import copy_error, stand_for
+from converge.observability._sentry import own_scope
 from converge.runtime._main_guard import in_remote_tool
 from converge.runtime._tools.answers import UnfitResult, as_coroutine, failure_texts, pack_result, span_of
 from converge.runtime._tools.reference import ToolReference, prepare_tool
@@ -78,12 +81,14 @@ class DetachedCall:
     max_result_bytes: int
     meters: tuple[str, ...]
     """The meters that the worker has. Empty unless the call has a budget or `may`, which meters enforce."""
+    hidden: HiddenValues | None
+    """The hidden inputs of its task, which no event of Sentry may show."""
 
     @classmethod
     def of(cls, reference: ToolReference, call: ToolCall, params: object, max_result_bytes: int) -> DetachedCall:
         """Return the job of a call. Raises `TypeError` unless `params` are plain data."""
         meters = meter_names() if call.budgets or call._chain.has_may else ()
-        return cls(reference, call, pack(params, "the parameters"), max_result_bytes, meters)
+        return cls(reference, call, pack(params, "the parameters"), max_result_bytes, meters, hidden_now.get())
 
     def __call__(self) -> Plain:
         """Run the tool, and return its result as plain data. Raises only `ToolFailed`, which can be pickled."""
@@ -138,7 +143,7 @@ class DetachedCall:
         in_remote_tool.set(True)
         params: Any = unpack_own(self.packed_params)
         guarding_agents = metered() if call._may_nest_agents else nullcontext()  # `calling` knows the other reasons
-        with span_of(call), calling(call), guarding_agents:
+        with own_scope(user=call.user, hidden=self.hidden), span_of(call), calling(call), guarding_agents:
             value = tool.run(params)
             return asyncio.run(as_coroutine(value)) if inspect.isawaitable(value) else value
 

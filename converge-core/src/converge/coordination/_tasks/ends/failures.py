@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, cast
 from converge.core._hidden import HiddenValues
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import FAILURES, unreported_key
-from converge.core._task_text import shorten_ids
 from converge.observability._error_copy import ErrorCopy, copy_error, rebuild_error
 from converge.observability._sentry import mask_events, own_scope, scope_of
 from converge.observability.logging import log_with_details
@@ -207,9 +206,8 @@ class FailureReporter:
         failed = record.failed_attempt()
         if record.events()[-1].event == "timed out":  # its holder writes that, and knows which inputs are hidden
             return self._hidden.for_log(record.id, failed).parts()
-        # The task may never have run here, so any input may be a hidden one. The line shows none.
+        # The task may never have run here, so any input may be a hidden one.
         names = frozenset[str]().union(*self._hidden.names.copy().values())
         noted = self._hidden.of(record.id, record.stands_for)
         hidden = noted.plus(HiddenValues.among(record.inputs, names))
-        function = f", {record.required_capabilities[0]}," if record.required_capabilities else ""
-        return f"task {shorten_ids(record.id)}{function}", hidden.redact(failed.reason)
+        return failed.task, hidden.redact(failed.reason)

@@ -10,7 +10,6 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from converge.core._hidden import HiddenValues
-from converge.core._task_text import call_text, shorten_ids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -24,7 +23,6 @@ _MAX_TASKS: Final = 10_000  # more than run at once in one process
 class _Noted(NamedTuple):
     asker: str | None  # the agent that signs its questions, if that is known
     values: HiddenValues
-    call: str  # the task as a log line shows it, without those values
 
 
 class HiddenInputs:
@@ -55,8 +53,7 @@ class HiddenInputs:
         """Keep `values` out of the lines about `task`. Without a job, its tools ask in the name of the app."""
         if not values:
             return
-        call = call_text(task.objective, task.inputs, task.required_capabilities, values)
-        self.tasks[task.id] = _Noted(task.assigned_to if has_job else None, values, call)
+        self.tasks[task.id] = _Noted(task.assigned_to if has_job else None, values)
         self.tasks.move_to_end(task.id)
         if len(self.tasks) > _MAX_TASKS:
             self.tasks.popitem(last=False)
@@ -88,6 +85,4 @@ class HiddenInputs:
         noted = self.tasks.get(task_id)
         if noted is None:
             return failed
-        return failed._replace(
-            task=f"task {shorten_ids(task_id)}, {noted.call},", reason=noted.values.redact(failed.reason)
-        )
+        return failed._replace(reason=noted.values.redact(failed.reason))
