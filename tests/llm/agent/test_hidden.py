@@ -157,7 +157,7 @@ def test_the_line_of_a_failed_task_has_no_hidden_value(kind, written):
     run(app, lambda: failing(front, customer=SECRET, topic="fees"))
     text = written()
     assert ", front, failed" in text
-    assert SECRET not in text
+    assert leaks_in(text) == []
 
 
 def test_the_lines_of_retries_and_timeouts_have_no_hidden_value(written):
@@ -172,7 +172,7 @@ def test_the_lines_of_retries_and_timeouts_have_no_hidden_value(written):
     run(app, lambda: failing(front.options(timeout=1, retries=1), customer=SECRET))
     text = written()
     assert "attempt 2 of 2" in text
-    assert SECRET not in text
+    assert leaks_in(text) == []
 
 
 def specialist(app, kind):

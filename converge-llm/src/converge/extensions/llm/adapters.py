@@ -4,5 +4,6 @@ from converge.extensions.llm._adapters.conversation import Conversation, PastTur
 from converge.extensions.llm._adapters.kept import KeptFields
 from converge.extensions.llm._adapters.offered_tools import OfferedTools
 from converge.extensions.llm._adapters.replacement import ModelReplacement
+from converge.extensions.llm._adapters.shared import SharedState
 
-__all__ = ["Conversation", "KeptFields", "ModelReplacement", "OfferedTools", "PastTurn"]
+__all__ = ["Conversation", "KeptFields", "ModelReplacement", "OfferedTools", "PastTurn", "SharedState"]

@@ -1,0 +1,178 @@
+"""Refusing a task that would see what another user's task has changed in an object that all tasks share.
+
+Copying the object for each task would hide its changes from everybody, and a shop would sell its last cup twice.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, ParamSpec
+
+from converge.app import GiveUp, current_call
+from converge.extensions.llm._adapters.changes import StateChanges
+from converge.extensions.llm._adapters.snapshots import Snapshot, changed_fields, snapshot_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+
+_P = ParamSpec("_P")
+_Party = tuple[str, str]  # ("user", her name), or else ("session", its key)
+
+# By the id of the object. Any agent of any app in this process may have been given it, and it outlasts their runs.
+_watches: dict[int, _Watch] = {}
+
+
+class SharedState:
+    """Keeps users apart in the `deps` or `context` that a program has `given`; `option` is what errors call it.
+
+    Make one for each worker, and enclose each run in `turn`. `given` may be a function that makes the state.
+    """
+
+    def __init__(self, given: object, option: str) -> None:
+        self._given = given
+        self._option = option
+        self._latest = given  # the state of the latest task
+        self._latest_owner = _new_owner()
+
+    @asynccontextmanager
+    async def turn(self, state: object, kind: object, *, source: object = None) -> AsyncIterator[StateChanges]:
+        """Yield the `StateChanges` of `state`, whose annotation is `kind`. It may be a shallow copy of its `source`.
+
+        If all tasks share the state, and a task of another user has changed it, `GiveUp` is raised: here, by each
+        step that is recorded, and by `awaiting_model`. For tasks without a user, sessions count instead.
+        """
+        # A function may return one object for all tasks, which then still has the changes of earlier attempts.
+        is_shared = state is self._latest
+        if not is_shared:
+            self._latest = state
+            self._latest_owner = _new_owner()
+        owner = self._latest_owner
+
+        is_given = self._given is not None and self._given is (state if source is None else source)
+        party = await _current_party() if is_given else None
+        if party is None:
+            yield StateChanges(state, kind, self._option, owner=owner, is_shared=is_shared)
+            return
+
+        watch = _watches.get(id(self._given)) or _watches.setdefault(id(self._given), _Watch(self._given))
+        changes = _WatchedChanges(state, kind, self._option, owner, is_shared, watch, party)
+        with watch.attending(changes):
+            changes.refuse_if_changed()
+            yield changes
+
+
+def _new_owner() -> str:
+    return os.urandom(8).hex()
+
+
+async def _current_party() -> _Party | None:
+    """Return for whom the running task works. None for a task of the program itself."""
+    call = current_call()
+    if call.user is not None:
+        return "user", call.user
+    task = call._task
+    session = None if task is None else await task.find_session()
+    return None if session is None else ("session", session)
+
+
+class _Watch:
+    """Who has changed which field of one shared object."""
+
+    def __init__(self, shared: object) -> None:
+        self._shared = shared
+        self._seen = snapshot_of(shared)
+        self._attempts: list[_WatchedChanges] = []
+        self._writers: dict[str, set[_Party]] = {}  # by field
+        self._originals: dict[str, Snapshot] = {}  # those fields, as they were before their first change
+
+    @contextmanager
+    def attending(self, attempt: _WatchedChanges) -> Iterator[None]:
+        """Count `attempt` among those that may change the object."""
+        self.look()
+        self._attempts.append(attempt)
+        try:
+            yield
+        finally:
+            self.look(attempt)
+            self._attempts.remove(attempt)
+            if not self._attempts and not self._writers:
+                del _watches[id(self._shared)]
+
+    def look(self, active: _WatchedChanges | None = None) -> None:
+        """Note who may have made the changes since the last look. The code of the `active` attempt has just run."""
+        before = self._seen
+        self._seen = snapshot_of(self._shared)
+        # If the steps of two users have overlapped, either may have seen what the other wrote. So both count.
+        suspects = {attempt.party for attempt in self._attempts if attempt.is_in_step or attempt is active}
+        # Hooks run between steps. If every attempt waits for its model, the program itself has made the change.
+        suspects = suspects or {attempt.party for attempt in self._attempts if not attempt.model_calls}
+        for field in changed_fields(before, self._seen) if suspects else ():
+            self._originals.setdefault(field, before.field(field))
+            self._writers.setdefault(field, set()).update(suspects)
+
+        for field, original in [*self._originals.items()]:
+            if self._seen.field(field).digest == original.digest:
+                del self._originals[field], self._writers[field]
+
+    def place_changed_by_others(self, party: _Party, option: str) -> str | None:
+        """Return a place such as `deps.cart` that somebody other than `party` has changed, or None."""
+        field = next((field for field, writers in self._writers.items() if writers != {party}), None)
+        if field is None:
+            return None
+        # The keys of a dict may be the other user's data.
+        return f"{option}.{field}" if field and not isinstance(self._shared, dict) else option
+
+
+class _WatchedChanges(StateChanges):
+    """The changes of one attempt, which is refused once another party has changed the shared object."""
+
+    def __init__(
+        self, state: object, kind: object, option: str, owner: str, is_shared: bool, watch: _Watch, party: _Party
+    ) -> None:
+        super().__init__(state, kind, option, owner=owner, is_shared=is_shared)
+        self.party = party
+        self.model_calls = 0  # for which it waits now
+        self._option = option
+        self._watch = watch
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a step that it records is running."""
+        return self._running > 0
+
+    def recording(
+        self, body: Callable[_P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
+    ) -> Callable[_P, Awaitable[dict[str, Any]]]:
+        recorded = super().recording(body, between_steps=between_steps)
+
+        async def watched(*args: _P.args, **kwargs: _P.kwargs) -> dict[str, Any]:
+            self._watch.look(self)
+            self.refuse_if_changed()
+            try:
+                return await recorded(*args, **kwargs)
+            finally:
+                self._watch.look(self)
+
+        return watched
+
+    @contextmanager
+    def awaiting_model(self) -> Iterator[None]:
+        self._watch.look(self)
+        self.refuse_if_changed()
+        self.model_calls += 1
+        try:
+            yield
+        finally:
+            self._watch.look()
+            self.model_calls -= 1
+        self.refuse_if_changed()
+
+    def refuse_if_changed(self) -> None:
+        """Raise `GiveUp` if the last look has found a change by another party."""
+        place = self._watch.place_changed_by_others(self.party, self._option)
+        if place is not None:
+            raise GiveUp(
+                f"all tasks share one {self._option}, and a task of another {self.party[0]} has changed {place}; give "
+                f"a function of the task that makes a new object, or `lambda task: shared` to share it on purpose"
+            )
