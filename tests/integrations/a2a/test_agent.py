@@ -464,10 +464,8 @@ async def test_it_works_with_converge_a2a_serve(tmp_path, monkeypatch):
             await process.communicate()
 
 
-@pytest.mark.parametrize(
-    ("given", "is_sent", "is_told"), [(None, True, True), (False, True, False), (True, False, False)]
-)
-async def test_a_task_that_names_nobody_leaves_the_house_only_with_a_warning(given, is_sent, is_told, caplog):
+@pytest.mark.parametrize(("given", "is_sent"), [(None, False), (False, True), (True, False)])
+async def test_a_task_that_names_nobody_is_sent_only_if_the_program_says_so(given, is_sent):
     async with serving() as remote:
         remote.orders = ["Hello."] * 2
         app = App("memory")
@@ -477,7 +475,6 @@ async def test_a_task_that_names_nobody_leaves_the_house_only_with_a_warning(giv
             await far.ask("Hello")  # it is the younger task
         assert (app.tasks.get_task(payroll).state is TaskState.COMPLETED) == is_sent
     assert len(remote.started) == 1 + is_sent
-    assert sum("addressed_only=True" in line for line in caplog.messages) == is_told
 
 
 async def test_the_record_of_a_remote_task_keeps_the_fields_of_a_later_release(remote):
