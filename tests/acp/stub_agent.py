@@ -88,16 +88,22 @@ def work(prompt: str, mode: str) -> dict[str, Any]:  # a case for each scenario
 
 
 def main() -> None:
-    mode = "default"
-    modes = {"currentModeId": mode, "availableModes": [{"id": name, "name": name} for name in (mode, "careful")]}
+    """`OPENED` holds the modes and options of a new session. With `STUCK`, the option keeps its value."""
+    modes = {"currentModeId": "auto", "availableModes": [{"id": name, "name": name} for name in ("default", "careful")]}
+    opened = json.loads(os.environ["OPENED"]) if "OPENED" in os.environ else {"modes": modes}
+    mode = "auto"
     for line in sys.stdin:
         match json.loads(line):
             case {"method": "initialize", "id": number}:
                 send(id=number, result={"protocolVersion": 1})
             case {"method": "session/new", "id": number}:
-                send(id=number, result={"sessionId": "s", "modes": modes})
+                send(id=number, result={"sessionId": "s", **opened})
             case {"method": "session/set_mode", "id": number, "params": {"modeId": mode}}:
                 send(id=number, result={})
+            case {"method": "session/set_config_option", "id": number, "params": {"configId": name, "value": value}}:
+                mode = f"{name}={value}"
+                changed = {} if "STUCK" in os.environ else {"currentValue": value}
+                send(id=number, result={"configOptions": [option | changed for option in opened["configOptions"]]})
             case {"method": "session/prompt", "id": number, "params": {"prompt": [{"text": prompt}]}}:
                 send(id=number, **work(prompt, mode))
 

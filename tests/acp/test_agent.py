@@ -95,6 +95,51 @@ async def test_it_gets_the_task_and_its_options_and_nothing_else(team: Team, mon
     assert "STORE_PASSWORD" not in env
 
 
+def modes(*names):
+    return {"modes": {"currentModeId": "auto", "availableModes": [{"id": name, "name": name} for name in names]}}
+
+
+def mode_option(*names, is_grouped=False):
+    values = [{"value": name, "name": name} for name in names]
+    groups = [{"group": value["name"], "name": "Group", "options": [value]} for value in values]
+    option = {"id": "how", "name": "How", "category": "mode", "type": "select", "currentValue": "auto"}
+    model = option | {"id": "model", "category": "model", "options": [{"value": "default", "name": "Default"}]}
+    return {"configOptions": [model, option | {"options": groups if is_grouped else values}]}
+
+
+@pytest.mark.parametrize(
+    ("opened", "given", "expected"),
+    [
+        (modes("auto", "ask", "default"), None, "default"),
+        (modes("auto", "ask", "read-only"), None, "read-only"),
+        (modes("auto", "default") | mode_option("auto", "default"), None, "how=default"),
+        (mode_option("auto", "ask", is_grouped=True), None, "how=ask"),
+        (mode_option("auto", "default"), "auto", "how=auto"),
+        ({}, None, "auto"),
+    ],
+)
+async def test_it_is_put_into_the_mode_that_asks_unless_another_is_named(team, opened, given, expected):
+    await team.add(mode=given, env={"OPENED": json.dumps(opened)})
+    task = await team.ended(team.submit("describe"))
+    assert json.loads(task.result)[1] == expected
+
+
+@pytest.mark.parametrize(
+    ("opened", "given", "said"),
+    [
+        (modes("build", "plan"), None, "set the option mode to one of build, plan"),
+        (modes("default", "careful"), "carful", "has no mode 'carful'; choose one of default, careful"),
+        (mode_option("auto", "default"), None, "was put into the mode 'default', but reports 'auto'"),
+    ],
+)
+async def test_without_the_right_mode_the_task_fails_before_the_prompt_and_is_not_retried(team, opened, given, said):
+    await team.add(mode=given, env={"OPENED": json.dumps(opened), "STUCK": "1"})
+    task = await team.ended(team.submit("note prompted", max_retries=2))
+    assert (task.state, task.attempt) == (TaskState.FAILED, 1)
+    assert said in task.error
+    assert not (team.folder / "notes").exists()
+
+
 @pytest.mark.parametrize(("answer", "result"), [("approve", "allow_once"), ("deny", "reject_once")])
 async def test_a_person_sees_and_answers_what_is_not_allowed_in_advance(team: Team, answer: str, result: str) -> None:
     await team.add(allow=["read"])
@@ -139,9 +184,6 @@ async def test_waiting_for_a_person_is_not_silence(team: Team) -> None:
         pytest.param("print 17000000 1", {}, "sent a message of more than", marks=pytest.mark.soak),
         ("x", {"command": "yes", "args": []}, "yes printed 100 lines"),
         ("hang once", {"idle_timeout_sec": 0.05}, "was silent for 0.05 s"),
-        pytest.param(
-            "x", {"mode": "carful"}, "has no mode 'carful'; choose one of default, careful", marks=pytest.mark.soak
-        ),
         ("x", {"command": "sleep", "args": ["60"], "start_timeout_sec": 0.05}, "sleep was not ready after 0.05 s"),
     ],
 )
