@@ -29,7 +29,7 @@ store = {{ use = "sqlite", path = "shop.db" }}
 use = "llm"
 capabilities = ["guide"]
 system_prompt = "{prompt}"
-provider = {{ use = "groq", model = "llama", base_url = "{url}" }}
+provider = {{ use = "groq", model = "llama" }}
 """
 for_frameworks = pytest.mark.parametrize("kind", FRAMEWORKS)
 for_mcp_kinds = pytest.mark.parametrize(
@@ -146,7 +146,8 @@ class Shop:
         (self.folder / "effects").write_text("")
         self.vendor.bodies.clear()
         inherited = {name: value for name, value in os.environ.items() if not name.endswith("_API_KEY")}
-        env = inherited | {"MODEL_URL": self.vendor.url, "KINDS": " ".join(KINDS)} | variables
+        urls = dict.fromkeys(("MODEL_URL", "GROQ_BASE_URL"), self.vendor.url)
+        env = inherited | urls | {"KINDS": " ".join(KINDS)} | variables
         command = [sys.executable, *arguments]
         return subprocess.run(command, cwd=self.folder, env=env, capture_output=True, text=True, timeout=120)
 
@@ -373,14 +374,15 @@ def test_an_error_of_the_vendor_skips_the_task_after_few_requests(changed, kind,
 def configured(vendor, tmp_path_factory):
     """A shop whose agent comes from a config, and has done one task with a key."""
     shop = Shop(tmp_path_factory.mktemp("configured"), vendor)
-    (shop.folder / "converge.toml").write_text(CONFIG.format(prompt="Be brief.", url=vendor.url))
-    (shop.folder / "changed.toml").write_text(CONFIG.format(prompt="Be generous.", url=vendor.url))
+    (shop.folder / "converge.toml").write_text(CONFIG.format(prompt="Be brief."))
+    (shop.folder / "changed.toml").write_text(CONFIG.format(prompt="Be generous."))
     script = vendor.script("guide")
     tasks = App(f"sqlite:{shop.folder / 'shop.db'}").tasks
     task = Task(objective=script.prompt, required_capabilities=["guide"])
     tasks.submit(task)
     command = [sys.executable, "-m", "converge.cli", "run", "converge.toml"]
-    with subprocess.Popen(command, cwd=shop.folder, env=os.environ | {"GROQ_API_KEY": "key"}) as worker:
+    groq = {"GROQ_API_KEY": "key", "GROQ_BASE_URL": vendor.url}
+    with subprocess.Popen(command, cwd=shop.folder, env=os.environ | groq) as worker:
         try:
             while worker.poll() is None and not tasks.get_task(task.id).state.is_final:
                 time.sleep(0.05)

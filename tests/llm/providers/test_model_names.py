@@ -65,7 +65,10 @@ async def test_a_vendor_gets_its_key_and_the_whole_name(vendor, kind, monkeypatc
     with LoopbackVendor("openai" if vendor in ADDRESSES else vendor) as server:
         server.will(Answer("Paris."))
         app = App("memory")
-        guide = app.add("guide", kind, model={"use": f"{vendor}:maker/small:8b", "base_url": server.url})
+        monkeypatch.setenv(f"{vendor.upper()}_BASE_URL", server.url)
+        # Mistral has no variable for its address.
+        settings = {"base_url": server.url, "api_key": {"env": "MISTRAL_API_KEY"}} if vendor == "mistral" else {}
+        guide = app.add("guide", kind, model={"use": f"{vendor}:maker/small:8b", **settings})
         async with app:
             assert await guide.ask("France?") == "Paris."
     (seen,) = server.seen
@@ -77,8 +80,9 @@ async def test_gemini_gets_a_pdf_as_an_image_url(monkeypatch):
     monkeypatch.setenv("GEMINI_API_KEY", "its-key")
     with LoopbackVendor("openai") as server:
         server.will(Answer("42 euros"))
+        monkeypatch.setenv("GEMINI_BASE_URL", server.url)
         app = App("memory")
-        reader = app.add("reader", "llm", model={"use": "gemini:m", "base_url": server.url})
+        reader = app.add("reader", "llm", model="gemini:m")
         async with app:
             await reader.ask("The total?", invoice=b"%PDF-1.4")
     (seen,) = server.seen

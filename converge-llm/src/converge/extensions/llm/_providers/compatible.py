@@ -17,8 +17,6 @@ from converge.extensions.llm._providers.vendor import VendorOptions, VendorSetti
 from converge.extensions.llm._providers.vendor_errors import NO_KEY
 
 if TYPE_CHECKING:
-    from openai import AsyncOpenAI
-
     from converge.extensions.llm._providers.base import Request
     from converge.plugins import Secret
 
@@ -52,19 +50,11 @@ class _CompatibleProvider(OpenAIProvider):
         # Other programs read these variables too, and some expect the host alone.
         return url if urlsplit(url).path else url + urlsplit(self._url).path
 
-    def _url_in_environment(self) -> str:
-        return os.environ.get(self._url_variable, "")
-
     def _default_key(self) -> str | None:
         return None
 
-    def _connect(self, key: str) -> AsyncOpenAI:
-        client = super()._connect(key)
-        # The library takes these from OPENAI_ variables, and has no argument against that. A header may hold a key.
-        client.organization = None
-        client.project = None
-        client._custom_headers = {}
-        return client
+    def _gets_openai_account(self) -> bool:
+        return False
 
 
 class GeminiProvider(_CompatibleProvider):
@@ -72,12 +62,13 @@ class GeminiProvider(_CompatibleProvider):
 
     vendor = "gcp.gemini"
     _key_variable = "GEMINI_API_KEY"
+    _domain = "generativelanguage.googleapis.com"
     _url_variable = "GEMINI_BASE_URL"
     _url = "https://generativelanguage.googleapis.com/v1beta/openai"
     _limit_name = "max_tokens"
 
-    def _default_key(self) -> str | None:
-        return os.environ.get("GOOGLE_API_KEY", "").strip() or None
+    def _key_in_environment(self) -> str:
+        return super()._key_in_environment() or os.environ.get("GOOGLE_API_KEY", "").strip()
 
     def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
         """Send a PDF as `image_url`: this endpoint reads it there, and refuses a part of the type `file`."""
@@ -99,6 +90,7 @@ class OpenRouterProvider(_CompatibleProvider):
 
     vendor = "openrouter"
     _key_variable = "OPENROUTER_API_KEY"
+    _domain = "openrouter.ai"
     _url_variable = "OPENROUTER_BASE_URL"
     _url = "https://openrouter.ai/api/v1"
     _limit_name = "max_tokens"
@@ -110,6 +102,7 @@ class DeepSeekProvider(_CompatibleProvider):
     vendor = "deepseek"
     takes_schema = False  # its API has no schema for a reply, so an agent takes a typed result through a function
     _key_variable = "DEEPSEEK_API_KEY"
+    _domain = "api.deepseek.com"
     _url_variable = "DEEPSEEK_BASE_URL"
     _url = "https://api.deepseek.com/v1"
     _limit_name = "max_tokens"
@@ -128,6 +121,7 @@ class GroqProvider(_CompatibleProvider):
     vendor = "groq"
     takes_schema = False  # few of its models take a schema for the reply, and none beside tools
     _key_variable = "GROQ_API_KEY"
+    _domain = "api.groq.com"
     _url_variable = "GROQ_BASE_URL"
     _url = "https://api.groq.com/openai/v1"
     _limit_name = "max_completion_tokens"
@@ -138,6 +132,7 @@ class OllamaProvider(_CompatibleProvider):
 
     vendor = "ollama"
     _key_variable = "OLLAMA_API_KEY"
+    _domain = "ollama.com"
     _url_variable = "OLLAMA_BASE_URL"
     _url = f"http://localhost:{_OLLAMA_PORT}/v1"
     _limit_name = "max_tokens"

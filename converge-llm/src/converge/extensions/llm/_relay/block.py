@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
 import socket
 from concurrent.futures import Future
 from contextlib import suppress
@@ -12,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from converge.app import GiveUp, current_journal
-from converge.extensions.llm._budgets.reservation import RELAY_PATH
 from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
+from converge.extensions.llm._providers.addresses import new_relay_path
 from converge.extensions.llm._providers.blocking_chat import blocking_loop
 from converge.extensions.llm._relay.tools import called_tools
 
@@ -37,7 +36,8 @@ def relay(base_url: str, *, prices: Budget | None = None, ignore: str | None = _
     a guarded client sends it here.
 
     The server listens on 127.0.0.1 under a secret path, forwards only to `base_url`, and follows no redirect. If you
-    set `HTTP_PROXY`, add 127.0.0.1 to `NO_PROXY`. It cannot serve a client that signs its requests for AWS.
+    set `HTTP_PROXY`, add 127.0.0.1 to `NO_PROXY`. It cannot serve a client that signs its requests for AWS. It
+    passes on whatever key the client sends, so give a framework's client the key that is meant for `base_url`.
     """
     parts = urlsplit(str(base_url))
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
@@ -65,7 +65,7 @@ class Relay:
         self._token = called_tools.set(called_tools.get(set()))
         self._left: Future[BaseException | None] = Future()  # has the error of the block
         listener = socket.create_server(("127.0.0.1", 0))
-        secret_path = RELAY_PATH + secrets.token_hex(16)
+        secret_path = new_relay_path(self._base_url)
         url = f"http://127.0.0.1:{listener.getsockname()[1]}{secret_path}"
         loop = blocking_loop()
         assert loop is not None
