@@ -123,6 +123,7 @@ def add_agents(openai_url, anthropic_url):
     review = HumanInTheLoopMiddleware({"refund": {"allowed_decisions": ["approve", "reject"]}})
     provider = OpenAIProvider("key", "gpt-4o", base_url=openai_url)
     cart = {"use": "mcp", "command": sys.executable, "args": [str(CART_SERVER), "."], "allow": ["add"]}
+    cart["per"] = "app"
     return {
         "openai": app.add("openai", LLMAgent, provider, tools=tools),
         "anthropic": app.add("anthropic", LLMAgent, AnthropicProvider("key", base_url=anthropic_url), tools=tools),

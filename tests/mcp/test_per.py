@@ -1,4 +1,4 @@
-"""`per` gives each user, or each session, a local server of its own."""
+"""`per` says who shares a server. Without it, no two users or sessions do."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import asyncio
 import json
 import re
 import sys
+from contextlib import AsyncExitStack
 
+import mcp_types
 import pytest
 
-from converge.app import App
+from converge.app import App, TaskFailed
 from converge.application.application import Application
 from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
@@ -22,7 +24,7 @@ from tests.e2e.conftest import is_alive
 from tests.mcp.carts import cart, cart_options, model, results_in, shop
 from tests.mcp.conftest import eventually, pids
 from tests.mcp.serving import write_config
-from tests.mcp.test_http_tools import by_name
+from tests.mcp.test_http_tools import SessionServer, by_name, serving
 from tests.mcp.test_user_tokens import NOWHERE, run_for
 
 EMPTY = '"cart: "'
@@ -38,8 +40,8 @@ def running(folder):
     return [pid for pid in pids(folder) if is_alive(pid)]
 
 
-@pytest.mark.guarantee("With per, no local MCP")
-async def test_each_user_has_one_server_for_all_their_tasks_and_the_stop_ends_them(tmp_path, caplog):
+@pytest.mark.guarantee("Users share a local MCP")
+async def test_each_user_has_one_server_for_all_their_tasks_and_the_stop_ends_them(tmp_path):
     app, desk = desk_with(cart(tmp_path, per="user"))
     async with app.workers():
         await asyncio.gather(shop(desk, "add tea", user="ann"), shop(desk, "add jam", user="bob"))
@@ -47,7 +49,6 @@ async def test_each_user_has_one_server_for_all_their_tasks_and_the_stop_ends_th
         assert await shop(desk, "show", user="bob") == ['"cart: jam"']
     assert len(pids(tmp_path)) == 3  # the first has only listed the tools
     assert running(tmp_path) == []
-    assert "is shared" not in caplog.text
 
 
 async def test_each_session_has_one_server_also_of_one_user_or_of_none(tmp_path):
@@ -59,7 +60,7 @@ async def test_each_session_has_one_server_also_of_one_user_or_of_none(tmp_path)
         assert await shop(desk, "show", user="ann", session="monday") == [TEA]
 
 
-@pytest.mark.guarantee("With per, no local MCP")
+@pytest.mark.guarantee("Users share a local MCP")
 async def test_equal_names_of_sessions_share_no_server_between_users_or_functions(tmp_path):
     app = App()
 
@@ -140,15 +141,15 @@ async def test_a_call_without_its_user_or_session_is_refused_and_starts_no_serve
 
 @pytest.mark.parametrize("per", ["task", "User", "", True, False, 1, ["user"]])
 def test_a_wrong_value_is_refused(per):
-    with pytest.raises(ValueError, match='per must be "user" or "session"'):
+    with pytest.raises(ValueError, match='per must be "app", "user" or "session"'):
         MCPTools(command="server", per=per)
     with pytest.raises(PluginOptionsError, match=r"per.*user.*session"):
         default_manager().build("tool", {"use": "mcp", "command": "server", "per": per})
 
 
-def test_per_is_refused_for_a_remote_server():
-    with pytest.raises(PluginOptionsError, match=r"per is for a server with command; .* make a header a function"):
-        default_manager().build("tool", {"use": "mcp", "url": NOWHERE, "per": "user"})
+def test_per_app_is_refused_beside_a_header_function():
+    with pytest.raises(ValueError, match="a header function gives each user one"):
+        MCPTools(url=NOWHERE, per="app", headers={"X-Key": lambda: "key"})
 
 
 async def test_an_idle_server_ends_with_what_it_has_started(tmp_path, monkeypatch):
@@ -189,13 +190,84 @@ async def test_nobody_gets_the_state_of_a_user_or_session_that_was_forgotten(tmp
         await eventually(lambda: not is_alive(pids(tmp_path)[1]))
 
 
-async def test_a_shared_local_server_gets_one_warning_when_its_second_user_calls(tmp_path, caplog):
-    async with MCPTools(**cart_options(tmp_path)) as tools:
-        show = by_name(tools)["show"]
-        for user in ("ann", None, "ann"):
-            await run_for(user, show)
-        assert caplog.messages == []
-        for user in ("bob", "eve", "bob"):
-            await run_for(user, show)
-    (warning,) = caplog.messages
-    assert re.search(r'is shared by several users.*set per = "user" or per = "session"', warning)
+@pytest.mark.guarantee("Users share a local MCP")
+async def test_without_per_a_task_with_a_user_or_a_session_is_refused_before_the_model_is_asked(tmp_path):
+    provider = model()
+    app = App()
+    desk = app.add("desk", LLMAgent, provider, tools=[cart(tmp_path)])
+    async with app.workers():
+        for name in ("user", "session"):
+            with pytest.raises(TaskFailed, match=f'desk: MCP server .* this task has a {name}.* per: "user" or'):
+                await shop(desk, "add jam", **{name: "ann"})
+        assert provider.asked == []
+        await shop(desk, "add tea")
+        assert await shop(desk, "show") == [TEA]
+
+
+async def test_without_per_a_subtask_of_a_session_is_refused_and_so_is_a_programs_own_call(tmp_path):
+    app = App()
+    desk = app.add("desk", LLMAgent, model(), tools=[cart(tmp_path)])
+
+    @app.task
+    async def errand(is_direct: bool) -> object:
+        return await (by_name(tools)["show"].run({}) if is_direct else shop(desk, "show"))
+
+    async with MCPTools(**cart_options(tmp_path)) as tools, app.workers():
+        for is_direct in (True, False):
+            with pytest.raises(TaskFailed, match="this task has a session"):
+                await errand.options(session="chat").submit(is_direct)
+
+
+async def test_a_server_that_a_task_opens_needs_no_per_and_serves_nobody_else(tmp_path):
+    server = MCPTools(**cart_options(tmp_path))
+    tools = {}
+    app = App()
+
+    @app.task
+    async def add(item: str) -> str:
+        tools.update(tools or by_name(await server.open()))
+        return await tools["add"].run({"item": item})
+
+    async with AsyncExitStack() as stack, app.workers():
+        stack.push_async_callback(server.close)
+        assert await add.options(user="ann").submit("tea") == "cart: tea"
+        for add_for_other in (add.options(user="bob"), add):
+            with pytest.raises(TaskFailed, match="opened for another user or session"):
+                await add_for_other.submit("jam")
+
+
+async def test_with_per_app_everybody_shares_one_server(tmp_path):
+    app, desk = desk_with(cart(tmp_path, per="app"))
+    async with app.workers():
+        await shop(desk, "add tea", user="ann")
+        for options in ({"user": "bob"}, {"session": "chat"}, {}):
+            assert await shop(desk, "show", **options) == [TEA]
+    assert len(pids(tmp_path)) == 1
+
+
+ANN_A, ANN_B, BOB = {"user": "ann", "session": "a"}, {"user": "ann", "session": "b"}, {"user": "bob", "session": "c"}
+ALL_KINDS = [ANN_A, ANN_B, BOB, {"session": "d"}, {"session": "e"}, {"session": "d"}, {}, {}]
+
+
+@pytest.mark.parametrize(
+    ("options", "callers", "expected"),
+    [
+        ({}, ALL_KINDS, [0, 0, 2, 3, 4, 3, 6, 6]),
+        ({"headers": {"X-Key": lambda: "of all"}}, ALL_KINDS, [0, 0, 2, 3, 4, 3, 6, 6]),
+        ({"per": "app"}, ALL_KINDS, [0] * 8),
+        ({"per": "user"}, [ANN_A, ANN_B, BOB], [0, 0, 2]),
+        ({"per": "session"}, [ANN_A, ANN_B, ANN_A], [0, 1, 0]),
+    ],
+)
+async def test_at_a_url_each_user_or_else_each_session_has_a_connection_unless_per_differs(options, callers, expected):
+    async def list_tools(context, params):
+        return mcp_types.ListToolsResult(tools=[mcp_types.Tool(name="show", input_schema={"type": "object"})])
+
+    async def call_tool(context, params):
+        return mcp_types.CallToolResult(content=[mcp_types.TextContent(text=context.request.headers["mcp-session-id"])])
+
+    async with serving(SessionServer("far", on_list_tools=list_tools, on_call_tool=call_tool)) as url:
+        app, desk = desk_with({"use": "mcp", "url": url, **options})
+        async with app.workers():
+            connections = [await shop(desk, "show", **caller) for caller in callers]
+    assert [connections.index(connection) for connection in connections] == expected

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from converge.app import App
-from converge.extensions.mcp import MCPServerUnavailable, MCPTools
+from converge.extensions.mcp import MCPServerUnavailable, MCPToolError, MCPTools
 from tests.mcp.carts import cart_options, next_call, results_in, shop, told_at
 from tests.mcp.test_http_tools import by_name
 
@@ -99,6 +99,29 @@ async def test_users_are_kept_apart_and_the_model_is_told_of_a_restart(tmp_path,
         results = await shop(desk, "show, die, show, show", user="ann", session="a")
     assert results[0] == "cart: tea"
     assert told_at(results) == [2]
+
+
+@pytest.mark.parametrize(
+    ("make_agent", "options"),
+    [(pydantic_ai_agent, {"stream": False}), (langgraph_agent, {}), (openai_agents_agent, {"stream": False})],
+)
+async def test_without_per_no_call_for_a_user_reaches_a_local_server(tmp_path, monkeypatch, make_agent, options):
+    async def use_cart(name: str, item: str) -> str:
+        """Call a tool of the cart."""
+        try:
+            return await tools[name].run({"item": item})
+        except MCPToolError as error:
+            return str(error)
+
+    monkeypatch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
+    monkeypatch.setenv("PYDANTIC_AI_NO_VERSION_CHECK", "1")
+    app = App()
+    desk = app.add("desk", make_agent(use_cart), **options)
+    async with MCPTools(**cart_options(tmp_path)) as listed, app.workers():
+        tools = by_name(listed)
+        (refusal,) = await shop(desk, "add tea", user="ann")
+        assert "Give the server the option per" in refusal
+        assert await shop(desk, "show") == ["cart: "]
 
 
 async def test_the_model_of_an_agent_in_a_workflow_is_told_too(tmp_path, monkeypatch):

@@ -57,7 +57,7 @@ async def converge(tmp_path):
         await process.communicate()
 
 
-@pytest.mark.guarantee("With per, no local MCP")
+@pytest.mark.guarantee("Users share a local MCP")
 async def test_servers_end_with_each_worker_and_the_next_worker_tells_the_model(tmp_path, converge):
     def everything():
         return [*pids(tmp_path), *map(int, (tmp_path / "browsers").read_text().split())]

@@ -24,7 +24,7 @@ def desk_with(*tools):
     return app, app.add("desk", LLMAgent, model(), tools=[*tools])
 
 
-@pytest.mark.parametrize("per", [None, "user", "session"])
+@pytest.mark.parametrize("per", ["app", "user", "session"])
 async def test_after_a_crash_the_model_is_told_once_and_a_later_task_is_not(tmp_path, per):
     app, desk = desk_with(cart(tmp_path, per=per))
     async with app.workers():
@@ -33,6 +33,21 @@ async def test_after_a_crash_the_model_is_told_once_and_a_later_task_is_not(tmp_
     assert told_at(results) == [2]
     assert json.loads(results[2]).endswith("\n\ncart: jam")
     assert later == ['"cart: jam"']
+
+
+async def test_each_session_that_has_used_a_server_is_told_once_also_by_another_run(tmp_path):
+    def new_desk():
+        app = App(f"sqlite:{tmp_path}/desk.db")
+        return app, app.add("desk", LLMAgent, model(), tools=[cart(tmp_path, per="app")])
+
+    ann, guest = {"user": "ann", "session": "a"}, {"session": "b"}
+    app, desk = new_desk()
+    async with app.workers():
+        assert [told_at(await shop(desk, "show", **options)) for options in (ann, guest, ann)] == [[], [], []]
+    app, desk = new_desk()
+    async with app.workers():
+        turns = (ann, guest, ann, {"session": "new"})
+        assert [told_at(await shop(desk, "show, show", **options)) for options in turns] == [[0], [0], [], []]
 
 
 async def test_each_task_that_has_used_a_shared_server_is_told_whoever_has_restarted_it(tmp_path):
@@ -139,7 +154,7 @@ async def test_a_tool_that_opens_a_server_for_each_call_gets_its_results_unchang
         assert await shop(desk, "add_alone tea, add_alone jam") == ['"cart: tea"', '"cart: jam"']
 
 
-@pytest.mark.parametrize("method", ["read_attachment", "update_attachment"])
+@pytest.mark.parametrize("method", ["read_attachment", "update_attachment", "update_session_note"])
 async def test_a_store_that_fails_is_logged_and_costs_no_result(tmp_path, monkeypatch, caplog, method):
     async def fail(*arguments):
         raise OSError("disk full")
@@ -154,7 +169,7 @@ async def test_a_store_that_fails_is_logged_and_costs_no_result(tmp_path, monkey
 async def test_what_a_task_has_stored_about_its_servers_is_erased_with_its_user(tmp_path):
     app, desk = desk_with(cart(tmp_path, per="user"))
     async with app.workers():
-        await shop(desk, "show", user="ann")
+        await shop(desk, "show", user="ann", session="chat")
         assert [key for key in app.tasks.store.list("memo:") if key.endswith("mcp-starts")]
         app.tasks.forget_user("ann")
-        assert app.tasks.store.list("memo:") == []
+        assert app.tasks.store.list("memo:") == app.tasks.store.list("agent-session:") == []

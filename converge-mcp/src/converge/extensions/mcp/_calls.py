@@ -4,7 +4,33 @@ from __future__ import annotations
 
 import uuid
 
+from attrs import frozen
+
 from converge.core.tools import ToolCall, current_call
+
+
+@frozen
+class Owner:
+    """Whose state a call may see if the server has no `per`. With neither a user nor a session, that of the app."""
+
+    user: str | None = None
+    session: str | None = None
+    """Only set without a user."""
+
+
+async def owner_of(call: ToolCall | None) -> Owner:
+    """Return the user of `call`, which is the current one, or else its session."""
+    if call is None:
+        return Owner()
+    if call.user is not None:
+        return Owner(user=call.user)
+    return Owner(session=await session_of(call))
+
+
+async def session_of(call: ToolCall) -> str | None:
+    """Return the key of the session in which `call`, the current one, is made."""
+    task = call._task
+    return None if task is None else await task.find_session()
 
 
 def call_in_progress() -> ToolCall | None:

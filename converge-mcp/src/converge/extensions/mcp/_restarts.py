@@ -1,7 +1,8 @@
-"""Telling a model that a server which its task has used has been started again, and has lost its state.
+"""Telling a model that a server which its task or session has used was started again, and has lost its state.
 
 Each start of a server has a random *start id*. A task keeps the id of the start that it has used last in the store, so
-that it also notices a restart after it has moved to another process.
+that it also notices a restart after it has moved to another process. Its session keeps that id too, for the
+session's next task.
 
 The notice is a part of the result or the error of the call. The journal therefore records it, and any release replays
 it as it does any other result.
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-_ATTACHMENT: Final = "mcp-starts"
-"""Holds a start id for each server that the task has used, under the name of one tool of that server.
+_STARTS: Final = "mcp-starts"
+"""A task's attachment, and a session's note. Each has a start id for each server used, under the name of one tool.
 
 A tool's name stands for its server, because a deploy may change the path or the arguments of a command.
 """
@@ -56,20 +57,24 @@ class RestartNotices:
             return await send(use)
 
         try:
-            last_start_id = self._start_id_in(await task.read_attachment(_ATTACHMENT))
+            start_of_task = self._start_id_in(await task.read_attachment(_STARTS))
+            last_start_id = start_of_task or self._start_id_in(await task.read_session_note(_STARTS))
         except Exception as error:  # noqa: BLE001  # a store may raise anything; the next call compares the ids
             _log.warning("task %s: cannot find out whether %s was restarted: %s", task.id, self._label, error)
             return await send(use)
 
         async def note_use() -> bool:
-            """Store the start that the call has reached. Return whether the task has used another one before."""
-            if use.start_id in (None, last_start_id):
+            """Store the start that the call has reached. Return whether the task or session last used another."""
+            if use.start_id in (None, start_of_task):
                 return False
+            change = partial(self._with_start_id, tool_name, use.start_id)
             try:
-                await task.update_attachment(_ATTACHMENT, partial(self._with_start_id, tool_name, use.start_id))
+                await task.update_attachment(_STARTS, change)
+                if use.start_id != last_start_id:
+                    await task.update_session_note(_STARTS, change)
             except Exception as error:  # noqa: BLE001  # as above; the tool has run, so its result must not be lost
                 _log.warning("task %s: cannot store that it has used %s: %s", task.id, self._label, error)
-            return last_start_id is not None
+            return last_start_id not in (None, use.start_id)
 
         # A cancelled call stores nothing: its model gets no text from here, so the next call has to tell it.
         try:

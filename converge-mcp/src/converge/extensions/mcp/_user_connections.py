@@ -1,4 +1,4 @@
-"""The connections to a server that has `per`, or whose headers are functions. No connection serves two users.
+"""The connections to a server, one for each user or session. No connection serves two users.
 
 For a local server, each connection is a process of its own.
 """
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import define, field, frozen
 
 from converge.core.tools import calling, current_call
-from converge.extensions.mcp._calls import call_in_progress, call_without_user
+from converge.extensions.mcp._calls import call_in_progress, call_without_user, owner_of, session_of
 from converge.extensions.mcp._connection import McpConnection
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
 from converge.extensions.mcp._headers import functions_of, header_value
@@ -47,7 +47,7 @@ class _CallerKey:
 
     user: str | None  # two users may have the same token
     headers: tuple[tuple[str, Secret], ...]  # so a running call keeps its token when the next one gets another
-    session: str | None = None  # with `per = "session"`; two users may give their sessions the same name
+    session: str | None = None  # with `per = "session"` or without a user; two users may use one name for it
 
 
 @define(eq=False)
@@ -137,21 +137,24 @@ class UserConnections:
             await asyncio.wait(self._closing)
 
     async def _caller(self, call: ToolCall) -> _CallerKey:
-        """Return the user of `call`, the current one, with its session or with what the header functions return now."""
-        if self._options.per == "session":
-            return _CallerKey(call.user, (), await self._require_session(call))
+        """Return the user of `call`, the current one, with its session and what the header functions return now."""
         if self._options.per == "user" and call.user is None:
             raise self._refusal_without("user")
+        session: str | None
+        if self._options.per == "session":
+            session = await self._require_session(call)
+        else:
+            owner = await owner_of(call)
+            session = owner.session
         headers: dict[str, Secret] = {}
         async with self._time_limit(self._options.timeout_sec, "a header function"):
             for name, function in self._functions.items():
                 if (value := await header_value(name, function)) is not None:
                     headers[name] = value
-        return _CallerKey(call.user, tuple(headers.items()))
+        return _CallerKey(call.user, tuple(headers.items()), session)
 
     async def _require_session(self, call: ToolCall) -> str:
-        task = call._task
-        session = None if task is None else await task.find_session()
+        session = await session_of(call)
         if session is None:
             raise self._refusal_without("session")
         return session
@@ -159,7 +162,7 @@ class UserConnections:
     def _refusal_without(self, option: str) -> MCPToolError:
         return MCPToolError(
             f'{self._options.label} has per = "{option}", but this call has no {option}; '
-            f"submit its task with options({option}=…), or remove per to share one server"
+            f'submit its task with options({option}=…), or set per = "app" to share one server'
         )
 
     async def _retire_if_forgotten(self, caller: _CallerKey, call: ToolCall) -> None:
