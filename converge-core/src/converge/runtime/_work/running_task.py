@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, TypeVar
 
 from converge.coordination._attachments import attachment_key, update_attachment
+from converge.coordination._session_notes import Notes
 from converge.core._lineage import parent_of
 from converge.core._store.task_layout import HANDOFF, TASK, session_name
 
@@ -29,7 +30,8 @@ class StoredRunningTask:
 
     async def find_session(self) -> str | None:
         """See `RunningTask`."""
-        return await self._on_store(self._find_session)
+        record = await self._on_store(self._find_task_with_session)
+        return None if record is None else _session_key(record)
 
     async def read_attachment(self, name: str) -> Plain:
         """See `RunningTask`."""
@@ -38,6 +40,17 @@ class StoredRunningTask:
     async def update_attachment(self, name: str, change: Callable[[Plain], Plain]) -> None:
         """See `RunningTask`."""
         await self._on_store(lambda: update_attachment(self._tasks.store, self._own_record(), name, change))
+
+    async def read_session_note(self, name: str) -> Plain:
+        """See `RunningTask`."""
+        notes = await self._on_store(self._session_notes)
+        return None if notes is None else await self._on_store(lambda: notes.get(name))
+
+    async def update_session_note(self, name: str, change: Callable[[Plain], Plain]) -> None:
+        """See `RunningTask`."""
+        notes = await self._on_store(self._session_notes)
+        if notes is not None:
+            await self._on_store(lambda: notes.update(name, change))
 
     async def has_any_in_store(self, task_ids: Collection[str]) -> bool:
         """See `RunningTask`."""
@@ -52,7 +65,14 @@ class StoredRunningTask:
         record, _ = store.last_known(self.id) or store.read_existing(self.id)
         return record
 
-    def _find_session(self) -> str | None:
+    def _session_notes(self) -> Notes | None:
+        record = self._find_task_with_session()
+        if record is None:
+            return None
+        session = str(record.constraints["session"])
+        return Notes(self._tasks._tasks.store, _session_key(record), session, self._own_record().user)
+
+    def _find_task_with_session(self) -> TaskRecord | None:
         store = self._tasks._tasks
         task_id = self.id
         seen: set[str] = set()  # a program may write any id into the constraint `parent`
@@ -66,8 +86,12 @@ class StoredRunningTask:
             parent = parent_of(record.constraints)
             is_handed_over = parent is not None and str(session).startswith(HANDOFF)
             if session is not None and not is_handed_over:
-                return session_name(record.required_capabilities, session)
+                return record
             if parent is None:
                 return None
             task_id = parent.id
         return None
+
+
+def _session_key(record: TaskRecord) -> str:
+    return session_name(record.required_capabilities, record.constraints["session"])
