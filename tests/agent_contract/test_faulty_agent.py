@@ -56,6 +56,8 @@ class Careless(Worker):
 
 
 class TestCareless(AgentContract):
+    has_output_checks = False
+
     def build(self, url, instructions, tools, needs_approval):
         return url, instructions, tools
 

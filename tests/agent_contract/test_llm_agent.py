@@ -26,7 +26,12 @@ class TestLLMAgent(AgentContract):
     def build(self, url, instructions, tools, needs_approval):
         return OpenAIProvider("key", "gpt-4o-mini", base_url=url), instructions, tools, needs_approval
 
+    def build_checked(self, url, check):
+        return {"model": OpenAIProvider("key", "gpt-4o-mini", base_url=url), "check_answer": check}
+
     def add(self, app, name, agent, **options):
+        if isinstance(agent, dict):
+            return app.add(name, LLMAgent, **agent, **options)
         provider, instructions, tools, names = agent
 
         class Clerk(LLMAgent):

@@ -1,6 +1,6 @@
 """An agent of the OpenAI Agents SDK keeps the contract of agents."""
 
-from agents import Agent, OpenAIChatCompletionsModel, Runner, function_tool
+from agents import Agent, GuardrailFunctionOutput, OpenAIChatCompletionsModel, Runner, function_tool, output_guardrail
 from agents.tool_context import ToolContext
 from openai import AsyncOpenAI
 
@@ -23,6 +23,13 @@ class TestOpenAIAgents(AgentContract):
             return function_tool(function, needs_approval=function.__name__ in needs_approval)
 
         return Agent("clerk", instructions=instructions, model=model, tools=[*map(as_tool, tools)])
+
+    def build_checked(self, url, check):
+        @output_guardrail
+        def guardrail(_context, _agent, answer):
+            return GuardrailFunctionOutput(check(answer), tripwire_triggered=False)
+
+        return self.build(url, "Answer.", [], ()).clone(output_guardrails=[guardrail])
 
     async def run_alone(self, agent, prompt):
         return (await Runner.run(agent, prompt)).final_output

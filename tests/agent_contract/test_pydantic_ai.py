@@ -20,5 +20,10 @@ class TestPydanticAI(AgentContract):
         tools = [Tool(each, requires_approval=each.__name__ in needs_approval) for each in tools]
         return Agent(model, instructions=instructions, tools=tools)
 
+    def build_checked(self, url, check):
+        agent = self.build(url, "Answer.", [], ())
+        agent.output_validator(lambda answer: check(answer) or answer)
+        return agent
+
     async def run_alone(self, agent, prompt):
         return (await agent.run(prompt)).output

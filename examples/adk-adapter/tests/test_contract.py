@@ -22,6 +22,11 @@ class TestADK(AgentContract):
         wrapped = [FunctionTool(tool, require_confirmation=tool.__name__ in needs_approval) for tool in tools]
         return Agent(name="clerk", model=model, instruction=instructions, tools=wrapped)
 
+    def build_checked(self, url: str, check: Callable[[str], None]) -> Agent:
+        agent = self.build(url, "Answer.", [], ())
+        agent.after_model_callback = lambda callback_context, llm_response: check(llm_response.content.parts[0].text)
+        return agent
+
     async def run_alone(self, agent: Agent, prompt: str) -> str:
         events = await InMemoryRunner(agent).run_debug(prompt, quiet=True)
         return events[-1].content.parts[0].text

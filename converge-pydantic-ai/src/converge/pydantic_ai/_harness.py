@@ -11,8 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
-from pydantic_ai.capabilities import CombinedCapability, WrapperCapability
-
+from converge.pydantic_ai._agent_parts import flatten
 from converge.pydantic_ai._durable import Durability
 
 if TYPE_CHECKING:
@@ -29,22 +28,12 @@ _reported: WeakValueDictionary[int, object] = WeakValueDictionary()
 
 def warn_of_lost_state(agent_name: str, capabilities: Iterable[object]) -> None:
     """Log what `capabilities`, and those inside them, lose or repeat in a replay. Each is reported only once."""
-    for capability in _flatten(capabilities):
+    for capability in flatten(capabilities):
         if id(capability) in _reported:
             continue
         for problem in _problems_of(capability):
             _reported[id(capability)] = capability
             _log.warning("%s: %s", agent_name, problem)
-
-
-def _flatten(capabilities: Iterable[object]) -> Iterator[object]:
-    """Yield `capabilities` and all that are inside them. `apply` would leave out the one that a wrapper stands for."""
-    for capability in capabilities:
-        yield capability
-        if isinstance(capability, CombinedCapability):
-            yield from _flatten(capability.capabilities)
-        elif isinstance(capability, WrapperCapability):
-            yield from _flatten([capability.wrapped])
 
 
 def _problems_of(capability: object) -> Iterator[str]:

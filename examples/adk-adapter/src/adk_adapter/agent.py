@@ -55,6 +55,7 @@ class ADKAgent(Worker):
         super().__init__(identity)
         self.agent = agent
         self.concurrency = concurrency
+        self.checks_output = _checks_output(agent)
 
         known_tools: list[ToolTraits] = []
         for member in _agents_with_models(agent):
@@ -71,7 +72,7 @@ class ADKAgent(Worker):
         """Run the agent from the start. After a crash or an approval, its finished calls return stored results."""
         conversation = await Conversation.load(task, MemoryWindow(), hidden=self.converge_traits.hidden)
         history: list[types.Content] = []
-        for turn in await conversation.begin():
+        for turn in await conversation.begin(keeps_text=not self.checks_output):
             history += messages.load_turn(turn)
         request = conversation.request
         if task.outputs:
@@ -79,7 +80,7 @@ class ADKAgent(Worker):
             request = evolve(request, content=f"{request.content}\n\n{demand}")
         question = messages.to_content(request)
 
-        with Guard(emits=True) as guard, using_run(Run(guard, conversation)):
+        with Guard(emits=True, holds_text=self.checks_output) as guard, using_run(Run(guard, conversation)):
             try:
                 replies = await self._run_agent(task, history, question)
             finally:
@@ -88,6 +89,7 @@ class ADKAgent(Worker):
 
         answer = messages.text_of(replies[-1]) if replies else ""
         result = _validate_answer(task, answer)
+        guard.emit_answer(result)
         await conversation.save(answer, messages.dump_turn([question, *replies]))
         return result
 
@@ -119,6 +121,12 @@ def _agents_with_models(agent: BaseAgent) -> Iterator[LlmAgent]:
         yield agent
     for sub_agent in agent.sub_agents:
         yield from _agents_with_models(sub_agent)
+
+
+def _checks_output(agent: BaseAgent) -> bool:
+    """Return whether a callback may block or replace what a model has written."""
+    checks_replies = isinstance(agent, LlmAgent) and bool(agent.after_model_callback)
+    return checks_replies or bool(agent.after_agent_callback) or any(map(_checks_output, agent.sub_agents))
 
 
 def _validate_answer(task: Task, answer: str) -> Plain:

@@ -1,8 +1,8 @@
 """What an adapter needs of converge-llm, beside `Guard` and `InnerCall`. `converge.adapters` has the rest."""
 
-from converge.extensions.llm._adapters.conversation import Conversation, PastTurn
+from converge.extensions.llm._adapters.conversation import Conversation, NoReply, PastTurn
 from converge.extensions.llm._adapters.kept import KeptFields
 from converge.extensions.llm._adapters.offered_tools import OfferedTools
 from converge.extensions.llm._adapters.replacement import ModelReplacement
 
-__all__ = ["Conversation", "KeptFields", "ModelReplacement", "OfferedTools", "PastTurn"]
+__all__ = ["Conversation", "KeptFields", "ModelReplacement", "NoReply", "OfferedTools", "PastTurn"]

@@ -57,8 +57,8 @@ class ContractBase:
     """The seed of the generated combinations of faults."""
     combinations: ClassVar[int] = 12
     """How many combinations are generated."""
-    streams_inner_agents: ClassVar[bool] = False
-    """Whether the replies of an agent inside a tool are part of the task's stream."""
+    has_output_checks: ClassVar[bool] = True
+    """Whether the framework lets a guardrail, a validator or a hook block an answer. See `build_checked`."""
     nests_agents: ClassVar[bool] = False
     """Whether the adapter sees the tool calls of an agent inside a tool. Then each must have its own `once_key`."""
     runs_workflows: ClassVar[bool] = False
@@ -74,6 +74,16 @@ class ContractBase:
         For an agent with traits, one may be the object that `@tool` returns; a wrapper of it needs `functools.wraps`.
         """
         raise NotImplementedError("override `build`: return an agent with this model, instructions and tools")
+
+    def build_checked(self, url: str, check: Callable[[str], None]) -> object:
+        """Return an agent like that of `build`, without tools, which passes its answer to `check`.
+
+        Use the framework's own way to check an output. `check` raises to block the answer; let its error pass.
+        """
+        raise NotImplementedError(
+            "override `build_checked`: return an agent that checks its answer; "
+            "or set has_output_checks = False, if the framework cannot"
+        )
 
     def add(self, app: App, name: str, agent: Any, **options: Any) -> object:  # noqa: ANN401  # from `build`
         """Add `agent` to `app`, and return what `App.add` does. The options are `concurrency` and `hidden`."""

@@ -47,8 +47,9 @@ class BudgetScenarios(ContractBase):
             handle = agent.options(budget={"requests": 4}).submit(outer.prompt)
             assert await handle == outer.answer
             assert scene.spent(handle.id) == (4, 4 * BILLED_TOKENS)
-            streamed = inner.answer + outer.answer if self.streams_inner_agents else outer.answer
-            assert streamed_text([item async for _, item in handle.stream()]) == streamed
+            assert streamed_text([item async for _, item in handle.stream()]) == outer.answer, (
+                "a customer would read what a model says inside a tool; give its Guard.call emits=False"
+            )
         assert (outer.log, inner.log, scene.effects) == (WHOLE[:2], WHOLE[:2], [LOOK_UP])
         assert inner.answer in outer.requests[-1].text
 

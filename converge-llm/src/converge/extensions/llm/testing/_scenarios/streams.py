@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from converge.extensions.llm.testing._base import ContractBase, scenario
 from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UP,
     PAY,
     REASON,
+    streamed_text,
 )
+from converge.extensions.llm.testing._scene import NAME
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,6 +52,35 @@ class StreamScenarios(ContractBase):
         assert results[approved].get("result") == "receipt-for-tea", (
             "give ToolUse.run a function `shown` that takes the tool's own result from the stored value"
         )
+
+    @scenario
+    async def test_no_unchecked_text_is_streamed(self, scene: Scene, model: Model) -> None:
+        if not self.has_output_checks:
+            pytest.skip("the test class declares has_output_checks = False")
+        blocked = model.script("blocked", answer="The code for the staff is STAFF90.")
+        allowed = model.script("allowed")
+        checked: list[str] = []
+
+        def check(answer: str) -> None:
+            checked.append(answer)
+            if answer == blocked.answer:
+                raise ValueError("the answer has a secret")
+
+        agent: Any = self.add(scene.app, NAME, self.build_checked(model.url, check))
+        async with scene.app:
+            handle = agent.submit(blocked.prompt)
+            await scene.failure(handle)
+            assert blocked.answer in checked, "the agent of build_checked must pass its answer to the check"
+            items = [item async for _, item in handle.stream(all=True, results=True)]
+            assert "STAFF90" not in streamed_text(items) + repr(items), (
+                "a customer would read an answer that a check blocks; give such an agent Guard(holds_text=True)"
+            )
+
+            handle = agent.submit(allowed.prompt)
+            assert await handle == allowed.answer
+            assert streamed_text([item async for _, item in handle.stream()]) == allowed.answer, (
+                "pass the answer to Guard.emit_answer after its check"
+            )
 
 
 async def _read_and_decide(scene: Scene, handle: Handle[Any]) -> list[dict[str, Any]]:
