@@ -225,7 +225,7 @@ async def test_money_is_charged_at_the_given_prices(app):
 
 
 async def test_parallel_replies_do_not_mix_in_the_stream(app):
-    agent = app.add("graph", calling_three_times("parallel", in_turns("Hello")))
+    agent = app.add("graph", calling_three_times("parallel", in_turns("Hello")), live=True)
     async with app:
         items = [item.get("turn") or item["text"] async for _, item in agent.submit("Go.").stream()]
     assert items == [1, "Hel", "lo", 2, "Hel", "lo", 3, "Hel", "lo"]

@@ -145,7 +145,8 @@ async def test_what_a_subgraph_writes_reaches_the_stream(app):
     agent = app.add("graph", chain(MessagesState, lambda state: inner.invoke(state)))
     async with app:
         items = [item async for _, item in agent.submit("Hi").stream()]
-    assert items == [{"type": "custom", "value": {"due": "2030-01-02"}}]
+    reply = [{"type": "turn", "turn": 1}, {"type": "text", "text": "None"}]
+    assert items == [{"type": "custom", "value": {"due": "2030-01-02"}}, *reply]
 
 
 async def test_screenshots_go_in_and_come_from_a_tool_and_stay_in_the_session(app):

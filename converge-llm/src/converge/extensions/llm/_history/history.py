@@ -95,6 +95,12 @@ class History:
             self._turn.mark(msgspec.to_builtins(self._said))
         return request
 
+    def withhold_results(self) -> None:
+        """If this turn fails, leave only the outcomes of its calls to later turns."""
+        if self._said is not None:
+            self._said.keeps_results = False
+            self._turn.mark(msgspec.to_builtins(self._said))
+
     def withhold(self, objection: Objection | None) -> None:
         """If this turn fails, leave only the calls that it has made to later turns. None takes that back."""
         if self._said is not None:

@@ -42,6 +42,8 @@ class Said(msgspec.Struct):
     objection: Objection | None = None
     keeps_text: bool = True
     """False if its text is streamed before a guardrail has seen it."""
+    keeps_results: bool = True
+    """False if a hook may mask the result of a tool after the call has marked it."""
     turns_with_calls: int | msgspec.UnsetType = msgspec.UNSET
     """For backtests: how many of the last exchanges of its history could show their calls, if any."""
     may_shorten_turns: bool | msgspec.UnsetType = msgspec.UNSET
@@ -73,7 +75,7 @@ def read_exchanges(
     for turn in turns:
         ending = STOPPED if turn.is_cancelled else FAILED
         if turn.said.objection is None and not is_stuck(turns):
-            calls = [shown_call(call, keeps_result=keeps_results) for call in turn.calls]
+            calls = [shown_call(call, keeps_result=keeps_results and turn.said.keeps_results) for call in turn.calls]
             texts = _streamed_texts(tasks, turn.task) if turn.said.keeps_text else []
             answer = "\n\n".join([*texts, ending])
             history.append(Exchange(with_calls(turn.said.request, calls), answer, files=_files(tasks, turn, hidden)))
