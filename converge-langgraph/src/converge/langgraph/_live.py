@@ -53,7 +53,8 @@ class Streaming:
 
     def live_node_of(self, metadata: Mapping[str, Any]) -> str | None:
         """Return the top-level node that streams the model call with this `metadata`, or None if none does."""
-        path = [part.partition(":")[0] for part in metadata.get("langgraph_checkpoint_ns", "").split("|")]
+        namespace = metadata.get("langgraph_checkpoint_ns", "")
+        path = [part.partition(":")[0] for part in namespace.split("|")]
         is_in_agent = metadata.get("ls_integration") == "langchain_create_agent"
         # Such a model sums up, chooses or judges, and does not answer.
         is_of_middleware = (is_in_agent and path[-1] != "model") or (self.is_prebuilt and len(path) > 1)
