@@ -56,9 +56,12 @@ class Streaming:
         namespace = metadata.get("langgraph_checkpoint_ns", "")
         path = [part.partition(":")[0] for part in namespace.split("|")]
         is_in_agent = metadata.get("ls_integration") == "langchain_create_agent"
-        # Such a model sums up, chooses or judges, and does not answer.
-        is_of_middleware = (is_in_agent and path[-1] != "model") or (self.is_prebuilt and len(path) > 1)
-        return path[0] if path[0] in self.live_nodes and not is_of_middleware else None
+        # The model of a middleware, or of a graph that it runs, sums up or judges. It does not answer.
+        if is_in_agent and path[-1] != "model":
+            return None
+        if self.is_prebuilt and len(path) > 1:
+            return None
+        return path[0] if path[0] in self.live_nodes else None
 
 
 def _nodes_without_tools(graph: Graph) -> list[str]:
