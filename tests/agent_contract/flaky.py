@@ -228,7 +228,7 @@ def add_agents(app, root, timeout=60):
         elif framework == "pydantic":
             added[name] = app.add(name, pydantic_ai.Agent(pydantic_model(api, client)))
         elif framework == "langgraph":
-            added[name] = app.add(name, graph_of(langchain_model(api, client)))
+            added[name] = app.add(name, graph_of(langchain_model(api, client)), live=True)
         else:
             added[name] = app.add(name, agents.Agent("desk", model=sdk_model(api, client)))
     return added

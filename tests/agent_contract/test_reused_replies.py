@@ -227,7 +227,7 @@ async def test_each_of_two_equal_requests_gets_its_own_reply(tmp_path):
 
         @app.task(retries=1, backoff=0)
         async def write() -> None:
-            await writer.submit("Go.")
+            await writer.returning(dict).submit("Go.")
             assert len(drafts) == 4
 
         async with app.workers():
