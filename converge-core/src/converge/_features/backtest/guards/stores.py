@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _WRITES: Final = (
     *("put", "put_if_absent", "put_many", "compare_and_set", "compare_and_set_many"),
-    *("delete", "delete_many", "delete_unchanged", "repair", "compact"),
+    *("delete", "delete_many", "delete_unchanged", "repair", "compact", "purge_deleted"),
 )
 
 

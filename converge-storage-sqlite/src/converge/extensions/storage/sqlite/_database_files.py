@@ -56,6 +56,7 @@ def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) ->
         if connection.pragma("journal_mode", "wal") != "wal":
             raise StoreFormatError(str(shown), "SQLite cannot use a write-ahead log here; use a local disk")
         connection.pragma("synchronous", "FULL" if durability == "power" else "NORMAL")
+        connection.pragma("secure_delete", True)  # or the bytes of deleted and replaced values would stay in the file
         connection.pragma("fullfsync", durability == "power")
         connection.pragma("temp_store", "MEMORY")  # a statement with a trigger has a journal, which must need no file
         _write_something(connection, schema)
