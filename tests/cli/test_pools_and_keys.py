@@ -14,6 +14,7 @@ from converge._features.topics.subscriptions import Subscription
 from converge.cli.main import cli
 from converge.coordination.approvals import Approvals
 from converge.core.decisions import InvokeTool, Vote
+from converge.core.message import Message
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.dashboard.board import KEYS, SECOND_KEY, Board
 from tests.dashboard.browser import wait_until
@@ -236,7 +237,7 @@ def test_doctor_finds_keys_from_before_the_upgrade_that_spoil_a_quorum(converge,
 
 def test_subscriptions_are_listed_explained_and_removed(converge, board):
     (subscription := Subscription("orders", "invoice")).save(board.store)
-    board.tasks.submit(subscription.task("1", 5))
+    board.tasks.submit(subscription.task(Message(id="1", payload={"event": 5})))
     counts = {"running": 0, "waiting": 1, "failed": 0, "workers": 0}
     assert data(converge, "topics") == [{"topic": "orders", "name": "invoice", **counts}]
     assert 'does not reach subscribers with each="deployment" (invoice)' in converge("send", "orders").err

@@ -1,6 +1,7 @@
 """Which sessions have turns of a user. A history outlives its tasks, so `forget_user` cannot find it by those.
 
 `grant-session:<user>:<session>` has both names as digests. It is written before the history, and deleted after it.
+A task with a note adds `grant-session:<mark>:<session>` for each user in that note, who does not own the history.
 """
 
 from __future__ import annotations
@@ -35,6 +36,11 @@ def sessions_prefix(user: str) -> str:
 def user_session_key(user: str, session: str) -> str:
     """Return the key of one record."""
     return sessions_prefix(user) + digest(session)
+
+
+def noted_sessions_prefix(mark: str) -> str:
+    """Return the prefix of the records of the sessions whose turns had this mark in their note."""
+    return f"{USER_SESSION}{mark}:"
 
 
 def users_lane(session: str) -> str:

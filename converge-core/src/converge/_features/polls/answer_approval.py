@@ -44,7 +44,7 @@ def hold_answer(
     if not noted or noted[0].approval != approval_id:
         return Outcome(decision, "refused", error=f"its {call.kind} is no longer awaited from this key")
     about = f"the {call.kind} {answer!r:.60} in pool {call.pool!r} on {call.question!r}"
-    approvals._ask(approval_id, agent_id, decision, about, policy.timeout_sec, needs=policy.needs)
+    approvals._ask(approval_id, agent_id, decision, about, policy.timeout_sec, needs=policy.needs, users=call.users)
     if not calls.change([call], lambda it: it):  # a poll request that has ended meanwhile withdraws it there
         approvals.withdraw(approval_id, f"its {call.kind} is no longer awaited")
     return Outcome(decision, "waiting", value=approval_id)

@@ -43,6 +43,7 @@ _OF_AN_APP = (
     "passed_over",
     "winning_key",
     "is_withdrawn",
+    "users",
 )
 
 
@@ -197,7 +198,7 @@ class AuctionRecord:
 
     That of an app has a `pool_id`, and takes its bids as answers to poll requests until `closes_at`. It has the `names`
     of its bidders, and once it has ended who has `passed`, why each of the `missing` gave no answer, the amounts that
-    were `passed_over` for lack of trust, and the key that made the winning bid.
+    were `passed_over` for lack of trust, and the key that made the winning bid. `users` is as in a `Ballot`.
     """
 
     id: str
@@ -217,6 +218,7 @@ class AuctionRecord:
     passed_over: dict[str, Amount] = field(factory=dict)
     winning_key: str | None = None
     is_withdrawn: bool = False
+    users: list[str] = field(factory=list)
 
     @classmethod
     def from_plain(cls, data: object) -> AuctionRecord:

@@ -34,10 +34,10 @@ _SETTINGS = ("pool_id", "question", "options", "deadline", "rules", "opened_by")
 _TYPES: dict[str, type | tuple[type, ...]] = {
     "id": str,
     **dict.fromkeys(("pool_id", "opened_by", "failure", "reason"), (str, type(None))),
-    **dict.fromkeys(("options", "electorate", "abstained", "blocking"), list),
+    **dict.fromkeys(("options", "electorate", "abstained", "blocking", "users"), list),
     **dict.fromkeys(("votes", "governance", "extra_options", "rules", "names", "replicas", "missing"), dict),
 }
-_OPTIONAL = ("names", "replicas", "has_calls", "abstained", "missing", "blocking", "is_withdrawn", "reason")
+_OPTIONAL = ("names", "replicas", "has_calls", "abstained", "missing", "blocking", "is_withdrawn", "reason", "users")
 
 
 @frozen
@@ -59,7 +59,7 @@ class Ballot:
     A name has one id in the electorate. `names` has the name of such an id, and `replicas` that id for each other key
     of the name. The ballot of an app `has_calls`: it also tells who has `abstained`, why each of the `missing` gave no
     answer, and which of those count as `blocking` if their vote could have changed the result. `reason` says why it has
-    decided nothing.
+    decided nothing. `users` has a digest of each user whose words it may hold, for `converge forget --user`.
     """
 
     id: str
@@ -85,6 +85,7 @@ class Ballot:
     blocking: list[str] = field(factory=list)
     is_withdrawn: bool = False
     reason: str | None = None
+    users: list[str] = field(factory=list)
 
     @classmethod
     def from_plain(cls, data: object) -> Ballot:

@@ -19,9 +19,10 @@ from converge.app._writes import outlast_outage
 from converge.coordination._membership.names import VOTE
 from converge.core._lineage import digest
 from converge.core._user_code import backoff, wait_for_event
+from converge.core._user_notes import noted_payload
 from converge.core.message import Message
 from converge.core.text import shorten_ids
-from converge.core.tools import current_call
+from converge.core.tools import _current_users, current_call
 from converge.network._outages import POLL_SEC, RECOVERY_SEC, OutageWait
 from converge.network.errors import Undeliverable
 from converge.observability.tracing import get_current_traceparent
@@ -90,7 +91,7 @@ class PollCaller:
             poll_id = str(UUID(digest(self._replay.writer.log.salt, caller._once_key)))
             while await self._on_store(partial(is_void, self._store, poll_id)):
                 self.void, poll_id = poll_id, str(UUID(digest(poll_id)))
-        call = evolve(self._call, poll=poll_id, traceparent=get_current_traceparent())
+        call = evolve(self._call, poll=poll_id, users=_current_users(), traceparent=get_current_traceparent())
         if caller is not None:
             call = evolve(call, grants=caller._grants)
         if caller is None or caller.task_id is None:
@@ -180,6 +181,7 @@ class PollCaller:
         payload: dict[str, Plain] = {"auction": call.poll, "item": call.question}
         if call.kind == VOTE:
             payload = {"ballot": call.poll, "question": call.question, "options": self._call.options}
+        payload = noted_payload(payload, call.users)
         request = partial(self._context.network.request, timeout=None) if self._outage is None else self._outage.request
         failures = 0
         while True:

@@ -52,6 +52,7 @@ def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_i
             rules=rules,
             deadline=call.deadline,
             has_calls=True,
+            users=call.users,
         )
         table = pools.governance_table(call.pool)
         named = [] if table is None else named_in(pools.governance(call.pool, table), table)
@@ -87,6 +88,7 @@ def open_auction(pools: PoolManager, call: Call, rules: AuctionRules, now: float
             opened_at=now,
             pool_id=call.pool,
             item=call.question,
+            users=call.users,
             closes_at=call.deadline,
             names={seat: seats.all[seat].shown for seat in bidders if seats.all[seat].record is not None},
         )

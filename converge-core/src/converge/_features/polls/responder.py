@@ -20,6 +20,7 @@ from converge.coordination.errors import TaskConflict
 from converge.core._budgets import inherit_budgets
 from converge.core._grants.chain import inherit_grants
 from converge.core._user_code import FailureStreak
+from converge.core._user_notes import handling, note_users
 from converge.core.decisions import Decision, SubmitBid, Vote
 from converge.core.task import Task, TaskState
 from converge.core.tools import ToolCall, calling
@@ -54,7 +55,8 @@ def start_answer(worker: Worker, call: Call, capability: str) -> asyncio.Task[No
     async def give() -> None:
         worker._enter_job()
         for_user = ToolCall(call.kind, worker.id, call.task_id, grants=call.grants)
-        with calling(for_user) if method is not None and call.grants else nullcontext():
+        with_grants = calling(for_user) if method is not None and call.grants else nullcontext()
+        with with_grants, handling(call.users):
             await answer.give(method or partial(answer.by_task, capability))
 
     return asyncio.create_task(give(), name=f"converge-{call.kind}-{worker.name}")
@@ -181,6 +183,7 @@ def _task_for(call: Call, capability: str) -> Task:
         task.constraints["parent"] = call.parent
     inherit_budgets(task, call.budgets)
     inherit_grants(task, call.grants)
+    note_users(task, call.users)
     return task
 
 

@@ -39,11 +39,11 @@ async def _adopt(context: AgentContext, subscription: Subscription, origin: str)
 
     async def submit(messages: list[Message]) -> None:
         events = {
-            message.id: message.payload["event"]
+            message.id: message
             for message in messages
             if topic in message.topics and "event" in message.payload and message.verify()
         }
-        await on_store(tasks.submit_many, [subscription.task(event_id, event) for event_id, event in events.items()])
+        await on_store(tasks.submit_many, [subscription.task(message) for message in events.values()])
 
     is_running: dict[str, bool] = await on_store(_replica_liveness, tasks, subscription.name, origin)
     for key in is_running:

@@ -96,7 +96,7 @@ class StepEvent:
             return
         events = [payment for payment in doubt.earlier if function_in(payment.call) == call.tool]
         for subscription, task in zip(subscriptions, tasks, strict=True):
-            earlier_ids = [subscription.task(event.key, None).id for event in events]
+            earlier_ids = [subscription.task_id(event.key) for event in events]
             earlier = [_as_payment(store, record) for record, _version in store.read_each(earlier_ids)]
             # Within a callee in doubt, nothing leads to the events of the earlier run. So a person has to look.
             if earlier or doubt.is_inherited:

@@ -10,10 +10,12 @@ from uuid import UUID
 
 from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC
 from converge.core._lineage import digest
+from converge.core._user_notes import USERS_IN_PAYLOAD, marks_in, note_users
 from converge.core.errors import ForeignRecord
 from converge.core.task import Task
 
 if TYPE_CHECKING:
+    from converge.core.message import Message
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
 
@@ -48,16 +50,22 @@ class Subscription(NamedTuple):
         """Store it, unless it is there. Return whether it is new."""
         return store.put_if_absent(self.key, {"topic": self.topic, "name": self.name})
 
-    def task(self, event_id: str, event: Plain) -> Task:
-        """Return the task for an event. The same event gives the same task, wherever it is submitted."""
-        task_id = str(UUID(digest("event", self.topic, self.name, event_id)))
-        return Task(
+    def task_id(self, event_id: str) -> str:
+        """Return the id of the task for an event."""
+        return str(UUID(digest("event", self.topic, self.name, event_id)))
+
+    def task(self, message: Message) -> Task:
+        """Return the task for the event in a message. The same event gives the same task, wherever it is submitted."""
+        task_id = self.task_id(message.id)
+        task = Task(
             id=task_id,
             objective=self.capability,
-            inputs={"event": event},
+            inputs={"event": message.payload["event"]},
             constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, "once_key": task_id},
             required_capabilities=[self.capability],
         )
+        note_users(task, marks_in(message.payload.get(USERS_IN_PAYLOAD)))
+        return task
 
 
 def subscriptions_in(store: VersionedStore, topic: str | None = None) -> list[Subscription]:

@@ -23,6 +23,7 @@ from converge.core._lineage import RUNS_AGAIN, digest
 from converge.core._stop_witness import may_stop_cause_failures
 from converge.core._typed_values import as_plain
 from converge.core._user_code import describe
+from converge.core._user_notes import note_users
 from converge.core.decisions import Decision, InvokeTool, SubmitTask
 from converge.core.errors import ToolFailed, ToolParameterError
 from converge.core.tools import current_call
@@ -180,6 +181,7 @@ def _bind_to_task(replay: Replay, call: Call, decision: Decision) -> Decision:
         task.constraints = {"parent": [task_id, None], **task.constraints}  # None: tied to no single attempt
         inherit_budgets(task, current_call().budgets)
         inherit_grants(task, current_call()._grants)
+        note_users(task, current_call()._noted_users or ())
         if _RANDOM_ID.fullmatch(task.id):  # so that a step in flight does not submit a second one
             task.id = str(UUID(digest(replay.writer.log.salt, call.entry_key)))
             task.constraints["once_key"] = replay.once_key(call)

@@ -1,38 +1,52 @@
-"""Erasing what the store has of one user: schedules, tasks, histories, facts, totals, and the calls of open votes.
+"""Erasing what the store has of one user: schedules, tasks, histories, facts, totals, and all with the user's note.
 
 Stored links list a user's tasks and schedules. The totals say how much of the user's grants has been used. A *holder*
 is a task that keeps other tasks from being erased, mostly because it is open. `deletion` deletes the tasks and the
-histories of their sessions.
+histories of their sessions, `noted_records` the records beside them, and `graph_erasure` the items of graphs.
+
+What may hold the user's words, but cannot be erased or may be another user's, is reported with the way to delete it.
 """
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._note_layout import facts_key
-from converge.coordination._user_sessions import sessions_prefix
-from converge.core._grants.chain import GRANTS, user_of
+from converge.coordination._tasks.ends.graph_erasure import ITEM, THREAD, erase_from_graphs
+from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords, pasteable
+from converge.coordination._user_sessions import noted_sessions_prefix, sessions_prefix
 from converge.core._lineage import first_id, parent_of
 from converge.core._store.schedule_layout import by_user, schedule_of
-from converge.core._store.task_layout import FIND, user_lane
+from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_lane, user_lane
 from converge.core._store.updates import read_some
+from converge.core._user_notes import mark_of, users_of_task
+from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Mapping
 
     from converge.coordination._grants import GrantLedger
     from converge.coordination._tasks.ends.deletion import Forgetting
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
+    from converge.core.store import VersionedStore
 
-_POOL_CALL: Final = "pool-call:"
+LEFT: Final = "erasure-left:"
+"""Begins the record with the tasks that an erasure has left. It has the time of submission and the reason, by id."""
 _SCHEDULES_AT_ONCE: Final = 100
 _IS_OPEN: Final = "it is open, so the user's totals stay too; wait for its end or cancel it, and repeat"
 _IS_NEEDED: Final = "it belongs to the work of {}, which stays"
 _TURN_IS_OPEN: Final = "this turn is open, so the history of the session {!r} stays; repeat this when it has ended"
-_IS_CALLER: Final = "it works for no user, but may hold what it has asked for this one; forget it by its own id"
-_CALL_IS_OPEN: Final = "this record of an open vote or auction names the user; repeat this when that has ended"
+_IS_CALLER: Final = "it works for no user, but may hold what it has asked for this one; run `converge forget {}`"
+_NOTED_IS_OPEN: Final = "it is open, and came of a task of the user; wait or run `converge cancel {}`, and repeat"
+_IS_OF_ANOTHER: Final = "it came of a task of this user, but works for another; run `converge forget {}`"
+_SESSION_IS_SHARED: Final = (
+    "a subscriber or a voter has added to a session that is not the user's; to erase all of that session, run "
+    "`converge forget {}`"
+)
 
 
 class UserErasure:
@@ -40,6 +54,7 @@ class UserErasure:
 
     def __init__(self, user: str, tasks: TaskStore, forgetting: Forgetting, ledger: GrantLedger) -> None:
         self._user = user
+        self._mark = mark_of(user)
         self._tasks = tasks
         self._forgetting = forgetting
         self._ledger = ledger
@@ -48,26 +63,54 @@ class UserErasure:
     def run(self, now: float) -> tuple[int, int, dict[str, str]]:
         """Return how many tasks and histories were erased, and by id or key why others stay. `now` is the Unix time."""
         self._tasks.format.migrate()
+        store = self._tasks.store
+        records = NotedRecords(self._user, store, self._forgetting, now)
         self._erase_schedules()  # first, so that no further task comes of them
         own = self._own_tasks()
-        holders = self._work_that_stays(own)
+        open_workflow = next((task.id for task in own if task.is_open and task.journal_kind is not None), None)
+        holders = self._work_that_stays(own, open_workflow)
+        self._remember_left(self._left)
         ended = [task.id for task in own if first_id(task.id) not in holders]
         # By their key, since a turn that has raced an earlier erasure may have lost the record that lists them.
-        self._tasks.store.delete_many([facts_key(self._user)])
+        store.delete_many([facts_key(self._user)])
         histories = self._erase_histories()
-        self._erase_pool_calls({*map(first_id, ended)}, holders, now)
+        records.erase_polls({*map(first_id, ended)}, holders, open_workflow)
         count, others = self._forgetting.forget_work(ended)
+        others |= self._remember_left(others)
+
+        records.erase_approvals()
+        records.erase_messages()
+        records.list_receivers()
+        records.list_schedules()
+        self._list_shared_histories()
+        of_graphs = erase_from_graphs(store, self._user)
 
         staying = self._own_tasks()  # read again, because some may have been submitted meanwhile
-        if not any(task.is_open for task in staying):  # an open task must not find its total unused
+        # An open task must not find its total unused.
+        if not any(task.is_open and task.user == self._user for task in staying):
             self._ledger.forget_totals(self._user)
-        left = {task.id: _IS_OPEN for task in staying if task.is_open}  # first, because a report may be cut short
-        for task in staying:
-            holder = holders.get(first_id(task.id))
-            left.setdefault(task.id, "it began meanwhile; repeat this" if holder is None else _IS_NEEDED.format(holder))
-        for key, why in (others | self._left).items():
+        staying.sort(key=lambda task: not task.is_open)  # open ones first, because a report may be cut short
+        left = {task.id: self._why_it_stays(task, holders) for task in staying}
+        for key, why in (others | self._left | records.left | of_graphs).items():
             left.setdefault(key, why)
+        try:
+            store.purge_deleted()
+        except StoreError as error:
+            left["deleted bytes"] = str(error)
         return count, histories, left
+
+    def _why_it_stays(self, task: TaskRecord, holders: Mapping[str, str]) -> str:
+        if task.is_open and task.user == self._user:
+            return _IS_OPEN
+        if task.is_open:
+            return _NOTED_IS_OPEN.format(pasteable(task.id))
+        if self._is_of_another(task):
+            return _IS_OF_ANOTHER.format(pasteable(task.id))
+        holder = holders.get(first_id(task.id))
+        return "it began meanwhile; repeat this" if holder is None else _IS_NEEDED.format(holder)
+
+    def _is_of_another(self, task: TaskRecord) -> bool:
+        return task.user not in (None, self._user)
 
     def _erase_schedules(self) -> None:
         """Delete each schedule of the user, and then all links to it."""
@@ -84,17 +127,20 @@ class UserErasure:
                 store.delete_many(reversed(store.list(f"{same_token}:")))
 
     def _own_tasks(self) -> list[TaskRecord]:
-        """Return the stored tasks that work for the user."""
-        links = self._forgetting.values(self._forgetting.listed(FIND, user_lane(self._user)))
+        """Return the stored tasks that work for the user, and those with the user in their note."""
+        keys = self._forgetting.listed(FIND, user_lane(self._user))
+        keys += self._forgetting.listed(FIND, noted_lane(self._mark))
+        links = self._forgetting.values(keys)
         found = self._forgetting.read([*dict.fromkeys(link["task"] for _, link in links)])
         # The link of a submission that was not stored may have the id of another user's task.
-        return [task for task, _ in found if task.user == self._user]
+        return [task for task, _ in found if self._mark in users_of_task(task.constraints)]
 
-    def _work_that_stays(self, own: list[TaskRecord]) -> dict[str, str]:
+    def _work_that_stays(self, own: list[TaskRecord], open_workflow: str | None) -> dict[str, str]:
         """Return the work that has to stay, by its first id, each with the task that keeps it.
 
         An open task keeps its earlier executions and all subtasks below them: without those it would repeat their
-        effects. Parents that work for no user are noted in `_left`, for the report.
+        effects. An `open_workflow` keeps the tasks of all subscribers, which have no parent, for the same reason.
+        Parents that work for no user are added to `_left`, for the report.
         """
         own_ids = {first_id(task.id) for task in own}
         subtasks: defaultdict[str, list[str]] = defaultdict(list)
@@ -105,11 +151,21 @@ class UserErasure:
         holders: dict[str, str] = {}
         for first, executions in self._forgetting.members(own_ids | subtasks.keys()).items():
             for task, _ in executions:
-                is_of_another = task.user not in (None, self._user)  # anybody can choose an id like that of a retry
-                if task.is_open or is_of_another:
+                if task.is_open or self._is_of_another(task):  # anybody can choose an id like that of a retry
                     holders[first] = task.id
                 if first not in own_ids and task.user is None:
-                    self._left[task.id] = _IS_CALLER
+                    self._left[task.id] = _IS_CALLER.format(pasteable(task.id))
+
+        parents = {subtask: parent for parent, below in subtasks.items() for subtask in below}
+        for task in own:
+            first = first_id(task.id)
+            is_of_subscriber = task.user is None and first not in parents
+            if is_of_subscriber and open_workflow is not None:
+                holders.setdefault(first, open_workflow)
+            # A parent takes its subtasks with it. So the task of another user keeps the tasks above it.
+            while self._is_of_another(task) and first in parents and parents[first] not in holders:
+                first = parents[first]
+                holders[first] = task.id
 
         # What keeps a task keeps all subtasks below it.
         unvisited = [*holders]
@@ -135,20 +191,43 @@ class UserErasure:
                 count += self._forgetting.forget_histories(self._user, session, record.get("turns", []))
         return count
 
-    def _erase_pool_calls(self, ended: Collection[str], holders: Mapping[str, str], now: float) -> None:
-        """Delete the calls that carry the user's grants. They are left over if nobody has closed their poll.
-
-        A *call* is a record that asks for an answer to a vote or an auction. `ended` has the first ids of the tasks
-        that are being erased. A call that stays is noted in `_left`.
-        """
-        over = []
-        for key, call in self._forgetting.values(self._tasks.store.list(_POOL_CALL)):
-            if user_of(call.get(GRANTS)) != self._user:
-                continue
-            caller = first_id(call["parent"][0]) if call.get("parent") else None
-            is_abandoned = call["deadline"] <= now and caller not in holders
-            if caller in ended or is_abandoned:
-                over.append(key)
+    def _list_shared_histories(self) -> None:
+        """Report the sessions to which a task with the user's note has added. Their histories may serve others too."""
+        for key, record in self._forgetting.values(self._tasks.store.list(noted_sessions_prefix(self._mark))):
+            session = str(record.get("session"))
+            if self._forgetting.listed(SESSION, history_lane(session)):
+                self._left[key] = _SESSION_IS_SHARED.format(shlex.quote(f"--session={session}"))
             else:
-                self._left[key] = _CALL_IS_OPEN
-        self._tasks.store.delete_many(over)
+                self._tasks.store.delete(key)
+
+    def _remember_left(self, reasons: Mapping[str, str]) -> dict[str, str]:
+        """Store why these tasks stay. Return that, with the reasons of earlier erasures for tasks that still exist.
+
+        Only the user's tasks lead to them. So without this record, a repeat would report that nothing is left.
+        """
+        store = self._tasks.store
+        key = LEFT + self._mark
+        earlier: dict[str, Any] = next((record for _, record in self._forgetting.values([key])), {})
+        staying: dict[str, Any] = {}
+        for task, _ in self._forgetting.read([*dict.fromkeys([*earlier, *reasons])]):
+            if task.id in reasons:
+                staying[task.id] = [task.submitted_at, reasons[task.id]]
+            elif earlier[task.id][0] == task.submitted_at:  # else another task has taken its id
+                staying[task.id] = earlier[task.id]
+        if staying and staying != earlier:
+            store.put(key, staying)
+        elif earlier and not staying:
+            store.delete(key)
+        return {task_id: why for task_id, (_, why) in staying.items()}
+
+
+def forget_record(store: VersionedStore, key: str) -> int:
+    """Delete a record that an erasure has listed, or all records of a listed thread. Return how many there were."""
+    if re.fullmatch(rf"{THREAD}[0-9a-f]+:", key):
+        keys = store.list(key)
+    elif key.startswith((ITEM, MAIL)):
+        keys = [*store.versions_of([key])]
+    else:
+        raise ValueError(f"{key!r} is no item or thread of a graph, and no message; give a key that an erasure lists")
+    store.delete_many(keys)
+    return len(keys)

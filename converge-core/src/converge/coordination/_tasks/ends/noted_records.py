@@ -1,0 +1,167 @@
+"""Erasing the records beside tasks whose note has a user: polls, approvals, events, messages and schedules.
+
+An index would cost each of them a write, so an erasure reads all records of these kinds. It reads them as plain
+data, because the features that own them are in a higher layer. `core/_user_notes` describes the note.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core._grants.chain import GRANTS, user_of
+from converge.core._lineage import NOTED_USERS, first_id
+from converge.core._store.schedule_layout import SCHEDULE
+from converge.core._store.task_layout import EVENTS, TASK
+from converge.core._store.updates import batches_by_size, read_some
+from converge.core._user_notes import USERS, mark_of, marks_in
+from converge.core.store import update
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from converge.coordination._tasks.ends.deletion import Forgetting
+    from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
+
+MAIL: Final = "mail:"
+_POOL_CALL: Final = "pool-call:"
+_BALLOT: Final = "ballot:"
+_OPEN_BALLOT: Final = "ballot-open:"
+_AUCTION: Final = "auction:"
+_APPROVAL: Final = "approval:"
+_DEAD_LETTER: Final = "dead-letter:"
+_MESSAGE_LOG: Final = "replay:messages"  # of the dashboard's listener "replay"
+_POLL_IS_OPEN: Final = "this record of an open vote or auction names the user; repeat this when that has ended"
+_POLL_IS_NEEDED: Final = "the open task {} may still need the result of this vote or auction"
+_APPROVAL_IS_OPEN: Final = "this request for approval is open; answer it, and repeat"
+_IS_UNREAD: Final = "an agent has yet to read this message of the user's tasks; repeat this when it has"
+_HAS_RECEIVED: Final = "a task of the user has sent it an event; when it has ended, run `converge forget {}`"
+_IS_SCHEDULED: Final = "it was set for an event of the user; to delete it, run `converge schedules delete {}`"
+
+
+class NotedRecords:
+    """One erasure of the records of `user`. `left` says by id or key why records stay. `now` is the Unix time."""
+
+    def __init__(self, user: str, store: VersionedStore, forgetting: Forgetting, now: float) -> None:
+        self.left: dict[str, str] = {}
+        self._user = user
+        self._mark = mark_of(user)
+        self._store = store
+        self._forgetting = forgetting
+        self._now = now
+
+    def erase_polls(self, ended: Collection[str], staying: Collection[str], open_workflow: str | None) -> None:
+        """Delete the ballots and auctions that are over, or that nobody will close, with their poll requests.
+
+        `ended` and `staying` have the first ids of the user's tasks that are being erased, and of the others. While
+        there is an `open_workflow`, every ballot and auction stays: without its record, a replay would hold it again.
+        """
+        over: dict[str, str] = {}  # the id of the poll, by the key of a poll request
+        open_polls: set[str] = set()
+        for key, call in self._dicts(_POOL_CALL):
+            if user_of(call.get(GRANTS)) != self._user and not self._has_user(call):
+                continue
+            caller = first_id(call["parent"][0]) if call.get("parent") else None
+            is_abandoned = call["deadline"] <= self._now and caller not in staying
+            if caller in ended or is_abandoned:
+                over[key] = call["poll"]
+            else:
+                open_polls.add(call["poll"])
+                self.left[key] = _POLL_IS_OPEN
+
+        abandoned = {*over.values()}
+        going: list[str] = []
+        for key, poll in [*self._dicts(_BALLOT), *self._dicts(_AUCTION)]:
+            poll_id = key.partition(":")[2]
+            if not self._has_user(poll) and poll_id not in abandoned:
+                continue
+            is_running = poll_id not in abandoned and self._is_running(poll)
+            if is_running or poll_id in open_polls:
+                self.left[key] = _POLL_IS_OPEN
+            elif open_workflow is not None:
+                self.left[key] = _POLL_IS_NEEDED.format(open_workflow)
+            else:
+                going += [_OPEN_BALLOT + poll_id, key]
+        self._store.delete_many([*going, *over])  # the poll requests last, because they lead to polls without a note
+
+    def erase_approvals(self) -> None:
+        """Delete the approvals that have outlived their tasks, and those of answers in polls."""
+        noted = {key: approval for key, approval in self._dicts(_APPROVAL) if self._has_user(approval)}
+        task_keys = {key: f"{TASK}{approval['task_id']}" for key, approval in noted.items() if approval.get("task_id")}
+        stored_tasks = self._store.versions_of({*task_keys.values()}) if task_keys else {}
+        going = []
+        for key, approval in noted.items():
+            if task_keys.get(key) in stored_tasks:  # that task is in the report, and takes its approvals with it
+                continue
+            if key not in task_keys and self._is_running(approval):
+                self.left[key] = _APPROVAL_IS_OPEN
+            else:
+                going.append(key)
+        self._store.delete_many(going)
+
+    def erase_messages(self) -> None:
+        """Delete the dead letters, the expired mail, and the lines in the dashboard's log of messages."""
+        mark = self._mark.encode()
+        going = [key for key, letter in self._dicts(_DEAD_LETTER) if mark in letter.get("frame", b"")]
+        for key, item, _ in read_all(self._store, MAIL):
+            match item:
+                case [int() | float() as expires_at, bytes(frame)] if mark in frame:
+                    if expires_at <= self._now:
+                        going.append(key)
+                    else:
+                        self.left[key] = how_to_delete(_IS_UNREAD, key)
+        self._store.delete_many(going)
+        update(self._store, _MESSAGE_LOG, self._without_user)
+
+    def list_receivers(self) -> None:
+        """Report the tasks of others to which the user's tasks have sent events. Their journals have copies."""
+        events = {key: first_id(event["task"]) for key, event in self._dicts(EVENTS) if self._has_user(event)}
+        members = self._forgetting.members({*events.values()})
+        for executions in members.values():
+            for task, _ in executions:
+                self.left[task.id] = _HAS_RECEIVED.format(pasteable(task.id))
+        self._store.delete_many([key for key, receiver in events.items() if not members[receiver]])
+
+    def list_schedules(self) -> None:
+        """Report the schedules that a subscriber has set. They may serve others too."""
+        for key, schedule in self._dicts(SCHEDULE):
+            match schedule:
+                case {"function": str(function), "name": str(name), "template": {"constraints": dict(constraints)}}:
+                    if self._mark in marks_in(constraints.get(NOTED_USERS)):
+                        self.left[key] = _IS_SCHEDULED.format(pasteable(function, name))
+
+    def _has_user(self, record: dict[str, Any]) -> bool:
+        return self._mark in marks_in(record.get(USERS))
+
+    def _is_running(self, record: dict[str, Any]) -> bool:
+        """Return whether a ballot, an auction or an approval has neither ended nor passed its deadline."""
+        ended_at = record.get("closed_at") or record.get("ended_at")
+        deadline: float = record.get("deadline") or record.get("closes_at") or 0.0
+        return ended_at is None and deadline > self._now
+
+    def _without_user(self, log: Plain) -> Plain:
+        if not isinstance(log, list):
+            return log
+        others = [line for line in log if self._mark not in str(line)]
+        return log if len(others) == len(log) else others
+
+    def _dicts(self, prefix: str) -> Iterator[tuple[str, dict[str, Any]]]:
+        return self._forgetting.values(self._store.list(prefix))
+
+
+def read_all(store: VersionedStore, prefix: str) -> Iterator[tuple[str, object, int]]:
+    """Yield the key, the value and the version of each record under `prefix`, a few at a time."""
+    for batch in batches_by_size(store, store.list(prefix)):
+        yield from read_some(store, batch)
+
+
+def how_to_delete(why: str, key: str) -> str:
+    """Return the reason why a record stays, with the command that deletes it."""
+    return f"{why}; to delete it, run `converge forget --record {shlex.quote(key)}`"
+
+
+def pasteable(*arguments: str) -> str:
+    """Return the last arguments of a command, so that neither a shell nor the command takes them for anything else."""
+    looks_like_option = any(argument.startswith("-") for argument in arguments)
+    return shlex.join(["--", *arguments] if looks_like_option else arguments)

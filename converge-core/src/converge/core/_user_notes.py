@@ -1,0 +1,79 @@
+"""The note that says whose words a record may hold, so that `converge forget --user` finds it.
+
+A task works for one user at most, who is named in its grants. But its events, votes and questions lead to tasks and
+records that work for nobody. Those get a *note*: a list with the `mark_of` each such user. A note grants nothing,
+counts towards no budget, and does not set `current_call().user`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+from converge.core._grants.chain import GRANTS, user_of
+from converge.core._lineage import NOTED_USERS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+USERS: Final = "users"
+"""The field of a record that has its note."""
+USERS_IN_PAYLOAD: Final = "$users"
+"""The field of a message's payload that has its note."""
+
+handled_users: ContextVar[tuple[str, ...]] = ContextVar("converge_handled_users", default=())
+"""The note of the message or poll request that the calling code handles. Such code has no task to carry it."""
+
+
+def mark_of(user: str) -> str:
+    """Return what stands for a user in a note. A note travels in messages and stays in shared records, so it has no id.
+
+    converge-langgraph computes the same digest, for its notes and for the labels of its namespaces.
+    """
+    return hashlib.sha256(user.encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+def marks_in(note: object) -> list[str]:
+    """Return the marks in a stored note, which may be missing or damaged."""
+    return [mark for mark in note if isinstance(mark, str)] if isinstance(note, list) else []
+
+
+def with_user(marks: Iterable[str], user: str | None) -> list[str]:
+    """Return a note with these marks, and with that of `user`."""
+    return sorted({*marks} if user is None else {*marks, mark_of(user)})
+
+
+def users_of_task(constraints: Mapping[str, Plain]) -> list[str]:
+    """Return the note for what a task writes: its own note, and the user for whom it works."""
+    return with_user(marks_in(constraints.get(NOTED_USERS)), user_of(constraints.get(GRANTS)))
+
+
+def note_users(task: Task, marks: Iterable[str]) -> None:
+    """Add these marks to the note of a new task. Call it once the task has its grants, whose user needs no note."""
+    noted = {*marks, *marks_in(task.constraints.get(NOTED_USERS))}
+    if (user := user_of(task.constraints.get(GRANTS))) is not None:
+        noted.discard(mark_of(user))
+    if noted:
+        task.constraints[NOTED_USERS] = [*sorted(noted)]
+
+
+def noted_payload(payload: dict[str, Plain], marks: Iterable[str]) -> dict[str, Plain]:
+    """Return the payload of a message with a note, unless that is empty. It is first, since a log may cut the rest."""
+    note: list[Plain] = [*marks]
+    return {USERS_IN_PAYLOAD: note, **payload} if note else payload
+
+
+@contextmanager
+def handling(marks: Iterable[str]) -> Iterator[None]:
+    """Put this note on all that the block submits, publishes and sends."""
+    earlier = handled_users.get()
+    handled_users.set((*marks,))
+    try:
+        yield
+    finally:
+        handled_users.set(earlier)  # `reset` would raise for a coroutine that is closed in another context
