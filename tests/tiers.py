@@ -429,6 +429,7 @@ MAIN_PATHS = {
         "core/features/alerts/test_notices.py::test_a_need_is_told_once_and_resolved_without_a_customers_data",
     ],
     "on-call": [
+        "cli/test_erasure.py::test_no_way_into_the_store_keeps_her_words[sqlite-False]",
         "cli/test_on_call.py::test_a_search_finds_the_tasks_of_one_customer_by_its_index",
         "cli/test_on_call.py::test_failures_are_retried_at_a_rate_and_once",
         "cli/test_on_call.py::test_controls_are_listed_and_ended",

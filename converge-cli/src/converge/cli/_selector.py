@@ -305,6 +305,7 @@ def ask_to_go_ahead(question: str = "Go ahead?") -> bool:
 def print_left(left: Mapping[str, str], count: int) -> None:
     """List what an action has left, on standard error."""
     for task_id, why in left.items():
-        click.echo(printable(f"Left {shorten_ids(task_id)}: {shorten_ids(why)}"), err=True)
+        reason, start, command = why.partition("`converge ")  # a command needs its keys and names whole
+        click.echo(printable(f"Left {shorten_ids(task_id)}: {shorten_ids(reason)}{start}{command}"), err=True)
     if count > len(left):
         click.echo(f"… and {count - len(left):,} more", err=True)
