@@ -18,9 +18,9 @@ from converge.core._user_notes import USERS, mark_of, marks_in
 from converge.core.store import update
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
-    from converge.coordination._tasks.ends.deletion import Forgetting
+    from converge.coordination._tasks.record import TaskRecord
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
 
@@ -43,12 +43,11 @@ _IS_SCHEDULED: Final = "it was set for an event of the user; to delete it, run `
 class NotedRecords:
     """One erasure of the records of `user`. `left` says by id or key why records stay. `now` is the Unix time."""
 
-    def __init__(self, user: str, store: VersionedStore, forgetting: Forgetting, now: float) -> None:
+    def __init__(self, user: str, store: VersionedStore, now: float) -> None:
         self.left: dict[str, str] = {}
         self._user = user
         self._mark = mark_of(user)
         self._store = store
-        self._forgetting = forgetting
         self._now = now
 
     def erase_polls(self, ended: Collection[str], staying: Collection[str], open_workflow: str | None) -> None:
@@ -114,10 +113,13 @@ class NotedRecords:
         self._store.delete_many(going)
         update(self._store, _MESSAGE_LOG, self._without_user)
 
-    def list_receivers(self) -> None:
-        """Report the tasks of others to which the user's tasks have sent events. Their journals have copies."""
+    def list_receivers(self, members_of: Callable[[set[str]], dict[str, list[tuple[TaskRecord, int]]]]) -> None:
+        """Report the tasks of others to which the user's tasks have sent events. Their journals have copies.
+
+        `members_of` returns the stored tasks under each first id, with their versions.
+        """
         events = {key: first_id(event["task"]) for key, event in self._dicts(EVENTS) if self._has_user(event)}
-        members = self._forgetting.members({*events.values()})
+        members = members_of({*events.values()})
         for executions in members.values():
             for task, _ in executions:
                 self.left[task.id] = _HAS_RECEIVED.format(pasteable(task.id))
@@ -147,7 +149,7 @@ class NotedRecords:
         return log if len(others) == len(log) else others
 
     def _dicts(self, prefix: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        return self._forgetting.values(self._store.list(prefix))
+        return ((key, value) for key, value, _ in read_all(self._store, prefix) if isinstance(value, dict))
 
 
 def read_all(store: VersionedStore, prefix: str) -> Iterator[tuple[str, object, int]]:

@@ -64,7 +64,7 @@ class UserErasure:
         """Return how many tasks and histories were erased, and by id or key why others stay. `now` is the Unix time."""
         self._tasks.format.migrate()
         store = self._tasks.store
-        records = NotedRecords(self._user, store, self._forgetting, now)
+        records = NotedRecords(self._user, store, now)
         self._erase_schedules()  # first, so that no further task comes of them
         own = self._own_tasks()
         open_workflow = next((task.id for task in own if task.is_open and task.journal_kind is not None), None)
@@ -80,7 +80,7 @@ class UserErasure:
 
         records.erase_approvals()
         records.erase_messages()
-        records.list_receivers()
+        records.list_receivers(self._forgetting.members)
         records.list_schedules()
         self._list_shared_histories()
         of_graphs = erase_from_graphs(store, self._user)
