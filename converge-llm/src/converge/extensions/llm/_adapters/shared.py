@@ -5,8 +5,10 @@ Copying the object for each task would hide its changes from everybody, and a sh
 
 from __future__ import annotations
 
+import inspect
 import os
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec
 
 from converge.app import GiveUp, current_call
@@ -15,6 +17,9 @@ from converge.extensions.llm._adapters.snapshots import Snapshot, changed_fields
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+    from contextlib import AsyncExitStack
+
+    from converge.core.task import Task
 
 _P = ParamSpec("_P")
 _Party = tuple[str, str]  # ("user", her name), or else ("session", its key)
@@ -35,6 +40,23 @@ class SharedState:
         self._latest = given  # the state of the latest task
         self._latest_owner = _new_owner()
 
+    @property
+    def is_function(self) -> bool:
+        """Whether the program has given a function that makes the state of each task."""
+        return inspect.isroutine(self._given) or isinstance(self._given, partial)
+
+    async def state_for(self, task: Task, stack: AsyncExitStack) -> object:
+        """Return the given object, or what the given function makes of `task`. `stack` ends a `contextmanager`."""
+        given: Any = self._given
+        if not self.is_function:
+            return given
+        made = given(task)
+        if inspect.iscoroutine(made):
+            made = await made
+        if type(made).__module__ != "contextlib":
+            return made
+        return await stack.enter_async_context(made) if hasattr(made, "__aenter__") else stack.enter_context(made)
+
     @asynccontextmanager
     async def turn(self, state: object, kind: object, *, source: object = None) -> AsyncIterator[StateChanges]:
         """Yield the `StateChanges` of `state`, whose annotation is `kind`. It may be a shallow copy of its `source`.
@@ -52,7 +74,7 @@ class SharedState:
         is_given = self._given is not None and self._given is (state if source is None else source)
         party = await _current_party() if is_given else None
         if party is None:
-            yield StateChanges(state, kind, self._option, owner=owner, is_shared=is_shared)
+            yield _TurnChanges(state, kind, self._option, owner=owner, is_shared=is_shared)
             return
 
         watch = _watches.get(id(self._given)) or _watches.setdefault(id(self._given), _Watch(self._given))
@@ -124,7 +146,28 @@ class _Watch:
         return f"{option}.{field}" if field and not isinstance(self._shared, dict) else option
 
 
-class _WatchedChanges(StateChanges):
+class _TurnChanges(StateChanges):
+    """Takes the state at the first step for its start, after the hooks that each replay runs again."""
+
+    _has_begun = False
+
+    def recording(
+        self, body: Callable[_P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
+    ) -> Callable[_P, Awaitable[dict[str, Any]]]:
+        self._begin()
+        return super().recording(body, between_steps=between_steps)
+
+    def restore(self, result: dict[str, Any]) -> dict[str, Any]:
+        self._begin()
+        return super().restore(result)
+
+    def _begin(self) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            self._start = self._known = snapshot_of(self._root)
+
+
+class _WatchedChanges(_TurnChanges):
     """The changes of one attempt, which is refused once another party has changed the shared object."""
 
     def __init__(
