@@ -267,6 +267,9 @@ MAIN_PATHS = {
         "llm/agent/test_checks.py::test_no_unchecked_text_reaches_a_model_or_a_reader[alone]",
         "llm/agent/test_checks.py::test_computed_instructions_end_the_prompt",
     ],
+    "erase": [
+        "cli/test_erasure.py::test_no_way_into_the_store_keeps_her_words[sqlite-False]",
+    ],
     "users": [
         "core/app/test_grants.py::TestUsers::test_all_that_a_task_leads_to_knows_the_user",
         "core/app/test_grants.py::TestTotals::test_a_period_counts_for_the_user_across_tasks",
@@ -429,7 +432,6 @@ MAIN_PATHS = {
         "core/features/alerts/test_notices.py::test_a_need_is_told_once_and_resolved_without_a_customers_data",
     ],
     "on-call": [
-        "cli/test_erasure.py::test_no_way_into_the_store_keeps_her_words[sqlite-False]",
         "cli/test_on_call.py::test_a_search_finds_the_tasks_of_one_customer_by_its_index",
         "cli/test_on_call.py::test_failures_are_retried_at_a_rate_and_once",
         "cli/test_on_call.py::test_controls_are_listed_and_ended",
