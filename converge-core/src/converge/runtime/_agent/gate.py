@@ -19,8 +19,8 @@ class Gate(Protocol):
     cleared: set[int]
     """The ids of the decision objects whose approval a journal has dealt with."""
 
-    def needs(self, name: str, decision: Decision) -> bool:
-        """Return whether `decision` needs approval."""
+    def needs(self, name: str, decision: Decision, *, by_rule: bool = False) -> bool:
+        """Return whether `decision` needs approval. A tool with a rule always does, unless this goes `by_rule`."""
 
     def allowed(self, decision: object) -> bool:
         """Return whether this decision object was approved and is being executed."""

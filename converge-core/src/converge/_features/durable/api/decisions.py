@@ -18,9 +18,11 @@ from attrs import evolve
 from converge.app._writes import outlast_outage
 from converge.coordination._grants import Asker
 from converge.core._budgets import inherit_budgets
+from converge.core._call_values import executing_approved
 from converge.core._grants.chain import inherit_grants
 from converge.core._lineage import RUNS_AGAIN, digest
 from converge.core._stop_witness import may_stop_cause_failures
+from converge.core._tool_traits import values_of_registered
 from converge.core._typed_values import as_plain
 from converge.core._user_code import describe
 from converge.core._user_notes import note_users
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
 
     from converge._features.durable.attempt.replay import Replay
     from converge._features.durable.identity.call_identity import Call
+    from converge.core._call_values import Approved
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
     from converge.runtime._agent.grants import ForeignCall
@@ -65,6 +68,27 @@ class _StandIn:
         except Exception as error:
             self.error = error
             raise
+
+
+class RegisteredCall:
+    """The step `call` of one of the worker's own tools, which waits for an approval."""
+
+    def __init__(self, replay: Replay, call: Call, decision: InvokeTool) -> None:
+        self.values = values_of_registered(replay.attempt.context.tools.get(decision.tool_name), decision.params)
+        self._replay = replay
+        self._call = call
+        self._decision = decision
+        self._approved: Approved | None = None
+
+    def rebind(self, approved: Approved) -> None:
+        """Have `execute` run the tool with the approved values."""
+        self._approved = approved
+        self._decision = evolve(self._decision, params=approved.arguments)
+
+    async def execute(self) -> Plain:
+        """Like the function `execute`."""
+        with executing_approved(self._decision.tool_name, self._approved):
+            return await execute(self._replay, self._call, self._decision, None, None)
 
 
 async def execute(
