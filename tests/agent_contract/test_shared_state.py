@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 import agents
 import pydantic_ai
 import pytest
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
 
 from converge.app import TaskFailed
@@ -193,3 +194,23 @@ async def test_the_change_of_a_hook_counts(desk):
         with pytest.raises(TaskFailed, match=REFUSED):
             await agent.options(user="bob").ask("look:0")
     assert shop.seen == []
+
+
+async def test_the_last_node_of_a_graph_shows_nothing_that_another_user_has_written_meanwhile(desk):
+    both_have_begun = asyncio.Barrier(2)
+
+    async def answer(state):
+        cart = get_runtime().context
+        await both_have_begun.wait()
+        cart.orders.append(int(state["messages"][-1].text))
+        await both_have_begun.wait()
+        return {"messages": [("ai", str(cart.orders))]}
+
+    graph = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer").compile()
+    agent = desk.app.add("shop", graph, run={"context": Cart()}, concurrency=2, retries=0)
+    async with desk.app:
+        handles = [agent.options(user=user).submit(order) for user, order in [("ann", "1"), ("bob", "2")]]
+        for handle in handles:
+            with pytest.raises(TaskFailed, match=REFUSED):
+                await handle
+            assert "text" not in [item["type"] async for _, item in handle.stream()]

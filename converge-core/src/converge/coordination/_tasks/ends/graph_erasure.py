@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 ITEM: Final = "langgraph-item:"
 THREAD: Final = "langgraph:"
 _NOBODY: Final = ""
-_IS_SHARED: Final = "the user's tasks have written {}, but so have others, or its namespace lacks the user's id"
+_IS_SHARED: Final = "the user's tasks have written {}, and so have others, who would lose their part of it too"
+_LACKS_LABEL: Final = "only the user's tasks have written {}, but no label of its namespace equals the user's id"
 _MAY_BE_OWN: Final = "{} has the user's id, and nothing says for whom it was written"
 _IS_THREAD: Final = "the user's tasks have written checkpoints to this thread of a graph"
 
@@ -44,6 +45,8 @@ def erase_from_graphs(store: VersionedStore, user: str) -> dict[str, str]:
         *labels, _item_key = key.removeprefix(ITEM).split(".")
         if writers == [mark] and mark in labels:
             own[key] = version
+        elif writers == [mark]:
+            left[key] = how_to_delete(_LACKS_LABEL.format(_name_of(data)), key)
         elif mark in writers:
             left[key] = how_to_delete(_IS_SHARED.format(_name_of(data)), key)
         elif _NOBODY in writers and _mentions(data, user):

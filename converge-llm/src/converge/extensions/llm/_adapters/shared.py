@@ -190,8 +190,7 @@ class _WatchedChanges(_TurnChanges):
         recorded = super().recording(body, between_steps=between_steps)
 
         async def watched(*args: _P.args, **kwargs: _P.kwargs) -> dict[str, Any]:
-            self._watch.look(self)
-            self.refuse_if_changed()
+            self.require_unshared()
             try:
                 return await recorded(*args, **kwargs)
             finally:
@@ -201,8 +200,7 @@ class _WatchedChanges(_TurnChanges):
 
     @contextmanager
     def awaiting_model(self) -> Iterator[None]:
-        self._watch.look(self)
-        self.refuse_if_changed()
+        self.require_unshared()
         self.model_calls += 1
         try:
             yield
@@ -211,11 +209,16 @@ class _WatchedChanges(_TurnChanges):
             self.model_calls -= 1
         self.refuse_if_changed()
 
+    def require_unshared(self) -> None:
+        self._watch.look(self)
+        self.refuse_if_changed()
+
     def refuse_if_changed(self) -> None:
         """Raise `GiveUp` if the last look has found a change by another party."""
         place = self._watch.place_changed_by_others(self.party, self._option)
         if place is not None:
             raise GiveUp(
                 f"all tasks share one {self._option}, and a task of another {self.party[0]} has changed {place}; give "
-                f"a function of the task that makes a new object, or `lambda task: shared` to share it on purpose"
+                f"a function of the task that makes a new object, or `lambda task: shared` to share it on purpose. "
+                "What a session needs in its next turn goes into `keep`, or into a graph's state"
             )
