@@ -1,6 +1,6 @@
 """Each way in which a model can reach a tool, against an approval, a grant and a total.
 
-In each cell, the model calls `refund` three times for 40 euros. A new way is one more row of `WAYS`.
+In each cell, the model calls `refund` three times, mostly for 40 euros. A new way is one more row of `WAYS`.
 """
 
 import asyncio
@@ -36,6 +36,7 @@ ENFORCED = None
 ADD_IT = "app.add"
 MOVE_IT = "Give that tool to the outer agent"
 ON_THE_WAY = {"consult": {}, "cashier": {}}
+APPROVALS = {"approval": True, "approval by a rule": lambda euros: euros > 100}
 GRANTS = {"grant": ON_THE_WAY, "total": ON_THE_WAY | {"refund": {"euros": {"total": 100}}}}
 
 
@@ -363,12 +364,12 @@ async def finish(app, handle, paid):
 
 @pytest.mark.guarantee("Grants, approvals and tool_allowlist hold")
 @pytest.mark.guarantee("Each way from a model")
-@pytest.mark.parametrize("rule", ["none", "approval", "grant", "total"])
+@pytest.mark.parametrize("rule", ["none", "approval", "approval by a rule", "grant", "total"])
 @pytest.mark.parametrize("way", WAYS)
 async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, caplog):
     paid = []
 
-    @tool(approval=rule == "approval")
+    @tool(approval=APPROVALS.get(rule, False))
     async def refund(euros: int) -> str:
         """Pay back."""
         paid.append(euros)
@@ -377,7 +378,7 @@ async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, c
     executor = StandardExecutor if WAYS[way].executor is None else WAYS[way].executor(refund)
     app = App("memory", executor="own")
     with default_manager().override("executor", "own", executor), Model() as model, Model() as outer:
-        model.calls = refunds(40, 40, 40)
+        model.calls = refunds(400, 40, 400) if rule == "approval by a rule" else refunds(40, 40, 40)
         outer.calls = [("consult", {})]
         entry = WAYS[way].build(Shop(app, refund, model.url, outer))
         if rule in GRANTS:
@@ -388,13 +389,14 @@ async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, c
         except ConfigError as error:
             said = str(error)
 
-    cure = getattr(WAYS[way], rule, ENFORCED)
+    cure = getattr(WAYS[way], "approval" if rule in APPROVALS else rule, ENFORCED)
     if cure is not ENFORCED:
         assert paid == []
         assert cure in said + caplog.text
         return
-    payments = {"none": 3, "approval": 1, "grant": 0, "total": 2}
+    payments = {"none": [40] * 3, "approval": [40], "approval by a rule": [400, 40], "grant": [], "total": [40] * 2}
     reasons = {"approval": "staff denied", "grant": "does not allow refund", "total": "20 is left"}
-    assert paid == [40] * payments[rule], said
+    reasons["approval by a rule"] = reasons["approval"]
+    assert paid == payments[rule], said
     if rule in reasons:
         assert reasons[rule] in said + str(model.bodies)
