@@ -150,8 +150,11 @@ async def test_a_rate_that_jumps_at_any_moment_changes_no_payment(till):
         rate = Annotated[int, AfterValidator(lambda euros: euros * (2 if next(validations) < count else 20))]
         till.paid.clear()
         async with till.deploy(till.refund(kind=rate)):
-            shown, _ = await till.approve(await till.submit(7))
-        assert till.paid in ([], [shown])
+            handle = await till.submit(7)
+            request = await till.request()
+            till.approvals.approve(request.id, by="carol")
+            (said,) = await asyncio.gather(handle, return_exceptions=True)
+        assert till.paid == ([] if CHANGED in str(said) else [request.decision["params"]])
         return next(validations)
 
     needed = await pay_with_jump_after(1000)
