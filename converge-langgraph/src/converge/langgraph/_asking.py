@@ -1,0 +1,257 @@
+"""The hooks through which a graph asks a person: on `interrupt()`, and at the start of a `ToolNode`.
+
+In an added graph, a question gets its answer from `Answers`. Wherever Converge runs a graph, `Consents` notes the
+answers, by which `_clearance` lets a marked tool run.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from functools import partial, wraps
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Final
+
+import langgraph.types
+from langchain_core.runnables.config import ensure_config, var_child_runnable_config
+from langgraph.config import get_config
+from langgraph.errors import GraphInterrupt
+from langgraph.pregel._loop import PregelLoop
+from pydantic import TypeAdapter
+
+from converge.app import GiveUp
+from converge.extensions.llm import Guard, InnerCall
+from converge.langgraph._answers import Answers
+from converge.langgraph._called_tools import called_tools, requested_call
+from converge.langgraph._questions import Action, Question
+from converge.langgraph._request import GraphGuard
+from converge.langgraph._tool_values import expected_values, needs_approval, own_arguments, traits_of, validate
+from converge.langgraph._values import plain
+from converge.langgraph._workflows import current_namespace, workflows_behind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from langchain_core.messages import ToolCall
+    from langchain_core.tools import BaseTool
+
+    from converge.langgraph._answers import NodeAnswers
+
+_CHECKPOINTER: Final = "__pregel_checkpointer"
+_READ: Final = "__pregel_read"
+_SCRATCHPAD: Final = "__pregel_scratchpad"
+_SEND: Final = "__pregel_send"
+_NO_CHECKPOINTER: Final = (
+    "a graph has interrupted without a checkpointer, so it can never be resumed; add that graph with app.add and `ask` "
+    "it, or give it a checkpointer and resume it yourself"
+)
+
+
+def _copy_function(function: Any) -> Callable[..., object]:  # noqa: ANN401  # a plain function
+    copied = FunctionType(function.__code__, function.__globals__, function.__name__, None, function.__closure__)
+    copied.__kwdefaults__ = function.__kwdefaults__
+    return copied
+
+
+_original_interrupt: Final = _copy_function(langgraph.types.interrupt)
+
+
+def watch_interrupts() -> None:
+    """Add the hooks on `interrupt()`, and on the start and the end of a graph. LangGraph has no public way."""
+
+    # This code runs with the globals of LangGraph, so it gets ours as a default.
+    def interrupt(value: object, *, response_schema: object = None, _ask: Any = None) -> object:  # noqa: ANN401
+        return _ask(value, response_schema)
+
+    # Programs have imported the function by name, so it has to stay the same object.
+    langgraph.types.interrupt.__code__ = interrupt.__code__
+    langgraph.types.interrupt.__kwdefaults__ = {"response_schema": None, "_ask": _ask}
+    _hook_loop(PregelLoop)
+
+
+def _hook_loop(kind: Any) -> None:  # noqa: ANN401  # a private class
+    original_start = kind.__init__
+    original_end = kind._suppress_interrupt
+
+    @wraps(original_start)
+    def start(loop: Any, *args: Any, **options: Any) -> None:  # noqa: ANN401  # as above
+        original_start(loop, *args, **options)
+        answers = getattr(loop.checkpointer, "answers", None)
+        if isinstance(answers, Answers):
+            tools = answers.tools[loop.config["configurable"].get("checkpoint_ns", "")] = {}
+            for node in loop.nodes.values():
+                tools.update(getattr(node.bound, "tools_by_name", {}))
+
+    @wraps(original_end)
+    def end(loop: Any, kind: object, error: BaseException | None, traceback: object) -> object:  # noqa: ANN401
+        if isinstance(error, GraphInterrupt) and _is_lost(loop):
+            raise GiveUp(_NO_CHECKPOINTER) from None
+        return original_end(loop, kind, error, traceback)
+
+    kind.__init__ = start
+    kind._suppress_interrupt = end
+
+
+def _is_lost(loop: Any) -> bool:  # noqa: ANN401  # as above
+    """Return whether nobody could resume the graph of `loop`. Its caller would take its state for a result."""
+    if loop.checkpointer is not None or not InnerCall.is_needed():
+        return False
+    # An added graph answers by the ids of interrupts, and a subgraph without checkpoints has new ones each time.
+    return not loop.is_nested or isinstance(Guard.current(), GraphGuard)
+
+
+def current_node_run() -> object:
+    """Return what tells this run of the calling node from all others. None outside a graph."""
+    return getattr(ensure_config()["configurable"].get(_SCRATCHPAD), "interrupt_counter", None)
+
+
+def _current_answers() -> Answers | None:
+    """Return those of the added graph that keeps the checkpoints of the calling node, if any."""
+    answers = getattr(ensure_config()["configurable"].get(_CHECKPOINTER), "answers", None)
+    return answers if isinstance(answers, Answers) else None
+
+
+def _of_current_node(answers: Answers) -> NodeAnswers:
+    settings = get_config()["configurable"]
+    return answers.of_node(current_node_run(), settings["checkpoint_ns"], settings[_SCRATCHPAD].resume)
+
+
+def _ask(value: object, response_schema: Any) -> object:  # noqa: ANN401  # a type, a JSON schema or None
+    """Stand in for `interrupt`."""
+    answers = _current_answers()
+    if answers is None:
+        answer = _original_interrupt(value, response_schema=response_schema)
+        if isinstance(answer, bool) and InnerCall.is_needed():
+            called_tools().consents.note(Question(value, None), answer)
+        return answer
+
+    is_json = response_schema is None or isinstance(response_schema, dict)
+    question = Question(plain(value), response_schema if is_json else TypeAdapter(response_schema).json_schema())
+    node = _of_current_node(answers)
+    position = node.take(question)
+    if position is not None:
+        entry = node.answered[position]
+        called_tools().consents.note(entry.question, entry.answer)
+        return _interrupt_at(position, value, response_schema)
+    if (decision := _decision_of_tool_node(question)) is not None:
+        return decision
+    if question.actions:
+        value = question.with_actions(_with_details(question.actions, answers)).value
+    return _interrupt_at(len(node.answered), value, response_schema)
+
+
+def _interrupt_at(position: int, value: object, response_schema: object) -> object:
+    """Return the node's answer at `position`, as `interrupt` validates it. After the last one, interrupt the node."""
+    config = get_config()
+    settings = config["configurable"]
+    scratchpad = dataclasses.replace(settings[_SCRATCHPAD], interrupt_counter=lambda: position)
+    token = var_child_runnable_config.set(config | {"configurable": settings | {_SCRATCHPAD: scratchpad}})
+    try:
+        return _original_interrupt(value, response_schema=response_schema)
+    finally:
+        var_child_runnable_config.reset(token)
+        _keep_answers()
+
+
+def _keep_answers() -> None:
+    """Have the next checkpoint keep all answers of the node. LangGraph keeps only those up to the latest it has used."""
+    settings = get_config()["configurable"]
+    if given := settings[_SCRATCHPAD].resume:
+        settings[_SEND]([("__resume__", given)])
+
+
+def _decision_of_tool_node(question: Question) -> dict[str, str] | None:
+    """Return the answer for a middleware that asks about a call which its `ToolNode` has just asked about."""
+    if question.is_batch or not question.actions:
+        return None
+    action = question.value
+    call = (action.get("tool_call_id"), action["name"], action["args"])
+    decision = called_tools().consents.decision_on(*call, current_namespace())
+    if decision is None or decision.namespace is None or decision.arguments != action["args"]:
+        return None
+    return {"type": "approve"} if decision.refusal is None else {"type": "reject", "message": decision.refusal}
+
+
+def _with_details(actions: list[Action], answers: Answers) -> list[Action]:
+    """Return the actions of a middleware with the ids and the values of their calls, as far as those are known."""
+    tools = answers.tools.get(get_config()["configurable"]["checkpoint_ns"].rpartition("|")[0], {})
+    calls = _latest_calls()
+    detailed = []
+    for action in actions:
+        details: Action = {}
+        call = next((call for call in calls if (call["name"], call["args"]) == (action["name"], action["args"])), None)
+        if call is not None:
+            calls.remove(call)
+            details["tool_call_id"] = call["id"]
+        details |= action
+        # Only by its id can a call be held to its values.
+        if details.get("tool_call_id") and (tool := tools.get(action["name"])) is not None:
+            details["values"] = traits_of(tool, partial(expected_values, tool)).values_to_show(action["args"])
+        detailed.append(details)
+    return detailed
+
+
+def _latest_calls() -> list[Any]:
+    """Return the calls of the latest reply in the `messages` of the calling node's graph, in plain data."""
+    messages: Any = None
+    with suppress(KeyError):  # the graph has no such field
+        messages = get_config()["configurable"][_READ]("messages", False)
+    replies = [message for message in messages or () if hasattr(message, "tool_calls")]
+    return [*map(plain, replies[-1].tool_calls)] if replies else []
+
+
+def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) -> None:
+    """Interrupt a `ToolNode` of an added graph until each call that needs approval has its answer.
+
+    The node starts again after an interrupt. So it asks about all its calls at once, and before any of them runs.
+    """
+    if not InnerCall.is_needed():
+        return
+    called_tools().note_earlier_reply([*map(requested_call, calls)])
+    answers = _current_answers()
+    if answers is None or InnerCall.is_enclosed():
+        return
+
+    node = _of_current_node(answers)
+    while node.take_first(partial(_is_about, calls)) is not None:
+        _keep_answers()
+    known = [call for call in calls if call["id"] and call["name"] in tools]
+    actions = [action for call in known if (action := _action_for(tools[call["name"]], call)) is not None]
+    if actions:
+        _interrupt_at(len(node.answered), Question.about(actions).value, None)
+
+
+def _is_about(calls: Sequence[ToolCall], question: Question) -> bool:
+    """Return whether a `ToolNode` has asked this `question`, about some of these `calls`."""
+    ids = {call["id"] for call in calls}
+    actions = question.actions
+    return bool(actions) and all("namespace" in action and action["tool_call_id"] in ids for action in actions)
+
+
+def _action_for(tool: BaseTool, call: ToolCall) -> Action | None:
+    """Return what to ask about `call`, or None if there is nothing to ask."""
+    if not needs_approval(tool) or workflows_behind(tool):  # the call of a workflow asks by itself
+        return None
+    arguments: Any = plain(own_arguments(tool, call["args"]))
+    namespace = current_namespace()
+    decision = called_tools().consents.decision_on(str(call["id"]), tool.name, arguments, namespace)
+    if decision is not None and decision.arguments == arguments:
+        return None
+
+    # The rule and the request get the same objects.
+    values = expected_values(tool, call["args"])
+    if values is None and _is_invalid(tool, call["args"]):
+        return None
+    traits = traits_of(tool, lambda _arguments: values)
+    if not traits.asks(arguments):
+        return None
+    shown = arguments if values is None else traits.values_to_show(arguments)
+    return {"name": tool.name, "args": arguments, "tool_call_id": call["id"], "values": shown, "namespace": namespace}
+
+
+def _is_invalid(tool: BaseTool, arguments: dict[str, Any]) -> bool:
+    try:
+        validate(tool, arguments)
+    except Exception:  # noqa: BLE001  # a validator may raise anything, and will again when the tool starts
+        return True
+    return False

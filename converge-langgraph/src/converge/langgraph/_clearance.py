@@ -1,0 +1,132 @@
+"""Whether a model's call may run now, and with which values. `_asking` has got the answers before."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from converge.core.errors import ToolParameterError
+from converge.extensions.llm import Guard
+from converge.langgraph._asking import current_node_run
+from converge.langgraph._called_tools import called_tools
+from converge.langgraph._questions import quotes
+from converge.langgraph._request import GraphGuard
+from converge.langgraph._reviews import is_reviewed
+from converge.langgraph._tool_values import Invocation, needs_approval, pin, traits_of
+from converge.langgraph._tools import ToolRefused
+from converge.langgraph._values import plain_or_none, shown_arguments
+from converge.langgraph._workflows import current_namespace
+
+if TYPE_CHECKING:
+    from langchain_core.tools import BaseTool
+
+    from converge.langgraph._consents import Decision, RequestedCall
+
+_OTHER_ARGUMENTS: Final = "its arguments have changed since they were approved, as by a middleware"
+_OTHER_VALUES: Final = "its values differ from those that were approved, as after a new default or validator"
+
+
+class Clearance(NamedTuple):
+    """How a call goes on."""
+
+    tool: BaseTool
+    """The tool to run. It may be a copy that has the checked values, or that raises in place of its body."""
+    lacks_approval: bool = False
+    denial: str | None = None
+    """Why the call's request was denied. The stream has shown that, so the tool does not start."""
+
+
+def clear_call(tool: BaseTool, tool_input: object, call_id: str | None) -> Clearance:
+    """Apply the answers about a call that a model has chosen, or else the rule of its tool."""
+    is_marked = needs_approval(tool)
+    if not is_marked and not called_tools().consents.has_decisions:
+        return Clearance(tool)
+    invocation = Invocation(tool, tool_input, call_id)
+
+    # Once a person was asked, the answer counts, whatever mark or rule the tool has now.
+    decision = None if call_id is None else _decision_on(tool, invocation, call_id)
+    if decision is not None and decision.refusal is None:
+        return Clearance(_as_approved(tool, invocation, decision))
+    # `Callbacks` stops the graph if a call of an unmarked tool has got past the middleware's denial.
+    if decision is not None and (is_marked or decision.namespace is not None):
+        return Clearance(tool, denial=str(decision.refusal).removeprefix("The call was refused: "))
+    if not is_marked or (call_id is not None and is_reviewed(tool.name, call_id)):
+        return Clearance(tool)
+
+    is_approved = _take_own_answer(tool, invocation, call_id)
+    if is_approved is not None:
+        return Clearance(tool, lacks_approval=not is_approved)
+    return _clear_by_rule(tool, invocation)
+
+
+def with_approved_values(tool: BaseTool, tool_input: object, call_id: str) -> BaseTool:
+    """Return the tool of a workflow with the values that a middleware's request has shown, if there was one."""
+    invocation = Invocation(tool, tool_input, call_id)
+    decision = _decision_on(tool, invocation, call_id)
+    if decision is None or decision.refusal is not None:
+        return tool
+    guard = Guard.current()
+    has_run = isinstance(guard, GraphGuard) and guard.workflows.has_outcome(tool.name, call_id)
+    return tool if has_run else _as_approved(tool, invocation, decision)
+
+
+def _decision_on(tool: BaseTool, invocation: Invocation, call_id: str) -> Decision | None:
+    arguments = plain_or_none(invocation.arguments)
+    return called_tools().consents.decision_on(call_id, tool.name, arguments, current_namespace())
+
+
+def _as_approved(tool: BaseTool, invocation: Invocation, decision: Decision) -> BaseTool:
+    """Return a tool that runs with exactly the values that the request has shown, or that refuses the call."""
+    if plain_or_none(invocation.arguments) != decision.arguments:
+        return _refusing(tool, _OTHER_ARGUMENTS)
+    if decision.values is None:
+        return tool
+    approved = traits_of(tool, invocation.parse).find_approved(invocation.arguments, decision.values)
+    if approved is None or invocation.outcome is None:
+        return _refusing(tool, _OTHER_VALUES)
+    return pin(tool, invocation.outcome)
+
+
+def _clear_by_rule(tool: BaseTool, invocation: Invocation) -> Clearance:
+    """Let a call run that nobody was asked about, if its rule allows it, with the values that the rule has seen."""
+    asks = traits_of(tool, invocation.parse).asks(invocation.arguments)
+    outcome = invocation.outcome
+    if isinstance(outcome, ToolParameterError):
+        return Clearance(_refusing(tool, str(outcome)))
+    # LangChain reports the error of a validator in its usual way, and the body does not run.
+    if isinstance(outcome, Exception):
+        return Clearance(pin(tool, outcome))
+    if asks or outcome is None:
+        return Clearance(tool, lacks_approval=True)
+    return Clearance(pin(tool, outcome))
+
+
+def _refusing(tool: BaseTool, reason: str) -> BaseTool:
+    """Return a copy of `tool` that starts, so that the stream shows its call, and then raises `ToolRefused`."""
+    refused = ToolRefused(reason)
+    refused.tool = refusing = pin(tool, refused)
+    return refusing
+
+
+def _take_own_answer(tool: BaseTool, invocation: Invocation, call_id: str | None) -> bool | None:
+    """Return whether the graph has got a yes to a question that quotes this call. None if it has not asked."""
+    called = called_tools()
+    arguments = shown_arguments(invocation.arguments)
+    calls = called.calls_behind(tool.name, arguments, call_id)
+    answers = [_answer_about(call, arguments) for call in calls]
+    approved = [call for call, answer in zip(calls, answers, strict=True) if answer]
+    if not approved:
+        return False if False in answers else None
+    # Only their number tells equal calls apart. So each yes counts once, unless all of them have one.
+    return len(approved) == len(calls) or called.count_use(current_node_run(), approved[0]) <= len(approved)
+
+
+def _answer_about(call: RequestedCall, arguments: dict[str, object]) -> bool | None:
+    """Return the answer about `call`, as far as it holds for these `arguments`, which its node may have changed."""
+    answer = called_tools().consents.own_answer_on(call.id)
+    if answer is None:
+        return None
+    # A node may add arguments of its own. But if it replaces one of the model's, the person must have seen that.
+    has_all = arguments | call.arguments == arguments
+    changed = [value for name, value in arguments.items() if call.arguments.get(name) != value]
+    is_shown = has_all or (bool(changed) and quotes(answer.question, changed))
+    return answer.is_yes and is_shown
