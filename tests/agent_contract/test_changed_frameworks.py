@@ -101,6 +101,8 @@ def run_tasks(folder, module, *arguments):
         ("langchain-core", "_get_ls_params_with_defaults", True),
         ("langchain-core", "_agenerate", False),
         ("langgraph", "accept_push", False),
+        ("langgraph", "_parse_input", False),
+        ("langgraph", "interrupt_counter", False),
         ("pydantic-ai-slim", "get_wrapper_model", False),
         ("pydantic-ai-slim", "wrap_tool_execute", True),
         ("openai-agents", "get_response", False),

@@ -314,8 +314,9 @@ WAYS = {
     "a workflow as a tool of durable(agent)": Way(partial(workflow_as_tool, durable_agent)),
     "added openai-agents": Way(partial(added, SDK)),
     "as_tool": Way(sdk_agent_as_tool),
-    "added langgraph": Way(partial(added, LANGGRAPH), approval="call interrupt() in the tool"),
-    "a subgraph": Way(partial(graph_in_a_node, checkpointer=None), approval=MOVE_IT),
+    "added langgraph": Way(partial(added, LANGGRAPH)),
+    "added langgraph with once": Way(partial(with_once, partial(added, LANGGRAPH))),
+    "a subgraph": Way(partial(graph_in_a_node, checkpointer=None)),
     "a subgraph without checkpoints": Way(partial(graph_in_a_node, checkpointer=False), approval=MOVE_IT),
     "a node that passes on arguments": Way(
         lambda shop: shop.app.add("cashier", own_node(shop)), approval="call interrupt() in the node"

@@ -22,7 +22,6 @@ from converge.coordination.retention import Retention, Sweeper
 from converge.core.plain import pack
 from converge.core.task import Task
 from converge.core.tools import current_call
-from converge.core.tools import tool as converge_tool
 from converge.inspection import StoreView, unreadable_records
 from converge.langgraph import StoreCheckpointer
 from converge.runtime.errors import ConfigError
@@ -289,15 +288,9 @@ async def test_the_journal_of_a_long_run_grows_linearly(app, store):
     assert sum(len(pack(store.get(key))) for key in store.list("journal:")) < 5 * 40 * 2000
 
 
-@converge_tool(approval=True)
-def refund() -> None:
-    """Pay an order back."""
-
-
 @pytest.mark.parametrize(
     ("make", "text"),
     [
-        (lambda store: create_agent(Scripted(script=None), [refund]), "would run 'refund' without its approval"),
         (lambda store: StateGraph(Joke), r"is not a compiled graph; call its compile\(\)"),
         (lambda store: chain(Joke, tell, interrupt_before=["tell"]), "has static breakpoints"),
         (lambda store: side_by_side(Joke, sub=chain(Joke, tell, interrupt_after="*")), "sub has static breakpoints"),

@@ -49,8 +49,8 @@ def closing_graph(**options):
     return graph_with_own_node(closing_model(), [close_account], **options)
 
 
-def asks(_call):
-    return interrupt("Close it?", response_schema=bool)
+def asks(call):
+    return interrupt(f"Run {call}?", response_schema=bool)
 
 
 def in_a_task(app, run, **options):
@@ -165,15 +165,16 @@ def test_a_graph_that_resumes_from_its_own_checkpointer_in_a_new_run(app, has_as
     assert closed == ["A"] * has_asked
 
 
-def test_a_static_breakpoint_counts_as_asking(app):
+def test_a_static_breakpoint_approves_nothing(app):
     graph = closing_graph(checkpointer=InMemorySaver(), interrupt_before=["act"])
 
     async def run():
         await graph.ainvoke(QUESTION, THREAD)
         await graph.ainvoke(None, THREAD)
 
-    in_a_task(app, run)
-    assert closed == ["A"]
+    with pytest.raises(TaskFailed, match="close_account needs a person's approval"):
+        in_a_task(app, run)
+    assert closed == []
 
 
 def test_an_answer_does_not_cover_the_next_reply(app):
@@ -261,7 +262,7 @@ def script(messages):
 
 
 def asks(call):
-    return interrupt(f"Refund {call['args']['euros']}?", response_schema=bool)
+    return interrupt(f"Run {call}?", response_schema=bool)
 
 
 app.add("desk", graph_with_own_node(Scripted(script=script), [refund], allows=asks))

@@ -23,6 +23,7 @@ from converge.app import GiveUp
 from converge.extensions.llm import Guard, InnerCall
 from converge.langgraph._answers import Answers
 from converge.langgraph._called_tools import called_tools, requested_call
+from converge.langgraph._kept_results import is_beside_approved, note_question
 from converge.langgraph._questions import Action, Question
 from converge.langgraph._request import GraphGuard
 from converge.langgraph._tool_values import expected_values, needs_approval, own_arguments, traits_of, validate
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
 
     from converge.langgraph._answers import NodeAnswers
+    from converge.langgraph._consents import Decision
 
 _CHECKPOINTER: Final = "__pregel_checkpointer"
 _READ: Final = "__pregel_read"
@@ -125,6 +127,7 @@ def _ask(value: object, response_schema: Any) -> object:  # noqa: ANN401  # a ty
             called_tools().consents.note(Question(value, None), answer)
         return answer
 
+    note_question()
     is_json = response_schema is None or isinstance(response_schema, dict)
     question = Question(plain(value), response_schema if is_json else TypeAdapter(response_schema).json_schema())
     node = _of_current_node(answers)
@@ -154,7 +157,7 @@ def _interrupt_at(position: int, value: object, response_schema: object) -> obje
 
 
 def _keep_answers() -> None:
-    """Have the next checkpoint keep all answers of the node. LangGraph keeps only those up to the latest it has used."""
+    """Have the next checkpoint keep all answers of the node. LangGraph drops those after the latest one used."""
     settings = get_config()["configurable"]
     if given := settings[_SCRATCHPAD].resume:
         settings[_SEND]([("__resume__", given)])
@@ -205,6 +208,7 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
 
     The node starts again after an interrupt. So it asks about all its calls at once, and before any of them runs.
     """
+    is_beside_approved.set(False)
     if not InnerCall.is_needed():
         return
     called_tools().note_earlier_reply([*map(requested_call, calls)])
@@ -219,6 +223,12 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
     actions = [action for call in known if (action := _action_for(tools[call["name"]], call)) is not None]
     if actions:
         _interrupt_at(len(node.answered), Question.about(actions).value, None)
+    decisions = filter(None, map(_decision_on, known))
+    is_beside_approved.set(any(decision.refusal is None for decision in decisions))
+
+
+def _decision_on(call: ToolCall) -> Decision | None:
+    return called_tools().consents.decision_on(str(call["id"]), call["name"], call["args"], current_namespace())
 
 
 def _is_about(calls: Sequence[ToolCall], question: Question) -> bool:

@@ -30,6 +30,8 @@ class Clearance(NamedTuple):
 
     tool: BaseTool
     """The tool to run. It may be a copy that has the checked values, or that raises in place of its body."""
+    is_approved: bool = False
+    """Whether a person has said yes."""
     lacks_approval: bool = False
     denial: str | None = None
     """Why the call's request was denied. The stream has shown that, so the tool does not start."""
@@ -45,16 +47,18 @@ def clear_call(tool: BaseTool, tool_input: object, call_id: str | None) -> Clear
     # Once a person was asked, the answer counts, whatever mark or rule the tool has now.
     decision = None if call_id is None else _decision_on(tool, invocation, call_id)
     if decision is not None and decision.refusal is None:
-        return Clearance(_as_approved(tool, invocation, decision))
+        return Clearance(_as_approved(tool, invocation, decision), is_approved=True)
     # `Callbacks` stops the graph if a call of an unmarked tool has got past the middleware's denial.
     if decision is not None and (is_marked or decision.namespace is not None):
         return Clearance(tool, denial=str(decision.refusal).removeprefix("The call was refused: "))
-    if not is_marked or (call_id is not None and is_reviewed(tool.name, call_id)):
+    if not is_marked:
         return Clearance(tool)
+    if call_id is not None and is_reviewed(tool.name, call_id):
+        return Clearance(tool, is_approved=True)
 
     is_approved = _take_own_answer(tool, invocation, call_id)
     if is_approved is not None:
-        return Clearance(tool, lacks_approval=not is_approved)
+        return Clearance(tool, is_approved=is_approved, lacks_approval=not is_approved)
     return _clear_by_rule(tool, invocation)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.langgraph._questions import quotes
@@ -46,6 +48,7 @@ class Consents:
     """The answers about the calls of one task, step or tool, oldest first. The latest about a call counts."""
 
     def __init__(self) -> None:
+        self._lock = threading.Lock()  # sync nodes run in threads; a reader needs none, as no list changes in place
         self._decisions: list[Decision] = []
         self._own_answers: list[OwnAnswer] = []
 
@@ -57,7 +60,8 @@ class Consents:
     def note(self, question: Question, answer: object) -> None:
         """Take the answer to an interrupt."""
         if isinstance(answer, bool):
-            self._own_answers.append(OwnAnswer(question.value, answer))
+            with self._lock:
+                self._own_answers = [*self._own_answers, OwnAnswer(question.value, answer)]
             return
         decisions = []
         for action, decision in question.decisions_in(answer):
@@ -66,17 +70,23 @@ class Consents:
                 call = (call_id, action["name"], action["args"])
                 decisions.append(Decision(*call, action.get("values"), refusal, action.get("namespace")))
         # If a model gives two equal calls one id, a no to either counts for both.
-        self._decisions += sorted(decisions, key=lambda decision: decision.refusal is not None)
+        decisions.sort(key=lambda decision: decision.refusal is not None)
+        with self._lock:
+            self._decisions = [*self._decisions, *decisions]
 
     def forget(self, calls: Sequence[RequestedCall]) -> None:
         """Drop what was said about earlier calls with the ids of these new `calls`. Some models use an id again."""
         ids = {call.id for call in calls if call.id}
-        for decision in [*self._decisions]:
-            if decision.namespace is None and decision.call_id in ids:
-                self._decisions.remove(decision)
-        for answer in [*self._own_answers]:
-            if any(quotes(answer.question, call_id) for call_id in ids):
-                self._own_answers.remove(answer)
+
+        def is_outdated(decision: Decision) -> bool:
+            return decision.namespace is None and decision.call_id in ids
+
+        def quotes_one(answer: OwnAnswer) -> bool:
+            return any(quotes(answer.question, call_id) for call_id in ids)
+
+        with self._lock:
+            self._decisions = [*filterfalse(is_outdated, self._decisions)]
+            self._own_answers = [*filterfalse(quotes_one, self._own_answers)]
 
     def decision_on(self, call_id: str, name: str, arguments: object, namespace: str) -> Decision | None:
         """Return the decision on a call that the node in `namespace` makes. It may be for other `arguments`."""
