@@ -4,6 +4,8 @@ import asyncio
 import shutil
 import subprocess
 import sys
+from datetime import date
+from decimal import Decimal
 from itertools import count
 from pathlib import Path
 from typing import Annotated
@@ -250,6 +252,33 @@ async def test_a_default_factory_is_pinned_beside_injected_arguments():
     shown = await run(create_agent(wiring(7), [StructuredTool.from_function(wire, args_schema=Order)]))
     assert ran == shown
     assert [values["euros"] for values in ran] == [700]
+
+
+async def test_values_of_any_type_reach_the_tool():
+    class Account(BaseModel):
+        number: int
+        tags: set[str] = {"a", "b"}
+
+    @tool(approval=True)
+    def wire(euros: Decimal, day: date, note: bytes, to: Account, parts: tuple[float, ...] = (1.0,)) -> str:
+        """Wire money."""
+        ran.append((euros, day, note, to, parts))
+        return "wired"
+
+    arguments = {"euros": "1.50", "day": "2027-01-05", "note": "rent", "to": {"number": 2**60}}
+    await run(create_agent(in_turns([("wire", arguments)], "Done."), [wire]))
+    assert ran == [(Decimal("1.50"), date(2027, 1, 5), b"rent", Account(number=2**60), (1.0,))]
+
+
+async def test_an_agent_inside_a_tool_asks_too():
+    cashier = create_agent(wiring(7), [wire_tool()])
+
+    async def consult() -> str:
+        """Ask the cashier."""
+        return (await cashier.ainvoke({"messages": ["Go."]}))["messages"][-1].text
+
+    assert await run(create_agent(in_turns([("consult", {})], "Done."), [consult])) == [{"euros": 7, "fee": 1}]
+    assert ran == [(7, 1)]
 
 
 async def test_the_tool_gets_the_values_that_its_rule_has_seen():

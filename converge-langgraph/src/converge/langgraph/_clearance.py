@@ -1,4 +1,4 @@
-"""Whether a model's call may run now, and with which values. `_asking` has got the answers before."""
+"""Whether a model's call may run now, and with which values. `_interrupt_hooks` has got the answers before."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from converge.core.errors import ToolParameterError
 from converge.extensions.llm import Guard
-from converge.langgraph._asking import current_node_run
 from converge.langgraph._called_tools import called_tools
+from converge.langgraph._interrupt_hooks import current_node_run
 from converge.langgraph._questions import quotes
 from converge.langgraph._request import GraphGuard
 from converge.langgraph._reviews import is_reviewed
@@ -81,12 +81,12 @@ def _decision_on(tool: BaseTool, invocation: Invocation, call_id: str) -> Decisi
 def _as_approved(tool: BaseTool, invocation: Invocation, decision: Decision) -> BaseTool:
     """Return a tool that runs with exactly the values that the request has shown, or that refuses the call."""
     if plain_or_none(invocation.arguments) != decision.arguments:
-        return _refusing(tool, _OTHER_ARGUMENTS)
+        return _with_refusal(tool, _OTHER_ARGUMENTS)
     if decision.values is None:
         return tool
     approved = traits_of(tool, invocation.parse).find_approved(invocation.arguments, decision.values)
     if approved is None or invocation.outcome is None:
-        return _refusing(tool, _OTHER_VALUES)
+        return _with_refusal(tool, _OTHER_VALUES)
     return pin(tool, invocation.outcome)
 
 
@@ -95,7 +95,7 @@ def _clear_by_rule(tool: BaseTool, invocation: Invocation) -> Clearance:
     asks = traits_of(tool, invocation.parse).asks(invocation.arguments)
     outcome = invocation.outcome
     if isinstance(outcome, ToolParameterError):
-        return Clearance(_refusing(tool, str(outcome)))
+        return Clearance(_with_refusal(tool, str(outcome)))
     # LangChain reports the error of a validator in its usual way, and the body does not run.
     if isinstance(outcome, Exception):
         return Clearance(pin(tool, outcome))
@@ -104,7 +104,7 @@ def _clear_by_rule(tool: BaseTool, invocation: Invocation) -> Clearance:
     return Clearance(pin(tool, outcome))
 
 
-def _refusing(tool: BaseTool, reason: str) -> BaseTool:
+def _with_refusal(tool: BaseTool, reason: str) -> BaseTool:
     """Return a copy of `tool` that starts, so that the stream shows its call, and then raises `ToolRefused`."""
     refused = ToolRefused(reason)
     refused.tool = refusing = pin(tool, refused)
@@ -121,7 +121,9 @@ def _take_own_answer(tool: BaseTool, invocation: Invocation, call_id: str | None
     if not approved:
         return False if False in answers else None
     # Only their number tells equal calls apart. So each yes counts once, unless all of them have one.
-    return len(approved) == len(calls) or called.count_use(current_node_run(), approved[0]) <= len(approved)
+    if len(approved) == len(calls):
+        return True
+    return called.count_use(current_node_run(), approved[0]) <= len(approved)
 
 
 def _answer_about(call: RequestedCall, arguments: dict[str, object]) -> bool | None:

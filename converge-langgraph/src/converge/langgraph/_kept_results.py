@@ -76,7 +76,7 @@ class KeptResults:
             key = _key_of_call(tool)
             if key is not None and key in self.stored:
                 return self._load(tool, key)
-            with self._running(tool, key) as body:
+            with self._keep_result(tool, key) as body:
                 body.result = tool._run(*args, **kwargs)
             return body.result
 
@@ -85,7 +85,7 @@ class KeptResults:
             key = _key_of_call(tool)
             if key is not None and key in self.stored:
                 return self._load(tool, key)
-            with self._running(tool, key) as body:
+            with self._keep_result(tool, key) as body:
                 body.result = await tool._arun(*args, **kwargs)
             return body.result
 
@@ -94,7 +94,7 @@ class KeptResults:
         return keeping
 
     @contextmanager
-    def _running(self, tool: BaseTool, key: str | None) -> Iterator[_Body]:
+    def _keep_result(self, tool: BaseTool, key: str | None) -> Iterator[_Body]:
         body = _Body()
         token = _running_body.set(body)
         try:

@@ -1,6 +1,6 @@
 """What a graph asks with `interrupt()`, and which of it a person answers with yes or no. No I/O.
 
-A question about tool calls has the form that LangChain's `HumanInTheLoopMiddleware` gives it, with an *action* for each
+A question about tool calls has the form that LangChain's `HumanInTheLoopMiddleware` gives it, with an action for each
 call. An action has the `name` and the `args` of its call. Converge adds what it knows of these: the `tool_call_id`, the
 validated `values` that the request shows, and the `namespace` of a `ToolNode` that asks for itself.
 """
@@ -64,7 +64,8 @@ class Question(NamedTuple):
 
     def with_actions(self, actions: list[Action]) -> Question:
         """Return this question with others in place of its `actions`."""
-        return self._replace(value=self.value | {"action_requests": actions} if self.is_batch else actions[0])
+        value = self.value | {"action_requests": actions} if self.is_batch else actions[0]
+        return Question(value, self.schema)
 
     def decisions_in(self, answer: Any) -> list[tuple[Action, dict[str, str]]]:  # noqa: ANN401  # plain data
         """Return each action with its part of `answer`."""

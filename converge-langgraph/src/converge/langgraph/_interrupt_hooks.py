@@ -220,7 +220,8 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
     while node.take_first(partial(_is_about, calls)) is not None:
         _keep_answers()
     known = [call for call in calls if call["id"] and call["name"] in tools]
-    actions = [action for call in known if (action := _action_for(tools[call["name"]], call)) is not None]
+    candidates = [_action_for(tools[call["name"]], call) for call in known]
+    actions = [action for action in candidates if action is not None]
     if actions:
         _interrupt_at(len(node.answered), Question.about(actions).value, None)
     decisions = filter(None, map(_decision_on, known))
@@ -228,14 +229,16 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
 
 
 def _decision_on(call: ToolCall) -> Decision | None:
-    return called_tools().consents.decision_on(str(call["id"]), call["name"], call["args"], current_namespace())
+    consents = called_tools().consents
+    return consents.decision_on(str(call["id"]), call["name"], call["args"], current_namespace())
 
 
 def _is_about(calls: Sequence[ToolCall], question: Question) -> bool:
     """Return whether a `ToolNode` has asked this `question`, about some of these `calls`."""
     ids = {call["id"] for call in calls}
     actions = question.actions
-    return bool(actions) and all("namespace" in action and action["tool_call_id"] in ids for action in actions)
+    is_of_tool_node = bool(actions) and "namespace" in actions[0]
+    return is_of_tool_node and all(action["tool_call_id"] in ids for action in actions)
 
 
 def _action_for(tool: BaseTool, call: ToolCall) -> Action | None:
