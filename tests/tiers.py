@@ -368,6 +368,7 @@ MAIN_PATHS = {
         "integrations/langgraph/test_agent.py::test_a_retry_repeats_only_the_node_that_failed",
         "integrations/langgraph/test_agent.py::test_money_is_charged_at_the_given_prices",
         "integrations/langgraph/test_own_nodes.py::test_an_answer_does_not_cover_the_next_reply",
+        "integrations/langgraph/test_approvals.py::test_a_tool_node_asks_about_all_calls_before_any_runs",
         "agent_contract/test_langgraph.py::TestLangGraph::test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
     ],
     "openai-agents": [

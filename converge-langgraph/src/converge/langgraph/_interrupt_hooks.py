@@ -213,7 +213,7 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
         return
     called_tools().note_earlier_reply([*map(requested_call, calls)])
     answers = _current_answers()
-    if answers is None or InnerCall.is_enclosed():
+    if answers is None or not _can_resume_node():
         return
 
     node = _of_current_node(answers)
@@ -226,6 +226,12 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
         _interrupt_at(len(node.answered), Question.about(actions).value, None)
     decisions = filter(None, map(_decision_on, known))
     is_beside_approved.set(any(decision.refusal is None for decision in decisions))
+
+
+def _can_resume_node() -> bool:
+    """Return whether the task has checkpoints of each graph around the calling node."""
+    guard = Guard.current()
+    return isinstance(guard, GraphGuard) and not InnerCall.is_enclosed() and guard.unrecorded_within() is None
 
 
 def _decision_on(call: ToolCall) -> Decision | None:
