@@ -270,15 +270,17 @@ async def test_values_of_any_type_reach_the_tool():
     assert ran == [(Decimal("1.50"), date(2027, 1, 5), b"rent", Account(number=2**60), (1.0,))]
 
 
-async def test_an_agent_inside_a_tool_asks_too():
-    cashier = create_agent(wiring(7), [wire_tool()])
+async def test_an_agent_inside_a_tool_makes_only_the_calls_that_need_nobody():
+    model = wiring(7, 200)
+    cashier = create_agent(model, [wire_tool(lambda euros: euros > 100)])
 
     async def consult() -> str:
         """Ask the cashier."""
         return (await cashier.ainvoke({"messages": ["Go."]}))["messages"][-1].text
 
-    assert await run(create_agent(in_turns([("consult", {})], "Done."), [consult])) == [{"euros": 7, "fee": 1}]
+    assert await run(create_agent(in_turns([("consult", {})], "Done."), [consult])) == []
     assert ran == [(7, 1)]
+    assert "needs a person's approval" in told(model)[1]
 
 
 async def test_the_tool_gets_the_values_that_its_rule_has_seen():

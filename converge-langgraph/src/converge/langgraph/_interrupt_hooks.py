@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 from converge.app import GiveUp
 from converge.extensions.llm import Guard, InnerCall
 from converge.langgraph._answers import Answers
-from converge.langgraph._called_tools import called_tools, requested_call
+from converge.langgraph._called_tools import called_tools, is_in_tool, requested_call
 from converge.langgraph._kept_results import is_beside_approved, note_question
 from converge.langgraph._questions import Action, Question
 from converge.langgraph._request import GraphGuard
@@ -213,7 +213,8 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
         return
     called_tools().note_earlier_reply([*map(requested_call, calls)])
     answers = _current_answers()
-    if answers is None or not _can_resume_node():
+    # A tool around this graph would run again after the answer, and so would the calls beside that tool.
+    if answers is None or is_in_tool() or not _can_resume_node():
         return
 
     node = _of_current_node(answers)
@@ -231,7 +232,9 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
 def _can_resume_node() -> bool:
     """Return whether the task has checkpoints of each graph around the calling node."""
     guard = Guard.current()
-    return isinstance(guard, GraphGuard) and not InnerCall.is_enclosed() and guard.unrecorded_within() is None
+    if not isinstance(guard, GraphGuard) or InnerCall.is_enclosed():
+        return False
+    return guard.unrecorded_within() is None
 
 
 def _decision_on(call: ToolCall) -> Decision | None:
