@@ -143,7 +143,7 @@ async def run_job(seed, folder):
     has_server = seed % 3 == 0
     is_long = seed % 2 == 0
     job = Job(rng, has_server, is_long)
-    server = [{"use": "mcp", **fake_options(folder)}] * has_server
+    server = [{"use": "mcp", "per": "app", **fake_options(folder)}] * has_server
     app = App("memory")
     limits = {"budget": {"requests_per_minute": None, "calls_in_a_row": None}, "long_tasks": is_long}
     desk = app.add("desk", LLMAgent, job, tools=[*job.tools(), *server], **limits)
