@@ -82,8 +82,11 @@ def assemble(chunks, message=None):
             case {"type": "text-end"}:
                 texts.pop(chunk["id"])["state"] = "done"
             case {"type": "tool-input-available", "toolName": name, **fields}:
-                assert fields["toolCallId"] not in calls, "a call comes twice"
-                parts.append({"type": f"tool-{name}", "state": "input-available", **fields})
+                if (call := calls.get(fields["toolCallId"])) is None:
+                    parts.append({"type": f"tool-{name}", "state": "input-available", **fields})
+                else:  # with the values of its request for approval
+                    assert call["input"] != fields["input"] or "approval" in call, "a call comes twice"
+                    call.update(fields, state="input-available")
             case {"type": "tool-approval-request"}:
                 calls[chunk["toolCallId"]].update(state="approval-requested", approval={"id": chunk["approvalId"]})
             case {"type": kind, **fields} if kind.startswith("tool-output-"):

@@ -49,6 +49,17 @@ class PausingModel(ScriptedProvider):
                     await asyncio.sleep(0.02)
 
 
+def asking_late(wait_for_approval):
+    """Wrap that function, so that a client has a call of `close` before its request comes, as with a busy store."""
+
+    async def wait(replay, call, *others):
+        if call.name == "close":
+            await asyncio.sleep(0.5)
+        return await wait_for_approval(replay, call, *others)
+
+    return wait
+
+
 def screen(question):
     if "POEM" in question:
         raise Blocked("I only help with orders.")

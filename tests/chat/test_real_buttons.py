@@ -153,6 +153,17 @@ def test_the_user_decides_on_a_call_after_a_reload(tab, site, button, effects):
     assert site.shop.effects() == effects
 
 
+def test_a_call_shows_the_defaults_that_the_user_approves(tab, site):
+    tab.say("CALL close:A")
+    tab.browser.see("Allow")
+    calls = tab.browser.evaluate("JSON.stringify(window.chat?.messages ?? [])")  # the page of `useChat` draws no input
+    assert "delete_files" in tab.browser.text() + calls
+    assert calls.count('"type":"tool-close"') <= 1
+    tab.press("Allow")
+    tab.see("CALL close:A", "Let me check.", "Done.")
+    assert site.shop.effects() == ["close A"]
+
+
 def test_a_message_in_place_of_an_approval_cancels_nothing(tab, site, page):
     tab.say("CALL cancel:A")
     tab.browser.see("Allow")

@@ -29,7 +29,9 @@ def store(tmp_path):
 async def task_id(store):
     app = App(store)
 
-    async def move(city: str) -> str:
+    async def move(city: str) -> str | list[int]:
+        if city == "12345678901234567":
+            return [int(city), -int(city)]
         if not city:
             raise ValueError("a city is needed")
         if city == "Atlantis":
@@ -106,6 +108,9 @@ async def test_a_person_asks_on_the_page_of_the_task(store, task_id):
             browser.press("\r")
             browser.see('Reply: "to <b>Rome"', "#toast")
             browser.see("<b>Rome", "[data-key=state]")
+            browser.type("[name=question] input", '["12345678901234567"]')
+            browser.press("\r")
+            browser.see("Reply: [12345678901234567,-12345678901234567]", "#toast")
             assert browser.exceptions == []
 
     await asyncio.to_thread(visit)

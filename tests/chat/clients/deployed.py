@@ -8,10 +8,11 @@ from typing import Literal
 from fastapi import FastAPI
 from fastapi.staticfiles import StaticFiles
 
+from converge._features.durable.api import waits
 from converge.app import tool
 from converge.chat import ChatUser, chat_api
 from converge.extensions.llm import Reply, ToolCall, page_tool
-from tests.chat.shop import Shop, login, obey_or_hand_over
+from tests.chat.shop import Shop, asking_late, login, obey_or_hand_over
 
 ARGUMENTS = {
     "pick_size": {"sizes": ["S", "M", "XL"]},  # the last is no valid answer
@@ -44,7 +45,12 @@ class PayingShop(Shop):
             self.record(f"wire {order}")
             await asyncio.Event().wait()
 
-        return [*super()._tools(), pay, wire, pick_size, set_color]
+        @tool(approval=True)
+        async def close(order: str, delete_files: bool = True) -> str:
+            """Close an order, if the customer agrees."""
+            return self.record(f"close {order}")
+
+        return [*super()._tools(), close, pay, wire, pick_size, set_color]
 
 
 def use_tools(question, later):
@@ -81,8 +87,14 @@ async def login_of_guides(request):
     return ChatUser("ann", inputs={"customer": "customer-ann"})
 
 
+waits.wait_for_approval = asking_late(waits.wait_for_approval)
 shop = PayingShop(Path.cwd(), record_and_obey)
-options = {"may_approve": ["cancel"], "page_tools": ["pick_size", "set_color"], "if_busy": "stop", "rewind": True}
+options = {
+    "may_approve": ["cancel", "close"],
+    "page_tools": ["pick_size", "set_color"],
+    "if_busy": "stop",
+    "rewind": True,
+}
 api = chat_api(shop.app, shop.agent, user=login_of_guides, **options)
 web = FastAPI()
 web.mount("/api", api)

@@ -172,11 +172,26 @@ async function post(route, body, headers = {}) {
   try {
     const response = await fetch(route, { method: "POST", headers: { ...authorization(), ...headers }, body });
     const isJson = response.headers.get("Content-Type")?.includes("json"); // a proxy's refusal may not be
-    const answer = isJson ? await response.json() : { error: await response.text() };
+    const answer = isJson ? parseExactly(await response.text()) : { error: await response.text() };
     return { ...answer, error: response.ok && isJson ? null : (answer.error || `The answer was ${response.status}.`) };
   } catch {
     return { error: "The dashboard did not answer. When it is back, check whether this took effect." };
   }
+}
+
+// Like JSON.parse, which would round an integer above 2 ** 53. Such a one becomes {$digits: "…"}.
+function parseExactly(text) {
+  let isInText = false;
+  const marked = text.replace(/\\.|"|(?<![\d.])-?\d{16,}(?![\d.e])/gi, (token) => {
+    if (token === '"') isInText = !isInText;
+    else if (!isInText && !Number.isSafeInteger(Number(token))) return `{"$digits":"${token}"}`;
+    return token;
+  });
+  return JSON.parse(marked);
+}
+
+function stringifyExactly(value) {
+  return JSON.stringify(value).replace(/\{"\$digits":"(-?\d+)"\}/g, "$1");
 }
 
 function showTask(id) {
@@ -206,7 +221,7 @@ async function submit(form) {
   if (requestKeys.get(form) === key) form.reset(); // unless the next message is being typed
   requestKeys.delete(form);
   if (form.name === "event") toast(answer.message, true);
-  else if (form.name === "question") toast(`Reply: ${JSON.stringify(answer.value)}`, true, { stays: true });
+  else if (form.name === "question") toast(`Reply: ${stringifyExactly(answer.value)}`, true, { stays: true });
   else if (!session) showTask(answer.id);
   else if (!$(".chat")) showSession(session);
 }

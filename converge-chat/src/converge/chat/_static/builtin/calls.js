@@ -78,7 +78,8 @@ function isEmpty(value) {
 
 // Nothing is cut off, since the user has to see all that they approve.
 function drawValue(value, depth = 0) {
-  if (isEmpty(value)) return element("i", "", "none");
+  // To a tool, no filter and an empty one may be opposites.
+  if (isEmpty(value)) return element("i", "", value === null ? "none" : "empty");
   if (typeof value === "boolean") return value ? "Yes" : "No";
   if (typeof value !== "object") return String(value);
   if (depth === MAX_DEPTH) return JSON.stringify(value);
