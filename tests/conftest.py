@@ -17,6 +17,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from converge.app._stranded import StrandedTasks
+from converge.core._meters import ApprovalMarks
 from tests.thorough import THOROUGH, examples
 from tests.tiers import THINNED_CASES, TIERS, has_only_slow_tests, is_slow
 from tests.workers import worker_count
@@ -133,7 +134,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    """Cancel the reports of tasks that earlier tests have left in a memory store. Each would log an error in 5 s."""
+    """Cancel the reports of tasks that earlier tests have left in a memory store. Each would log an error in 5 s.
+
+    Also forget which tools other tests have marked, or a relay would refuse an unmarked tool of the same name.
+    """
+    ApprovalMarks.names.clear()
     for thread in threading.enumerate():
         if isinstance(thread, threading.Timer) and getattr(thread.function, "__func__", None) is StrandedTasks.report:
             thread.cancel()

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial, wraps
 
 import pytest
 from agents import Runner
@@ -11,10 +12,12 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
-from pydantic_ai import DeferredToolRequests
+from pydantic_ai import Agent, DeferredToolRequests, ToolOutput
 
 from converge.app import App, GiveUp, tool
 from converge.extensions.llm import once
+from converge.pydantic_ai import durable
+from tests.agent_contract import test_ways_to_a_tool as ways
 from tests.agent_contract.test_grants import PYDANTIC_AI, SDK, Model, chat, refunds
 from tests.agent_contract.test_ways_to_a_tool import FRAMEWORKS, add_llm_agent, finish
 
@@ -157,6 +160,184 @@ async def test_once_replays_a_call_that_had_ended_before_its_tool_needed_approva
     async with app:
         await complaint.submit()
     assert (calls, results) == (["pay"], ["paid", "paid"])
+
+
+def rules_for(name):
+    return f'[approvals]\nneeded_for = ["InvokeTool:{name}"]\noptional_tools = ["{name}"]'
+
+
+@pytest.fixture
+def app_with(tmp_path):
+    """Takes the text of a `converge.toml`, and returns a new app that has it."""
+
+    def app_with(config):
+        (tmp_path / "converge.toml").write_text(config)
+        app = App("memory")
+        app._file = tmp_path / "shop.py"
+        return app
+
+    return app_with
+
+
+async def run_way(app, build, function, model):
+    """Return what the task of a way to `function` has said."""
+    with Model() as outer:
+        outer.calls = [("consult", {})]
+        entry = build(ways.Shop(app, function, model.url, outer))
+        async with app:
+            return await finish(app, entry.submit("Go."), paid)
+
+
+unmarked_refund = tool(refund.__wrapped__)
+
+
+OWN_RUNS = [f"{name} {place}" for name in (*FRAMEWORKS, "such a node") for place in ("in_task", "in_step")]
+OWN_RUNS += ["pydantic-ai in_workflow", "InnerCall in a task", "the relay", "the relay without once"]
+
+
+@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.parametrize("way", OWN_RUNS)
+async def test_a_tool_that_only_the_config_names_is_refused_in_an_agent_that_a_task_runs(way, model, app_with, caplog):
+    await run_way(app_with(rules_for("other")), ways.WAYS[way].build, unmarked_refund, model)
+    assert 40 in paid
+    paid.clear()
+    said = await run_way(app_with(rules_for("refund")), ways.WAYS[way].build, unmarked_refund, model)
+    assert paid == []
+    assert "app.add" in said + caplog.text
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS.values(), ids=FRAMEWORKS)
+async def test_the_config_also_reaches_an_agent_that_an_agent_function_runs(framework, model, app_with):
+    app = app_with(rules_for("refund"))
+
+    @app.agent
+    async def desk(text: str) -> str:
+        return await framework.run_alone(framework.build(model.url, "Help.", [unmarked_refund], ()), text)
+
+    async with app:
+        assert "needs a person's approval" in await desk.ask("Go.")
+    assert paid == []
+
+
+def logged(function):
+    @wraps(function)
+    async def wrapper(*args, **kwargs):
+        return await function(*args, **kwargs)
+
+    return wrapper
+
+
+def agent_with_output(shop):
+    model = PYDANTIC_AI.build(shop.url, "Help.", [], ()).model
+    return Agent(model, output_type=[ToolOutput(shop.refund, name="refund"), str])
+
+
+def run_with_output(shop):
+    agent = PYDANTIC_AI.build(shop.url, "Help.", [], ())
+
+    async def run():
+        return (await agent.run("Go.", output_type=ToolOutput(shop.refund, name="refund"))).output
+
+    return ways.in_task(shop, run)
+
+
+OUTPUT_WAYS = {
+    "added": lambda shop: shop.app.add("cashier", agent_with_output(shop)),
+    "durable": lambda shop: ways.in_workflow(
+        shop, partial(PYDANTIC_AI.run_alone, durable(agent_with_output(shop)), "Go.")
+    ),
+    "in a task": lambda shop: ways.in_task(shop, partial(PYDANTIC_AI.run_alone, agent_with_output(shop), "Go.")),
+    "of the run": run_with_output,
+}
+
+
+@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.parametrize("build", OUTPUT_WAYS.values(), ids=OUTPUT_WAYS)
+async def test_an_output_function_that_needs_approval_is_refused(build, model, app_with):
+    for function, rules in ((logged(refund), "other"), (logged(unmarked_refund), "refund")):
+        said = await run_way(app_with(rules_for(rules)), build, function, model)
+        assert paid == []
+        assert "Move it from output_type to tools" in said
+    await run_way(app_with(rules_for("other")), build, logged(unmarked_refund), model)
+    assert paid == [40]
+
+
+async def test_a_rule_for_all_tools_leaves_output_functions_alone(model, app_with):
+    app = app_with('[approvals]\nneeded_for = ["InvokeTool"]')
+    await run_way(app, OUTPUT_WAYS["in a task"], logged(unmarked_refund), model)
+    assert paid == [40]
+
+
+LATE_IMPORT = '''
+import sys
+
+from converge.app import App, tool
+
+app = App("memory")
+
+
+@tool(approval=True)
+def refund() -> str:
+    """Pay back."""
+    return "paid"
+
+
+def wire() -> str:
+    """Send money."""
+    return "paid"
+
+
+def with_pydantic_ai():
+    from pydantic_ai import Agent, Tool
+
+    schema = {{"type": "object", "properties": {{}}}}
+    tools = [Tool.from_schema(function, function.__name__, "Pay.", schema) for function in (refund, wire)]
+    return Agent("test", tools=tools).run_sync("Go.").output
+
+
+def with_the_sdk():
+    import asyncio
+
+    from agents import Agent, RunContextWrapper, function_tool
+    from agents.tool_context import ToolContext
+
+    async def call_all(agent):
+        context = ToolContext(None, tool_name="any", tool_call_id="1", tool_arguments="{{}}")
+        tools = await agent.get_all_tools(RunContextWrapper(None))
+        return [await tool.on_invoke_tool(context, "{{}}") for tool in tools]
+
+    return str(asyncio.run(call_all(Agent("cashier", tools=[function_tool(wire), function_tool(refund)]))))
+
+
+def with_langgraph():
+    from langgraph.prebuilt import ToolNode
+
+    tools = ToolNode([wire, refund]).tools_by_name
+    return str([tools[name].invoke({{"type": "tool_call", "id": "1", "name": name, "args": {{}}}}) for name in tools])
+
+
+@app.task(isolation="{isolation}")
+def complaint() -> str:
+    assert not sys.modules.keys() & {{"pydantic_ai", "agents", "langchain_core"}}
+    return {run}()
+
+
+if __name__ == "__main__":
+    print(app.run(complaint.submit()))
+'''
+
+
+@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.parametrize(
+    ("run", "isolation"), [("with_pydantic_ai", "process"), ("with_the_sdk", "thread"), ("with_langgraph", "thread")]
+)
+def test_a_framework_that_a_task_imports_keeps_to_marks_and_to_the_config(run, isolation, tmp_path):
+    (tmp_path / "converge.toml").write_text(rules_for("wire"))
+    (tmp_path / "shop.py").write_text(LATE_IMPORT.format(run=run, isolation=isolation))
+    said = subprocess.check_output([sys.executable, "shop.py"], cwd=tmp_path, text=True, timeout=200)
+    assert "paid" not in said
+    assert "refund needs a person's approval" in said
+    assert "wire needs a person's approval" in said
 
 
 PROGRAM = '''

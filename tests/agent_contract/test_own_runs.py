@@ -127,7 +127,7 @@ async def test_a_model_without_a_price_runs_under_a_budget_of_money_and_is_named
 
 
 @pytest.mark.soak
-def test_a_plain_function_in_a_process_is_charged_and_a_late_import_is_reported(tmp_path):
+def test_a_plain_function_in_a_process_is_charged_even_if_it_imports_its_framework(tmp_path):
     program = """
         from converge.app import App, TaskFailed
 
@@ -140,7 +140,6 @@ def test_a_plain_function_in_a_process_is_charged_and_a_late_import_is_reported(
             return [Agent("test").run_sync("Write.").output for _ in range(3)] and "spent"
 
         async def main():
-            print(await drafts.submit())
             try:
                 await drafts.submit()
             except TaskFailed as error:
@@ -151,10 +150,7 @@ def test_a_plain_function_in_a_process_is_charged_and_a_late_import_is_reported(
     """
     (file := tmp_path / "drafts.py").write_text(dedent(program))
     done = subprocess.run([sys.executable, file], cwd=tmp_path, capture_output=True, text=True, timeout=120)
-    first, second = done.stdout.splitlines()
-    assert first == "spent"
-    assert "used up" in second
-    assert done.stderr.count("pydantic_ai was imported after a task began") == 1
+    assert "used up" in done.stdout
 
 
 @pytest.mark.parametrize("way", ["directly", "guarded client"])

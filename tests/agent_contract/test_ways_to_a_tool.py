@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+import httpx2
 import pytest
 from attrs import evolve
 from langchain_core.tools import tool as langchain_tool
@@ -22,7 +23,7 @@ from converge.app import App, TaskFailed, Worker, tool
 from converge.coordination.approvals import Approvals
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool
-from converge.extensions.llm import ChatMessage, Guard, InnerCall, LLMAgent, OpenAIProvider, once, relay
+from converge.extensions.llm import ChatMessage, Guard, InnerCall, LLMAgent, OpenAIProvider, guarded, once, relay
 from converge.extensions.llm.adapters import OfferedTools
 from converge.plugins import default_manager
 from converge.pydantic_ai import durable
@@ -195,16 +196,29 @@ async def run_with_guard(shop):
     return await run_with_inner_calls(shop)
 
 
-async def run_behind_relay(shop):
+async def run_own_loop(client, refund):
     messages = [{"role": "user", "content": "Go."}]
     tools = [{"type": "function", "function": {"name": "refund"}}]
+    while True:
+        reply = await client.chat.completions.create(model="gpt-4o-mini", messages=messages, tools=tools)
+        if not (calls := reply.choices[0].message.tool_calls):
+            return "done"
+        result = await refund(**json.loads(calls[0].function.arguments))
+        messages.append({"role": "tool", "content": result})
+
+
+async def run_behind_relay(shop, mark=once):
     async with relay(shop.url) as url, AsyncOpenAI(base_url=url, api_key="key") as client:
-        while True:
-            reply = await client.chat.completions.create(model="gpt-4o-mini", messages=messages, tools=tools)
-            if not (calls := reply.choices[0].message.tool_calls):
-                return "done"
-            result = await once(shop.refund)(**json.loads(calls[0].function.arguments))
-            messages.append({"role": "tool", "content": result})
+        return await run_own_loop(client, mark(shop.refund))
+
+
+async def run_behind_relay_without_once(shop):
+    return await run_behind_relay(shop, mark=lambda function: function)
+
+
+async def run_with_guarded_client(shop):
+    async with AsyncOpenAI(base_url=shop.url, api_key="key", http_client=guarded(httpx2.AsyncClient())) as client:
+        return await run_own_loop(client, shop.refund)
 
 
 def in_task(shop, run):
@@ -326,6 +340,12 @@ WAYS = {
     "Guard.call in a task": Way(without_steps(run_with_guard, in_task), ADD_IT, ADD_IT, ADD_IT),
     "Guard.call in a tool": Way(without_steps(run_with_guard, in_tool), MOVE_IT, ADD_IT, ADD_IT),
     "the relay": Way(without_steps(run_behind_relay, in_task), ADD_IT, "leave out `may`", "leave out `may`"),
+    "the relay without once": Way(
+        without_steps(run_behind_relay_without_once, in_task), ADD_IT, "leave out `may`", "leave out `may`"
+    ),
+    "a guarded client": Way(
+        without_steps(run_with_guarded_client, in_task), ADD_IT, "leave out `may`", "leave out `may`"
+    ),
 }
 for name, framework in FRAMEWORKS.items():
     WAYS[f"a workflow as a tool of {name}"] = Way(partial(workflow_as_tool, partial(added, framework)))

@@ -29,7 +29,8 @@ def relay(base_url: str, *, prices: Budget | None = None, ignore: str | None = _
     next attempt. Text that matches the regular expression `ignore`, by default an ISO timestamp, does not tell requests
     apart. `prices` override the list prices. Outside a task, the value is `base_url` itself.
 
-    Leaving the block raises `OverBudget` if a call was refused, and `ProviderError` if the last call has failed.
+    Leaving the block raises `OverBudget` if a call was refused, and `ProviderError` if the last call has failed. It
+    raises `GiveUp` if a request has offered a tool that needs approval.
 
     A request is known by its JSON body, and by how many equal ones came before it. If parallel requests differ only in
     a timestamp, give `ignore=None`, or they may swap replies. A call is charged once, even if an adapter, a provider or
