@@ -16,7 +16,7 @@ def adapter_state() -> dict[str, Any]:
     """
     try:
         return current_call()._inner_calls.adapter_state
-    except RuntimeError:  # an `@app.agent` function has no call, unless it has a budget or a grant
+    except RuntimeError:  # an `@app.agent` function has no call, unless a budget, a grant or `[approvals]` applies
         job = current_job.get()
     state: dict[str, Any] = {} if job is None else vars(job).setdefault("adapter_state", {})
     return state

@@ -82,7 +82,8 @@ class _WatchedLoader:
         return getattr(object.__getattribute__(self, "_loader"), name)
 
     def exec_module(self, module: ModuleType) -> None:
-        if self._spec.loader is self:
+        # `LazyLoader` and tracers may have put their own loader there.
+        if cast("object", self._spec.loader) is self:
             self._spec.loader = self._loader
         if getattr(module, "__loader__", None) is self:
             module.__loader__ = self._loader
