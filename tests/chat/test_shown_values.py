@@ -62,12 +62,13 @@ def agents_of_frameworks(desk):
         """Close an order."""
         return "closed"
 
-    def ship(order: int) -> str:
+    # The request has the name of the graph's node, and so of this tool. It also has the tool's argument.
+    def tools(order: int) -> str:
         """Ship an order."""
         return str(interrupt({"order": order, "euros": 900}, response_schema=bool))
 
     built = {name: desk.build(name, tools=[close]) for name in ("pydantic-ai", "openai-agents")}
-    built["interrupt"] = desk.build("langgraph", tools=[ship], asks=())
+    built["interrupt"] = desk.build("langgraph", tools=[tools], asks=())
     return built
 
 
@@ -142,8 +143,8 @@ def test_ag_ui_has_those_values_too(page_of, text):
 
 
 def test_a_request_from_inside_a_tool_waits_for_the_staff(page_of, desk, caplog):
-    page = page_of("interrupt", may_approve=["tools", "ship"])
-    with page.posting(question("ship:1")) as response:
+    page = page_of("interrupt", may_approve=["tools"])
+    with page.posting(question("tools:1")) as response:
         request_id = waiting_request(desk.app, "tools")
         wait_until(lambda: f"converge approvals show {request_id}" in caplog.text)
         assert page.post(forged(request_id)).status_code == 409
