@@ -282,3 +282,12 @@ async def test_a_task_with_may_or_an_ended_grant_does_not_begin(team: Team, gran
     assert task.state is TaskState.FAILED
     assert reason in str(task.error)
     assert not (team.folder / "pids").exists()
+
+
+@pytest.mark.parametrize("is_ignored", [False, True])
+async def test_a_task_with_a_budget_begins_only_if_budgets_are_ignored(team: Team, is_ignored: bool) -> None:
+    await team.add(ignore_budgets=is_ignored)
+    task = await team.ended(team.submit("note 1", budget={"money": 1}))
+    assert task.state is (TaskState.COMPLETED if is_ignored else TaskState.FAILED)
+    assert ("set the option ignore_budgets" in str(task.error)) is not is_ignored
+    assert (team.folder / "pids").exists() is is_ignored

@@ -13,7 +13,7 @@ import pytest
 
 from converge.app import App, TaskFailed
 from converge.extensions.llm import Budget, guarded, relay
-from converge.extensions.llm._budgets.reservation import _warn_of_no_price
+from converge.extensions.llm._budgets.reservation import priced_clients
 from converge.testing.llm import Answer, Failure
 from tests.llm.providers.loopback import LoopbackVendor
 from tests.llm.relay.shop import CONTEXT, in_a_task
@@ -118,12 +118,26 @@ async def test_requests_errors_and_retries_stay_the_frameworks(ask, stream):
     assert [seen.body for seen in vendor.seen] == [vendor.seen[0].body] * 2 * len(script)
 
 
-async def test_a_model_without_a_price_runs_under_a_budget_of_money_and_is_named(ask, caplog):
-    _warn_of_no_price.cache_clear()
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("has_other_client", [False, True])
+async def test_a_model_without_a_price_is_refused_under_a_budget_of_money(ask, stream, has_other_client):
+    priced_clients.clear()  # those of earlier tests
+    other = guarded(httpx2.Client(), prices=Budget(input_price=1) if has_other_client else None)
+    with other, LoopbackVendor("openai") as vendor:
+        vendor.will(BILLED)
+        with pytest.raises(TaskFailed, match="limits money, and the model has no known price"):
+            await in_a_task(lambda: ask(vendor.url, model="our-own", stream=stream), budget={"money": 1}, retries=2)
+    assert len(vendor.seen) == has_other_client  # only the call shows that the model does not use that client
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_guarded_client_gives_a_model_its_price_which_may_be_zero(ask, stream):
+    async def body():
+        return await ask(vendor.url, model="our-own", stream=stream, prices=Budget(input_price=0, output_price=0))
+
     with LoopbackVendor("openai") as vendor:
         vendor.will(BILLED)
-        assert await in_a_task(lambda: ask(vendor.url, model="our-own"), budget={"money": 1}) == BILLED.text
-    assert "our-own has no known price" in caplog.text
+        assert await in_a_task(body, budget={"money": 1}) == BILLED.text
 
 
 @pytest.mark.soak

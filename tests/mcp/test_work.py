@@ -449,6 +449,18 @@ async def test_a_name_and_its_tasks_never_pass_to_another_token(url: str, team: 
     assert "stored" in await visit("a", "report", claim="t#1", result="ok")
 
 
+async def test_a_task_with_a_budget_is_failed_and_not_given(join: Join, tasks: TaskManager) -> None:
+    tasks.submit(Task("a", constraints={"budget": {"money": 1}}))
+    tasks.submit(Task("b"))
+    assert (await (await join())("next_task"))["claim"] == "b#1"
+    assert "--ignore-budgets" in str(tasks.wait("a", 0).error)
+
+
+async def test_a_task_with_a_budget_is_given_if_budgets_are_ignored(join: Join, tasks: TaskManager) -> None:
+    tasks.submit(Task("a", constraints={"budget": {"money": 1}}))
+    assert (await (await join(ignores_budgets=True))("next_task"))["claim"] == "a#1"
+
+
 async def test_a_task_with_may_or_an_ended_grant_is_failed_and_not_given(join: Join, tasks: TaskManager) -> None:
     grants = {"a": {"may": {}}, "b": {"until": 1}, "c": {"user": "bob"}, "d": {"user": "ann"}}
     for task_id, grant in grants.items():

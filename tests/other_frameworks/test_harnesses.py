@@ -237,6 +237,7 @@ from pydantic_ai_harness.work_log import InMemoryWorkLogStore
 from pydantic_monty import MountDir, OSAccess
 
 from converge.app import App
+from converge.runtime.errors import ConfigError
 from deep import model
 
 class Keep(logging.Handler):
@@ -262,14 +263,22 @@ for source in sys.argv[1:]:
     async def nothing():
         pass
 
-    app.run(nothing())
+    try:
+        app.run(nothing())
+    except ConfigError as error:
+        warnings.append(f"refused: {error}")
 print(json.dumps(found))
 """
-WARNED_OF = {
+REFUSED = {
     "having(Planning())": "Planning forgets its plan after an approval or a crash; give it store_resolver=",
-    "having(Planning(store=InMemoryPlanStore()))": "Planning forgets its plan after a crash or on another worker",
     "having(Planning().prefix_tools('my'))": "Planning forgets its plan",
     "having(CombinedCapability([Coder(max_image_side=None), Planning()]).prefix_tools('my'))": "Planning forgets",
+    "having(LocalStack(manage_container=True))": "LocalStack starts with an empty container",
+    "having(SubAgents(agents=[delegate(max_calls=1)]))": "SubAgents counts max_calls from zero",
+    "having(DynamicWorkflow(agents=[delegate().agent], max_agent_calls=3))": "counts max_agent_calls from zero",
+}
+WARNED_OF = {
+    "having(Planning(store=InMemoryPlanStore()))": "Planning forgets its plan after a crash or on another worker",
     "having(CodeMode(mount=mount('read-write')))": "repeats their writes to /data; mount it with",
     "having(CodeMode(mount=[mount('read-write')]))": "repeats their writes to /data; mount it with",
     "having(CodeMode(os_access=OSAccess()))": "repeats their calls of os_access",
@@ -277,9 +286,6 @@ WARNED_OF = {
     "having(SpendLimits())": "SpendLimits keeps its totals in this process",
     "having(StepPersistence())": "StepPersistence keeps its snapshots in this process",
     "having(WorkLog(InMemoryWorkLogStore()))": "WorkLog keeps its entries in this process",
-    "having(LocalStack(manage_container=True))": "LocalStack starts with an empty container",
-    "having(SubAgents(agents=[delegate(max_calls=1)]))": "SubAgents counts max_calls from zero",
-    "having(DynamicWorkflow(agents=[delegate().agent], max_agent_calls=3))": "counts max_agent_calls from zero",
     "create_deep_agent(model, store=InMemoryStore())": "InMemoryStore is empty after a crash",
     "create_deep_agent(model, middleware=[ShellToolMiddleware()])": "ShellToolMiddleware starts a new shell",
 }
@@ -300,9 +306,11 @@ HARMLESS = [
 ]
 
 
-def test_the_start_warns_once_of_state_that_does_not_last_and_of_nothing_else(tmp_path):
+def test_the_start_refuses_or_warns_of_state_that_does_not_last_and_of_nothing_else(tmp_path):
     with Model([]) as model:
-        found = json.loads(Shop(tmp_path, model).python("-c", WARNINGS, *WARNED_OF, *HARMLESS).splitlines()[-1])
-    for source, text in WARNED_OF.items():
+        printed = Shop(tmp_path, model).python("-c", WARNINGS, *REFUSED, *WARNED_OF, *HARMLESS)
+    found = json.loads(printed.splitlines()[-1])
+    assert [source for source, said in found.items() if said and said[0].startswith("refused")] == [*REFUSED]
+    for source, text in (REFUSED | WARNED_OF).items():
         assert [text in warning for warning in found[source]] == [True], (source, found[source])
     assert {source: found[source] for source in HARMLESS if found[source]} == {}

@@ -200,3 +200,24 @@ def test_a_long_list_of_files_begins_with_the_nearest_and_counts_the_rest(tmp_pa
     tool = load(tmp_path)["skill_refunds"]
     assert listed_files(tool)[0] == "z.md"
     assert read(tool).endswith("\nand 3 more")
+
+
+def with_flag(value):
+    return SKILL.replace("refunds", f"deploy\ndisable-model-invocation: {value}")
+
+
+@pytest.mark.parametrize(("value", "is_offered"), [("true", False), ('"True"', False), ("yes", False), ("false", True)])
+def test_a_skill_that_disables_model_invocation_is_not_offered(tmp_path, value, is_offered):
+    write(tmp_path, {"a/SKILL.md": SKILL, "b/SKILL.md": with_flag(value)})
+    expected = ["skill_refunds", "skill_deploy"][: 1 + is_offered]
+    assert [*load(tmp_path)] == [tool.name for tool in skill_tools(tmp_path)] == expected
+
+
+@pytest.mark.parametrize(
+    ("value", "only", "error"),
+    [("true", ["deploy"], "`only` names 'deploy', but"), ("true", None, "each skill in"), ("ture", None, "or false")],
+)
+def test_a_disabled_skill_is_refused_where_it_is_wanted_or_its_flag_is_unclear(tmp_path, value, only, error):
+    write(tmp_path, {"b/SKILL.md": with_flag(value)})
+    with pytest.raises(ValueError, match=error):
+        load(tmp_path, only=only)

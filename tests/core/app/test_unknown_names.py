@@ -1,4 +1,4 @@
-"""A name in `may` that matches nothing in the app is logged."""
+"""A name in `may` that matches nothing in the app is logged. Limits under a mistyped name are refused."""
 
 import pytest
 
@@ -58,7 +58,7 @@ def submit(app, *names):
     app.agents["refund"].options(may=names).submit()
 
 
-@pytest.mark.parametrize(
+each_way = pytest.mark.parametrize(
     "call",
     [
         lambda agents, may: agents["refund"].options(may=may).submit(),
@@ -70,10 +70,32 @@ def submit(app, *names):
     ],
     ids=["submit", "submit_many", "schedule", "agent", "typed agent", "question"],
 )
+
+
+@each_way
+@pytest.mark.parametrize("typo", ["payback", "PAY_BACK"])
+def test_limits_under_a_mistyped_name_are_refused_each_time(app, call, typo):
+    app.add("desk", LLMAgent, MODEL, tools=[search])
+    submit(app, typo, *map(str, range(1_200)))  # neither an earlier warning nor a full log lifts the check
+    for _ in range(2):
+        with pytest.raises(ValueError, match=f"no '{typo}', so its limits would not hold for 'pay_back'"):
+            call(app.agents, {"search": {}, typo: {"euros": {"max": 50}}})
+
+
+def test_a_tool_that_cannot_be_listed_may_resemble_another_tool_but_no_step(app):
+    app.add("desk", LLMAgent, MODEL, tools=[find, {"use": "mcp", "command": "invoices"}])
+    refund, limits = app.agents["refund"], {"text": "A7"}
+    refund.options(may={"find_invoices": limits, "wire": limits}).submit()
+    for may in ({"payback": limits}, {"find_invoices": limits, "find_invoice": {}}):
+        with pytest.raises(ValueError, match="its limits would not hold"):
+            refund.options(may=may).submit()
+
+
+@each_way
 def test_a_mistyped_name_is_logged_once_with_a_suggestion(app, warnings, call):
     app.add("desk", LLMAgent, MODEL, tools=[search])
     for _ in range(2):
-        call(app.agents, {"search": {}, "payback": {"euros": {"max": 50}}})
+        call(app.agents, {"search": {}, "payback": {}})
     assert warnings() == ["may: 'payback' is no tool, step, function or agent of this app. Did you mean 'pay_back'?"]
 
 

@@ -1,10 +1,12 @@
-"""The start warns where the model of a graph could choose a hidden input."""
+"""The start fails where the model of a graph could choose a hidden input."""
 
 from typing import Annotated
 
+import pytest
 from langchain.agents import create_agent
 from langchain_core.tools import InjectedToolArg
 
+from converge.runtime.errors import ConfigError
 from tests.integrations.langgraph.graphs import Scripted
 
 
@@ -18,8 +20,8 @@ def injected(customer: Annotated[str, InjectedToolArg]) -> str:
     return customer
 
 
-async def test_the_start_warns_of_a_tool_parameter_that_the_model_fills_in(app, caplog):
+async def test_the_start_refuses_a_tool_parameter_that_the_model_fills_in(app):
     app.add("graph", create_agent(Scripted(script=str), [orders, injected]), hidden=["customer"])
-    async with app.workers():
-        (warning,) = [text for text in caplog.messages if "hides" in text]
-    assert "its model can choose it for the tool 'orders'" in warning
+    with pytest.raises(ConfigError, match="its model can choose it for the tool 'orders'; [^.]*$"):
+        async with app.workers():
+            pass

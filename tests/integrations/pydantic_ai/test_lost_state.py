@@ -1,11 +1,12 @@
-"""When and how often the harness's capabilities are warned of. `make frameworks` tries each real one."""
+"""When the harness's capabilities are refused, or warned of. `make frameworks` tries each real one."""
 
 import pytest
 from pydantic_ai import Agent
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability
 
-from converge.app import App
+from converge.app import App, TaskFailed
 from converge.pydantic_ai import durable
+from converge.runtime.errors import ConfigError
 
 
 class Planning(AbstractCapability):
@@ -19,6 +20,10 @@ class MyPlanning(Planning):
     pass
 
 
+class InMemoryPlanStore:
+    __module__ = "pydantic_ai_harness.planning._store"
+
+
 def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
 
@@ -27,18 +32,27 @@ def warnings_in(caplog):
     "make", [Planning, MyPlanning, lambda: CombinedCapability([Planning().prefix_tools("my")]).prefix_tools("our")]
 )
 @pytest.mark.parametrize("given_to", ["agent", "run"])
-async def test_the_start_warns_once_for_all_copies_of_an_agent(make, given_to, caplog):
+async def test_the_start_refuses_state_that_an_approval_would_lose(make, given_to):
     app = App("memory")
     agent = Agent("test", capabilities=[make()] if given_to == "agent" else [])
-    clerk = app.add("clerk", agent, count=2, run={"capabilities": [make()]} if given_to == "run" else {})
+    app.add("clerk", agent, run={"capabilities": [make()]} if given_to == "run" else {})
+    with pytest.raises(ConfigError, match="clerk: Planning forgets its plan after an approval or a crash; give it"):
+        async with app:
+            pass
+
+
+async def test_the_start_warns_once_of_state_that_only_a_crash_would_lose(caplog):
+    planning = Planning()
+    planning.store = InMemoryPlanStore()
+    app = App("memory")
+    clerk = app.add("clerk", Agent("test", capabilities=[planning]), count=2)
     async with app:
         await clerk.ask("Go.")
     (warning,) = warnings_in(caplog)
-    assert warning.startswith("clerk")
-    assert ": Planning forgets its plan after an approval or a crash; give it store_resolver=" in warning
+    assert ": Planning forgets its plan after a crash or on another worker; give it store_resolver=" in warning
 
 
-async def test_a_workflow_warns_only_at_its_first_run(caplog):
+async def test_a_workflow_refuses_it_at_each_run():
     app, agent = App("memory"), Agent("test", name="clerk", capabilities=[Planning()])
 
     @app.workflow
@@ -46,10 +60,9 @@ async def test_a_workflow_warns_only_at_its_first_run(caplog):
         return (await durable(agent).run("Go.")).output
 
     async with app:
-        await answer.submit()
-        await answer.submit()
-    (warning,) = warnings_in(caplog)
-    assert warning.startswith("durable(clerk): Planning forgets its plan")
+        for _ in range(2):
+            with pytest.raises(TaskFailed, match=r"durable\(clerk\): Planning forgets its plan"):
+                await answer.submit()
 
 
 async def test_a_lasting_store_and_a_namesake_of_another_package_get_no_warning(caplog):

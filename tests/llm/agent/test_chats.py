@@ -380,31 +380,6 @@ def test_a_chat_that_arrives_long_after_its_agent_became_busy_is_logged_too(capl
     run(app, main)
 
 
-@pytest.mark.parametrize("keyword", ["session", "key", "priority", "delay", "deadline", "retries", "timeout", "budget"])
-def test_an_input_that_is_named_like_an_option_is_logged_once(keyword, caplog):
-    app = App("memory")
-    front = app.add("front", LLMAgent, delegating("transfer_to_billing"), handoffs=["billing"])
-    app.add("billing", LLMAgent, slow_model(0))
-    app.add("plain", SlowWorker)
-
-    async def main():
-        for agent in (front, front.returning(str), app.agents["plain"]):
-            agent.submit("billing", **{keyword: "x"}, order=17)
-        await asyncio.sleep(1)
-
-    run(app, main)
-    said = warnings(caplog, "as an input")
-    assert f"front.options({keyword}=…).ask(…)" in said[0]
-    assert [line.split()[0] for line in said] == ["front", "plain"][: 1 + (keyword == "session")]
-
-
-def test_a_hidden_input_may_have_any_name(caplog):
-    app = App("memory")
-    desk = app.add("desk", LLMAgent, ScriptedProvider(["Hello."]), hidden=["key"])
-    run(app, lambda: desk.ask("Hello", key="secret"))
-    assert not warnings(caplog, "as an input")
-
-
 # -- a busy model
 
 

@@ -12,6 +12,7 @@ from converge.core.identity import Identity
 from converge.extensions.llm import AgentTool, LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.observability.tracing import register_span_exporter, unregister_span_exporter
+from converge.runtime.errors import ConfigError
 from tests.llm.agent.checking import Checking, warnings_in
 from tests.llm.agent.delegating import calls, delegating, run
 
@@ -33,6 +34,12 @@ def start(app, caplog):
     return warnings_in(caplog)
 
 
+def refusal_of(app):
+    with pytest.raises(ConfigError) as refused:
+        run(app, lambda: asyncio.sleep(0))
+    return str(refused.value)
+
+
 @pytest.mark.parametrize(
     "link",
     [
@@ -44,23 +51,38 @@ def start(app, caplog):
         lambda _: {"decisions": ["SubmitTask"]},
     ],
 )
-def test_the_start_warns_once_of_a_specialist_whose_model_could_choose(link, caplog):
+def test_the_start_refuses_a_specialist_whose_model_could_choose(link):
     app = App(MemoryStore())
     billing = app.add("billing", LLMAgent, silent(), tools=[orders])
     app.add("front", LLMAgent, silent(), hidden=["customer"], count=2, **link(billing))
-    assert start(app, caplog) == [
-        "front hides the input 'customer', but the model of billing can choose it for the tool 'orders'; "
+    assert refusal_of(app) == (
+        "agent front: it hides the input 'customer', but the model of billing can choose it for the tool 'orders'; "
         "add hidden=['customer'] to billing"
-    ]
+    )
 
 
-def test_the_warning_names_each_agent_on_the_way(caplog):
+def test_an_agent_that_is_added_later_does_not_start_either(caplog):
+    app = App(MemoryStore())
+    billing = app.add("billing", LLMAgent, silent(), tools=[orders])
+    model = ScriptedProvider(["Hello."])
+
+    async def main():
+        front = app.add("front", LLMAgent, model, tools=[billing], hidden=["customer"])
+        await asyncio.sleep(1)
+        handle = front.submit("Hi.", customer="ann")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(handle, 5)
+
+    run(app, main)
+    assert "front cannot start as the program now defines it: agent front: it hides" in caplog.text
+
+
+def test_the_refusal_names_each_agent_on_the_way():
     app = App(MemoryStore())
     billing = app.add("billing", "llm", provider=silent(), tools=[orders], handoffs=["middle"])
     middle = app.add("middle", LLMAgent, silent(), tools=[billing])
     app.add("front", LLMAgent, silent(), tools=[middle], hidden=["customer"])
-    (warning,) = start(app, caplog)
-    assert warning.endswith("add hidden=['customer'] to middle and billing")
+    assert refusal_of(app).endswith("add hidden=['customer'] to middle and billing")
 
 
 def test_nothing_is_said_where_no_model_can_choose(caplog):
@@ -91,12 +113,11 @@ async def search(query: Query) -> str:
 
 
 @pytest.mark.parametrize("given", [Remote(), search])
-def test_the_start_warns_of_a_tool_that_does_not_get_the_value(given, caplog):
+def test_the_start_refuses_a_tool_that_does_not_get_the_value(given):
     app = App(MemoryStore())
     app.add("front", LLMAgent, silent(), tools=[given], hidden=["customer"])
-    (warning,) = start(app, caplog)
-    assert warning.startswith(
-        f"front hides the input 'customer', but its model can choose it for the tool {given.name!r}"
+    assert refusal_of(app).startswith(
+        f"agent front: it hides the input 'customer', but its model can choose it for the tool {given.name!r}"
     )
 
 

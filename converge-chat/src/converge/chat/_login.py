@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from http import HTTPStatus
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -13,20 +12,21 @@ from converge.chat._refusal import Refusal
 from converge.chat._user import ChatUser
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable
 
     from starlette.requests import Request
 
+    from converge.chat._settings import ChatAgent
+
 UserFunction: TypeAlias = "Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]"
-_log = logging.getLogger("converge.chat")
 
 
 class Login:
-    """Calls the host's `function`, for an agent with these `hidden` inputs."""
+    """Calls the host's `function`, for a chat with `agent`."""
 
-    def __init__(self, function: UserFunction, hidden: Iterable[str]) -> None:
+    def __init__(self, function: UserFunction, agent: ChatAgent) -> None:
         self._function = function
-        self._known_inputs = set(hidden)  # and those that it has warned of
+        self._agent = agent
 
     async def user_of(self, request: Request) -> ChatUser:
         """Return who has sent the request, or raise `Refusal`."""
@@ -43,7 +43,15 @@ class Login:
             return ChatUser(found)
         if not isinstance(found, ChatUser):
             raise TypeError(f"chat_api: user must return a str, a ChatUser or None, not {type(found).__name__}")
-        for name in found.inputs.keys() - self._known_inputs:
-            self._known_inputs.add(name)
-            _log.warning("a model can see the input %r of a ChatUser; to hide it, give app.add hidden=[%r]", name, name)
+        check_inputs(found, self._agent)
         return found
+
+
+def check_inputs(user: ChatUser, agent: ChatAgent) -> None:
+    """Raise `ValueError` if the model of `agent` would see an input of `user`."""
+    for name in user.inputs:
+        if agent._shows_input(name):
+            raise ValueError(
+                f"the model of {agent.name} would see the input {name!r} of a ChatUser; give app.add "
+                f"hidden=[{name!r}]. To tell the model, use a function in its instructions"
+            )

@@ -30,7 +30,7 @@ class AgentTraits:
     hidden: Collection[str] = ()
     """The inputs that the agent keeps from its model. Converge keeps their values out of logs and errors."""
     hidden_advice: str = "rename that parameter"
-    """Ends the warning about a tool that has a parameter with the name of a hidden input."""
+    """Ends the error about a tool that has a parameter with the name of a hidden input."""
     list_tools: Callable[[], Iterable[ToolTraits]] = tuple
     """Returns the tools that are known without a task. It is called after `on_start`, as are the next two."""
     list_agents: Callable[[], Mapping[str, object]] = dict

@@ -1,22 +1,27 @@
-"""Warnings for the capabilities of `pydantic-ai-harness` that do not survive a replay.
+"""Checks of the capabilities of `pydantic-ai-harness` that do not survive a replay.
 
 An approval ends a run, as a crash does. The replay skips each finished tool, so a capability lacks what its tools had
 put into memory. It runs all other code again, with its effects. The harness is optional, so its classes are known here
 only by name.
+
+A capability that loses its state at each approval is refused. One that may do no harm gets a warning: its state is lost
+only in a crash, or the code that it repeats may have no effect.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from converge.pydantic_ai._agent_parts import flatten
 from converge.pydantic_ai._durable import Durability
+from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+_Checks: TypeAlias = "dict[str, Callable[[Any], Iterator[str]]]"  # by the name of a class of the harness
 _PACKAGE: Final = "pydantic_ai_harness"
 _AT_REPLAY: Final = "after an approval or a crash"
 _USE_A_TOOL: Final = "give the agent a tool for that"
@@ -26,20 +31,25 @@ _log = logging.getLogger(__name__)
 _reported: WeakValueDictionary[int, object] = WeakValueDictionary()
 
 
-def warn_of_lost_state(agent_name: str, capabilities: Iterable[object]) -> None:
-    """Log what `capabilities`, and those inside them, lose or repeat in a replay. Each is reported only once."""
+def check_capabilities(agent_name: str, capabilities: Iterable[object]) -> None:
+    """Raise `ConfigError` if one of `capabilities`, or of those inside them, loses its state at an approval.
+
+    Log what else they lose or repeat in a replay, once for each capability.
+    """
     for capability in flatten(capabilities):
+        if losses := [*_problems_of(capability, _REFUSALS)]:
+            raise ConfigError(agent_name, ". ".join(losses))
         if id(capability) in _reported:
             continue
-        for problem in _problems_of(capability):
+        for problem in _problems_of(capability, _WARNINGS):
             _reported[id(capability)] = capability
             _log.warning("%s: %s", agent_name, problem)
 
 
-def _problems_of(capability: object) -> Iterator[str]:
+def _problems_of(capability: object, checks: _Checks) -> Iterator[str]:
     for name in _harness_classes(capability):
-        if name in _CHECKS:
-            yield from (f"{name} {problem}" for problem in _CHECKS[name](capability))
+        if name in checks:
+            yield from (f"{name} {problem}" for problem in checks[name](capability))
 
 
 def _harness_classes(value: object) -> list[str]:
@@ -71,7 +81,10 @@ def _check_planning(planning: object) -> Iterator[str]:
     has_store = any(getattr(planning, name, None) is not None for name in ("store", "store_resolver"))
     if not has_store:
         yield f"forgets its plan {_AT_REPLAY}; give it {_LASTING_PLAN}"
-    elif _has_store_in_memory(planning):
+
+
+def _check_plan_store(planning: object) -> Iterator[str]:
+    if _has_store_in_memory(planning):
         yield f"forgets its plan after a crash or on another worker; give it {_LASTING_PLAN}"
 
 
@@ -134,18 +147,21 @@ def _check_dynamic_workflow(workflow: object) -> Iterator[str]:
         yield f"counts max_agent_calls from zero {_AT_REPLAY}; limit the task with a budget instead"
 
 
-_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
-    "BrowserUse": _check_browser_use,
-    "CodeMode": _check_code_mode,
+_REFUSALS: Final[_Checks] = {
     "DynamicWorkflow": _check_dynamic_workflow,
     "LocalStack": _check_local_stack,
-    "Memory": _store_check("its notes", "SqliteMemoryStore"),
     "ModalSandbox": _check_modal_sandbox,
     "Planning": _check_planning,
     "PlaywrightBrowser": _check_browser,
     "Shell": _check_shell,
+    "SubAgents": _check_sub_agents,
+}
+_WARNINGS: Final[_Checks] = {
+    "BrowserUse": _check_browser_use,
+    "CodeMode": _check_code_mode,
+    "Memory": _store_check("its notes", "SqliteMemoryStore"),
+    "Planning": _check_plan_store,
     "SpendLimits": _store_check("its totals", "RedisSpendStore"),
     "StepPersistence": _store_check("its snapshots", "SqliteStepStore"),
-    "SubAgents": _check_sub_agents,
     "WorkLog": _store_check("its entries", "FileWorkLogStore"),
 }

@@ -12,7 +12,7 @@ from attrs import frozen
 
 from converge.core.text import did_you_mean
 from converge.skills._files import list_visible, read_file, real_folder_of
-from converge.skills._front_matter import parse_skill
+from converge.skills._front_matter import NOT_FOR_MODELS, parse_skill
 
 _MAX_SKILLS: Final = 64  # half of the 128 tools that OpenAI takes in a request
 _MAX_TOOL_NAME: Final = 64  # the limit of OpenAI, Gemini and Bedrock
@@ -29,6 +29,7 @@ class Skill:
     name: str
     description: str
     instructions: str
+    is_for_models: bool
 
     @property
     def tool_name(self) -> str:
@@ -45,7 +46,10 @@ class Skill:
 
 
 def find_skills(folder: Path, only: Sequence[str] | None) -> list[Skill]:
-    """Return the skills in `folder`, or those that `only` names. Raises `ValueError` with the file and the cause."""
+    """Return the skills in `folder` that a model may use, or those that `only` names.
+
+    Raises `ValueError` with the file and the cause.
+    """
     if not folder.is_dir():
         raise ValueError(f"the folder of skills was not found: {folder}; create it, or name another one as `path`")
     skills = _read_skills(folder)
@@ -53,6 +57,9 @@ def find_skills(folder: Path, only: Sequence[str] | None) -> list[Skill]:
         raise ValueError(f"{folder} has no skill; put each into a folder of its own, as {folder / 'NAME' / 'SKILL.md'}")
     if only is not None:
         skills = _choose(skills, only, folder)
+    skills = [skill for skill in skills if skill.is_for_models]
+    if not skills:
+        raise ValueError(f"each skill in {folder} has {NOT_FOR_MODELS}; remove that line from one, or give no skills")
     _refuse_equal_tool_names(skills)
     if len(skills) > _MAX_SKILLS:
         raise ValueError(
@@ -87,7 +94,7 @@ def _read_skill(file: Path) -> Skill:
     name = unicodedata.normalize("NFC", parts.name or file.parent.name)
     if not any(character.isalnum() for character in name):
         raise ValueError(f"its name {name!r} needs a letter or a digit")
-    return Skill(file, root, name, parts.description, parts.instructions)
+    return Skill(file, root, name, parts.description, parts.instructions, parts.is_for_models)
 
 
 def _choose(skills: list[Skill], only: Sequence[str], folder: Path) -> list[Skill]:
@@ -99,7 +106,11 @@ def _choose(skills: list[Skill], only: Sequence[str], folder: Path) -> list[Skil
         if name not in known:
             hint = did_you_mean(name, known)
             raise ValueError(f"`only` names {name!r}, but the skills in {folder} are {', '.join(known)}.{hint}")
-    return [skill for skill in skills if skill.name in wanted]
+    chosen = [skill for skill in skills if skill.name in wanted]
+    for skill in chosen:
+        if not skill.is_for_models:
+            raise ValueError(f"`only` names {skill.name!r}, but {skill.file} has {NOT_FOR_MODELS}; remove one of them")
+    return chosen
 
 
 def _refuse_equal_tool_names(skills: list[Skill]) -> None:

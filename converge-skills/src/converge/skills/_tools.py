@@ -41,8 +41,8 @@ class Skills:
 
     These stop the start:
 
-    - a `path` that does not exist, or has no skill;
-    - an empty `only`, or an unknown name in it;
+    - a `path` that does not exist, or has no skill for a model;
+    - an empty `only`, or a name in it that is unknown or has `disable-model-invocation`;
     - an invalid `SKILL.md`, even if `only` leaves it out;
     - a skill whose tool has the name of another tool.
     """

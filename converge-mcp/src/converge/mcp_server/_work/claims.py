@@ -65,13 +65,13 @@ def first_free(
     return next((each for each in untried if each.assigned_to == agent_id or not find_overlap(each, held)), None)
 
 
-def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
+def keep_if_free(tasks: TaskManager, task: Task, claim: Claim, ignores_budgets: bool) -> bool:
     """Return whether a claimed task may start.
 
-    One that overlaps is released. One that has invalid paths, or that its grants refuse, is failed.
+    One that overlaps is released. One that has invalid paths, or that its grants or budgets refuse, is failed.
     """
     with suppress(ClaimLost):
-        if (reason := _refusal(tasks, task)) is not None:
+        if (reason := _refusal(tasks, task, ignores_budgets)) is not None:
             tasks.fail_task(task.id, reason, agent_id=claim.agent_id, claim=claim, retry=False)
             return False
         try:
@@ -86,14 +86,26 @@ def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
     return False
 
 
-def _refusal(tasks: TaskManager, task: Task) -> str | None:
-    """Return why the grants of `task` do not let a coding agent begin it, or None."""
+def _refusal(tasks: TaskManager, task: Task, ignores_budgets: bool) -> str | None:
+    """Return why the grants or the budgets of `task` do not let a coding agent begin it, or None."""
     if task.rights.has_may:
         return (
             "a coding agent has taken this task, and its grant cannot check the tools of that agent; "
             "leave out `may`, or give the task to another agent"
         )
+    if not ignores_budgets and _has_budget(task):
+        return (
+            "a coding agent has taken this task, and its budget cannot count the model calls of that agent; "
+            "remove the budget, or give `converge work` the option --ignore-budgets"
+        )
     return tasks.why_grant_ended(task)
+
+
+def _has_budget(task: Task) -> bool:
+    try:
+        return bool(task.budgets())
+    except ValueError:  # an invalid budget is a written limit too
+        return True
 
 
 def _held_tasks_with_paths(tasks: TaskManager) -> list[Task]:

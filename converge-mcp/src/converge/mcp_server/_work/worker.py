@@ -66,6 +66,7 @@ class Team:
     name: str | None = None
     fence: tuple[str, ...] = ("converge", "fence")
     config: Config = Factory(Config)
+    ignores_budgets: bool = False
 
     async def prepare(self) -> None:
         """Create the pools. Raises `ConfigError` or a `PluginError` if no worker could be built as configured."""
@@ -372,7 +373,8 @@ class Worker(RelayAgent):
                     self._refusals[task.id] += 1
                     refused.append(outcome)
             claim = self._claim_on(task.id)
-            if claim is not None and await self.context.run(keep_if_free, self.tasks, task, claim):
+            ignores_budgets = self._team.ignores_budgets
+            if claim is not None and await self.context.run(keep_if_free, self.tasks, task, claim, ignores_budgets):
                 task.attempt = claim.attempt
                 self._refusals.clear()
                 return task, None

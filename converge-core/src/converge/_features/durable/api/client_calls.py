@@ -31,10 +31,15 @@ class ClientCalls(Replay):
     """A replay with the methods of `converge.app._current_replay.Replay`, which describes them."""
 
     def start_subtask(
-        self, client: Client, task: Task, convert: Callable[[Plain], _R], typed: TypedFunction | None
+        self,
+        client: Client,
+        task: Task,
+        convert: Callable[[Plain], _R],
+        typed: TypedFunction | None,
+        refusal: Exception | None,
     ) -> Subtask[_R]:
         """Submit `task`, or attach to the one that an earlier attempt has submitted for this call."""
-        return Subtask(self, client, task, convert, typed)
+        return Subtask(self, client, task, convert, typed, refusal=refusal)
 
     def record_effect(
         self, name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object
@@ -55,12 +60,14 @@ class ClientCalls(Replay):
         return run_step()
 
     def identify_question(
-        self, name: str, typed: TypedFunction, inputs: dict[str, Plain], key: str | None
+        self, name: str, typed: TypedFunction, inputs: dict[str, Plain], key: str | None, refusal: Exception | None
     ) -> Callable[[Callable[[], Awaitable[Plain]], Callable[[Entry], Exception]], Awaitable[Plain]]:
         """Identify a question to an agent as a step, and return the function that runs or replays it.
 
         That function takes one that asks the agent, and one that rebuilds an error from its entry in the journal.
         """
         call = self.identify(Request("step", name, plain_inputs(inputs), key, partial(earlier_forms, typed, inputs)))
+        if refusal is not None and call.entry_key not in self.entries:
+            raise refusal
         journal = current_journal()
         return lambda ask, error_of: journal._step(call, ask, None, error_of)

@@ -1,4 +1,4 @@
-"""What the start of a run says about its models: above all, where one could choose the value of a hidden input."""
+"""What the start of a run checks about its models: above all, that none can choose the value of a hidden input."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from converge.application._declared import hidden_inputs_of
+from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -27,34 +28,51 @@ class ModelWarnings:
         for name, agent in agents.items():
             warnings = [f"{name}: {text}" for text in agent.converge_traits.list_warnings()]
             for hidden in hidden_inputs_of(agent):
-                warnings += _choices(name, hidden, agents)
+                warnings += _unchecked_agents(name, hidden, agents)
             for warning in warnings:
                 if warning not in self._logged:
                     self._logged.add(warning)
                     _log.warning("%s", warning)
 
 
+def refuse_chosen_inputs(agents: Mapping[str, Agent]) -> None:
+    """Raise `ConfigError` if a model could choose an input that one of `agents` hides. They have all started."""
+    for name, agent in agents.items():
+        for hidden in hidden_inputs_of(agent):
+            if choices := [*_choices(name, hidden, agents)]:
+                raise ConfigError(f"agent {name}", f"it hides the input {hidden!r}, but {'. Also, '.join(choices)}")
+
+
 def _choices(first: str, hidden: str, agents: Mapping[str, Agent]) -> Iterator[str]:
-    """Yield a warning for each tool by which a model that works for `first` could choose the input `hidden`."""
-    start = f"{first} hides the input {hidden!r}, but"
+    """Describe each tool by which a model that works for `first` could choose the input `hidden`."""
+    for name, path in _paths_from(first, hidden, agents).items():
+        for tool in agents[name].converge_traits.list_tools():
+            if _has_property(tool.parameters, hidden):
+                yield _choice(path, hidden, tool.name, agents[name])
+
+
+def _unchecked_agents(first: str, hidden: str, agents: Mapping[str, Agent]) -> Iterator[str]:
+    """Yield a warning for each agent that works for `first` in another process, where its tools are not known."""
+    for name in _paths_from(first, hidden, agents):
+        for other, asked in agents[name].converge_traits.list_agents().items():
+            if not _agents_for(other, agents) and _may_choose(asked, hidden_inputs_of(agents[name])):
+                problem = f"{other}, which {name} can ask, does not run here, so its tools cannot be checked"
+                yield f"{first} hides the input {hidden!r}, but {problem}; add hidden=[{hidden!r}] to {other}"
+
+
+def _paths_from(first: str, hidden: str, agents: Mapping[str, Agent]) -> dict[str, list[str]]:
+    """Return, by name, the agents on the way from `first` to itself and to each agent that its model can reach."""
     paths = {first: [first]}
     waiting = [first]
     while waiting:
         name = waiting.pop(0)
-        traits = agents[name].converge_traits
-        for tool in traits.list_tools():
-            if _has_property(tool.parameters, hidden):
-                yield f"{start} {_choice(paths[name], hidden, tool.name, agents[name])}"
-        for other, asked in traits.list_agents().items():
-            reached = _agents_for(other, agents)
-            if not reached and _may_choose(asked, hidden_inputs_of(agents[name])):
-                problem = f"{other}, which {name} can ask, does not run here, so its tools cannot be checked"
-                yield f"{start} {problem}; add hidden=[{hidden!r}] to {other}"
-            for found in reached:
-                # One that hides the input too has warnings of its own.
+        for other in agents[name].converge_traits.list_agents():
+            for found in _agents_for(other, agents):
+                # One that hides the input too has a check of its own.
                 if found not in paths and hidden not in hidden_inputs_of(agents[found]):
                     paths[found] = [*paths[name], found]
                     waiting.append(found)
+    return paths
 
 
 def _may_choose(asked: object, hidden: Collection[str]) -> bool:
