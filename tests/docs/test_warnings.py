@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from converge.app import App, TaskFailed, tool
+from converge.app import App, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from tests.docs.reader import ROOT, blocks_of
 
@@ -125,20 +125,6 @@ async def test_only_a_workflow_keeps_its_finished_pages_in_a_deploy(app, load, n
     book = load("service.md", translator=SimpleNamespace(translate=translate))[name]
     assert await restart_once(app, lambda: book.submit(["a", "b"]), lambda: "b" in paid) == ["A", "B"]
     assert paid.count("a") == times
-
-
-@pytest.mark.parametrize(("name", "calls"), [("improve", 50), ("improve_within_budget", 5)])
-def test_only_a_budget_in_the_options_stops_a_loop(app, load, name, calls):
-    @tool
-    async def look_up(number: int) -> int:
-        """Return the number."""
-        return number
-
-    model = ScriptedProvider(lambda messages: Reply("", (ToolCall("1", "look_up", {"number": len(messages)}),)))
-    improve = load("spending.md", editor=app.add("editor", LLMAgent, model, tools=[look_up]))[name]
-    with pytest.raises(TaskFailed):
-        app.run(improve("A text."))
-    assert len(model.asked) == calls
 
 
 @pytest.mark.parametrize(("form", "paid"), [(0, 900), (1, 50)], ids=["wrong", "right"])

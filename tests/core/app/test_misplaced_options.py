@@ -65,7 +65,8 @@ def test_the_code_of_a_tool_is_not_exempt_because_it_has_the_name_of_the_agent()
         return "refused"
 
     model = ScriptedProvider(lambda messages: messages[-1].content if messages[-1].role == "tool" else calls("clerk"))
-    assert "refused" in run(app, lambda desk=app.add("desk", LLMAgent, model, tools=[ask_clerk]): desk.ask("Pay."))
+    desk = app.add("desk", LLMAgent, model, tools=[ask_clerk])
+    assert "refused" in run(app, lambda: desk.ask("Pay."))
 
 
 def deploy(store, call, *, is_refused):

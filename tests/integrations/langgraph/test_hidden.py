@@ -22,6 +22,6 @@ def injected(customer: Annotated[str, InjectedToolArg]) -> str:
 
 async def test_the_start_refuses_a_tool_parameter_that_the_model_fills_in(app):
     app.add("graph", create_agent(Scripted(script=str), [orders, injected]), hidden=["customer"])
-    with pytest.raises(ConfigError, match="its model can choose it for the tool 'orders'; [^.]*$"):
+    with pytest.raises(ConfigError, match=r"its model can choose it for the tool 'orders'; [^.]*$"):
         async with app.workers():
             pass

@@ -16,6 +16,6 @@ def orders(customer: str) -> str:
 async def test_the_start_refuses_a_tool_parameter_that_a_model_fills_in():
     app = App("memory")
     app.add("triage", Agent("triage", handoffs=[Agent("billing", tools=[orders])]), hidden=["customer"])
-    with pytest.raises(ConfigError, match="its model can choose it for the tool 'orders'; [^.]*$"):
+    with pytest.raises(ConfigError, match=r"its model can choose it for the tool 'orders'; [^.]*$"):
         async with app.workers():
             pass

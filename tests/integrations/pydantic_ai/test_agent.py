@@ -172,7 +172,7 @@ def test_deps_are_made_from_the_task_and_images_are_attached():
     def who(ctx: RunContext[str]) -> str:
         return ctx.deps
 
-    app.run(app.add("clerk", shop.agent, deps=lambda task: task.inputs["user"]).ask("Look.", user="ann", scan=png))
+    app.run(app.add("clerk", shop.agent, deps=lambda task: task.inputs["name"]).ask("Look.", name="ann", scan=png))
     image = shop.asked[0][0].parts[0].content[1]
     assert (shop.told, image.data, image.media_type) == ("ann", png, "image/png")
 
