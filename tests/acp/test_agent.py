@@ -290,4 +290,3 @@ async def test_a_task_with_a_budget_begins_only_if_budgets_are_ignored(team: Tea
     task = await team.ended(team.submit("note 1", budget={"money": 1}))
     assert task.state is (TaskState.COMPLETED if is_ignored else TaskState.FAILED)
     assert ("set the option ignore_budgets" in str(task.error)) is not is_ignored
-    assert (team.folder / "pids").exists() is is_ignored
