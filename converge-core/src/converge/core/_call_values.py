@@ -85,7 +85,7 @@ class CallValues(NamedTuple):
         if _is_unpacked(shown, self.given):
             (shown,) = shown.values()
         yield shown | self.given
-        yield _filled(self.given, shown)
+        yield _fill_gaps(self.given, shown)
         yield shown
 
     def _with_defaults(self, validated: Values) -> Values:
@@ -138,7 +138,7 @@ def _plain(value: Any, given: object) -> Plain:  # noqa: ANN401  # any value
         return _plain_items(value, given)
     if isinstance(value, list | tuple):
         given = plain_part(given)
-        parts = given if isinstance(given, list) and len(given) == len(value) else [_NOT_GIVEN] * len(value)
+        parts: Any = given if _have_same_length(given, [*value]) else [_NOT_GIVEN] * len(value)
         return [*map(_plain, value, parts)]
     if isinstance(value, set | frozenset):  # whose order differs between processes
         return sorted((_plain(item, _NOT_GIVEN) for item in value), key=repr)
@@ -163,10 +163,17 @@ def _is_secret(name: str, value: object) -> bool:
     return _is_secret_parameter(name) or (isinstance(value, str) and mask_url_secrets(value) != value)
 
 
-def _filled(given: Any, shown: Any) -> Any:  # noqa: ANN401  # plain data
+def _have_same_length(one: object, other: object) -> bool:
+    """Return whether both are lists, whose items can be paired."""
+    if not isinstance(one, list) or not isinstance(other, list):
+        return False
+    return len(one) == len(other)
+
+
+def _fill_gaps(given: Any, shown: Any) -> Any:  # noqa: ANN401  # plain data
     """Return `given`, with what it leaves out at any depth from `shown`."""
     if isinstance(given, dict) and isinstance(shown, dict):
-        return shown | {name: _filled(value, shown.get(name)) for name, value in given.items()}
-    if isinstance(given, list) and isinstance(shown, list) and len(given) == len(shown):
-        return [*map(_filled, given, shown)]
+        return shown | {name: _fill_gaps(value, shown.get(name)) for name, value in given.items()}
+    if _have_same_length(given, shown):
+        return [*map(_fill_gaps, given, shown)]
     return given
