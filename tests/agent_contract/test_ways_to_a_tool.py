@@ -48,6 +48,7 @@ class Shop(NamedTuple):
     """Of the model that calls `refund`."""
     outer: Model
     """A model that calls `consult`."""
+    amounts: tuple[int, ...] = ()
 
 
 class Way(NamedTuple):
@@ -59,6 +60,8 @@ class Way(NamedTuple):
     total: str | None = ENFORCED
     executor: Callable | None = None
     """Takes the function that pays, and returns the class of the app's executor."""
+    hides_rule: bool = False
+    """Whether a wrapper may change the arguments, so that each call asks."""
 
 
 # -- agents with steps
@@ -161,8 +164,11 @@ def adapter(make_call, shop):
         async def work(self, task):
             steps = AgentSteps()
             traits = ToolTraits("refund", function=shop.refund, parse=dict)
-            uses = [steps.use(traits, {"euros": 40}, key=key) for key in "abc"]
-            return [await make_call(use, partial(shop.refund, euros=40)) for use in uses]
+            told = []
+            for key, euros in zip("abc", shop.amounts, strict=True):
+                use = steps.use(traits, {"euros": euros}, key=key)
+                told.append(await make_call(use, partial(shop.refund, euros=euros)))
+            return told
 
     return shop.app.add("cashier", Adapter)
 
@@ -315,22 +321,22 @@ def stranger_that_pays(pay):
 WAYS = {
     "LLMAgent": Way(llm_agent),
     "LLMAgent with decide": Way(partial(llm_agent, kind=Deciding)),
-    "LLMAgent with once": Way(partial(with_once, llm_agent)),
+    "LLMAgent with once": Way(partial(with_once, llm_agent), hides_rule=True),
     "a task function as a tool": Way(task_function_as_tool),
     "a workflow as a tool": Way(partial(workflow_as_tool, llm_agent)),
     "a specialist": Way(specialist),
     "a handoff": Way(handoff),
     "added pydantic-ai": Way(partial(added, PYDANTIC_AI)),
-    "added pydantic-ai with once": Way(partial(with_once, partial(added, PYDANTIC_AI))),
+    "added pydantic-ai with once": Way(partial(with_once, partial(added, PYDANTIC_AI)), hides_rule=True),
     "a dynamic toolset": Way(dynamic_toolset),
     "a toolset of the run": Way(toolset_of_the_run),
-    "a partial": Way(behind_a_partial),
+    "a partial": Way(behind_a_partial, hides_rule=True),
     "durable(agent)": Way(durable_agent),
     "a workflow as a tool of durable(agent)": Way(partial(workflow_as_tool, durable_agent)),
     "added openai-agents": Way(partial(added, SDK)),
     "as_tool": Way(sdk_agent_as_tool),
     "added langgraph": Way(partial(added, LANGGRAPH)),
-    "added langgraph with once": Way(partial(with_once, partial(added, LANGGRAPH))),
+    "added langgraph with once": Way(partial(with_once, partial(added, LANGGRAPH)), hides_rule=True),
     "a subgraph": Way(partial(graph_in_a_node, checkpointer=None)),
     "a subgraph without checkpoints": Way(partial(graph_in_a_node, checkpointer=False), approval=MOVE_IT),
     "a node that passes on arguments": Way(
@@ -399,9 +405,10 @@ async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, c
     executor = StandardExecutor if WAYS[way].executor is None else WAYS[way].executor(refund)
     app = App("memory", executor="own")
     with default_manager().override("executor", "own", executor), Model() as model, Model() as outer:
-        model.calls = refunds(400, 40, 400) if rule == "approval by a rule" else refunds(40, 40, 40)
+        amounts = (400, 40, 400) if rule == "approval by a rule" else (40, 40, 40)
+        model.calls = refunds(*amounts)
         outer.calls = [("consult", {})]
-        entry = WAYS[way].build(Shop(app, refund, model.url, outer))
+        entry = WAYS[way].build(Shop(app, refund, model.url, outer, amounts))
         if rule in GRANTS:
             entry = entry.options(user="ann", may=GRANTS[rule])
         try:
@@ -412,10 +419,12 @@ async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, c
 
     cure = getattr(WAYS[way], "approval" if rule in APPROVALS else rule, ENFORCED)
     if cure is not ENFORCED:
-        assert paid == []
+        assert paid == [] or (rule == "approval by a rule" and paid == [40])
         assert cure in said + caplog.text
         return
     payments = {"none": [40] * 3, "approval": [40], "approval by a rule": [400, 40], "grant": [], "total": [40] * 2}
+    if WAYS[way].hides_rule:
+        payments["approval by a rule"] = [400]
     reasons = {"approval": "staff denied", "grant": "does not allow refund", "total": "20 is left"}
     reasons["approval by a rule"] = reasons["approval"]
     assert paid == payments[rule], said

@@ -67,7 +67,7 @@ def agents_of_frameworks(desk):
         """Ship an order."""
         return str(interrupt({"order": order, "euros": 900}, response_schema=bool))
 
-    built = {name: desk.build(name, tools=[close]) for name in ("pydantic-ai", "openai-agents")}
+    built = {name: desk.build(name, tools=[close]) for name in ("pydantic-ai", "openai-agents", "langgraph")}
     built["interrupt"] = desk.build("langgraph", tools=[tools], asks=())
     return built
 
@@ -109,8 +109,9 @@ def cards(message):
         ("desk", "LARGE", values_with("x" * 15_000)),
         ("pydantic-ai", f"close:{LONG_ID}", VALUES),
         ("openai-agents", f"close:{LONG_ID}", VALUES),
+        ("langgraph", f"close:{LONG_ID}", VALUES),
     ],
-    ids=["LLMAgent", "handoff", "large", "pydantic-ai", "openai-agents"],
+    ids=["LLMAgent", "handoff", "large", "pydantic-ai", "openai-agents", "langgraph"],
 )
 def test_a_card_has_the_values_of_its_request_live_and_after_a_reload(page_of, name, text, values):
     page = page_of(name)

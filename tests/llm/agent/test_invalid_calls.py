@@ -108,4 +108,4 @@ async def test_a_request_outlasts_a_deploy_that_makes_its_arguments_invalid(app)
         await asyncio.sleep(30)
         agents[0].context.tools.take([stricter])
         assert await approve_all(app) == [{"order": 7}]
-        assert "Expected `str`, got `int`" in await handle
+        assert "its values differ from those that were approved" in await handle
