@@ -117,6 +117,23 @@ async def test_a_parameter_that_nobody_has_seen_refuses_the_call(till):
         _, said = await till.approve(handle)
     assert CHANGED in said
     assert till.paid == []
+    if till.caller != "langgraph":  # whose node finds that out, after the request has ended
+        assert [request.outcome for request in till.approvals.all()] == ["refused"]
+
+
+@pytest.mark.parametrize("caller", ["step", "LLMAgent", "pydantic-ai", "openai-agents"])
+async def test_a_no_to_a_call_that_had_begun_under_a_higher_limit_says_that_it_may_have_acted(till):
+    async def refund(euros: int, days: int = 10) -> str:
+        """Pay back."""
+        till.paid.append(euros)
+        await asyncio.Event().wait()
+
+    async with till.deploy(refund, lambda euros: euros > 100):
+        handle = await till.submit(80)
+        await eventually(lambda: till.paid)
+    async with till.deploy(refund, lambda euros: euros > 50):
+        till.approvals.deny((await till.request()).id, by="carol")
+        assert "carol denied it. An earlier try may have taken effect" in str(await till.cashier.handle(handle.id))
 
 
 def times(factor):

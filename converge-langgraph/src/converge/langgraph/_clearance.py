@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     from converge.langgraph._consents import Decision, RequestedCall
 
 _OTHER_ARGUMENTS: Final = "its arguments have changed since they were approved, as by a middleware"
-_OTHER_VALUES: Final = "its values differ from those that were approved, as after a new default or validator"
+_OTHER_VALUES: Final = (
+    "its values differ from those that were approved, as after a new default or validator. If a crash has interrupted "
+    "an earlier try, that may have taken effect. A new call asks again"
+)
 
 
 class Clearance(NamedTuple):
