@@ -149,7 +149,7 @@ async def test_limits_hold_for_validated_arguments_and_nobody_is_asked_about_a_r
         approvals = Approvals(app.tasks.store)
         await eventually(approvals.waiting)
         (request,) = approvals.waiting()
-        assert request.decision["params"] == {"euros": 20}
+        assert request.decision["params"] == {"euros": 40}
         approvals.approve(request.id, by="bea")
         assert "from 0 to 50" in await handle
     assert ran == [40]

@@ -85,7 +85,7 @@ async def test_a_request_of_langgraph_outlasts_a_tool_that_has_become_stricter(m
         asked, told = await approve_first(app, handle)
     assert asked == {"euros": 7}
     assert "'#7' is not of type 'integer'" in told[0]
-    assert told[1] == "paid"
+    assert "its values differ from those that were approved" in told[1]
 
 
 @pytest.mark.slow

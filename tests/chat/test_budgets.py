@@ -19,9 +19,11 @@ COMPLETION = {"messages": [{"role": "user", "content": "Hello."}]}
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
     shop = Shop(tmp_path_factory.mktemp("shop"))
-    shop.clerk = shop.app.add("clerk", LLMAgent, ScriptedProvider(["Hello."]), budget={"requests": 1})
+    shop.clerk = shop.app.add(
+        "clerk", LLMAgent, ScriptedProvider(["Hello."]), budget={"requests": 1}, hidden=["customer"]
+    )
     triage = ScriptedProvider(lambda _: calls("transfer_to_clerk"))
-    shop.front = shop.app.add("front", LLMAgent, triage, handoffs=["clerk"])
+    shop.front = shop.app.add("front", LLMAgent, triage, handoffs=["clerk"], hidden=["customer"])
     return shop
 
 

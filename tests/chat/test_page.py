@@ -65,7 +65,9 @@ def last_question(messages):
 def shop(tmp_path_factory):
     shop = Shop(tmp_path_factory.mktemp("shop"))
     shop.echo = shop.app.add("echo", LLMAgent, PausingModel(last_question, shop.folder / "go-on"), hidden=["customer"])
-    shop.writer = shop.app.add("writer", LLMAgent, ScriptedProvider(lambda messages: "All **well**."))
+    shop.writer = shop.app.add(
+        "writer", LLMAgent, ScriptedProvider(lambda messages: "All **well**."), hidden=["customer"]
+    )
 
     async def transfer(order):
         shop.record(f"pay {order}")

@@ -74,7 +74,7 @@ class Shop:
         billing = app.add("billing", LLMAgent, ScriptedProvider(obey), tools=[refund])
         own = app.add("own", Own, ScriptedProvider(obey), tools=[refund])
         tools = [tool(hang), app.task(name="subtask")(hang), claim, nap, cancel, refund, billing, own]
-        self.agent = app.add("desk", LLMAgent, ScriptedProvider(obey), tools=tools)
+        self.agent = app.add("desk", LLMAgent, ScriptedProvider(obey), tools=tools, hidden=["customer"])
 
 
 @pytest.fixture(scope="module", params=["sqlite", "postgres"])

@@ -316,7 +316,7 @@ def test_a_worker_backs_off_when_another_claims_between_its_look_and_its_claim(t
 
     tasks.submit_many(Task(name, inputs={"paths": ["src"]}) for name in "ab")
     task = first_free(tasks, "me", overtaken)
-    assert not keep_if_free(tasks, task, tasks.claim("me", "b"))
+    assert not keep_if_free(tasks, task, tasks.claim("me", "b"), ignores_budgets=False)
     assert tasks.history("b")[-1].event == "released"
 
 

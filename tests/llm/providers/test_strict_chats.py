@@ -146,7 +146,7 @@ async def test_the_calls_of_completed_turns_stay_around_a_stopped_one(vendor, st
 
 def test_an_edit_removes_the_calls_of_its_turn_and_keeps_the_earlier_ones(vendor, store):
     app = App(store)
-    desk = app.add("desk", "llm", model=vendor.settings(), tools=[track])
+    desk = app.add("desk", "llm", model=vendor.settings(), tools=[track], hidden=["customer"])
     second = question("track(2)")
     edited = question("track(3)") | {"id": second["id"]}
     with serving(SimpleNamespace(app=app, agent=desk)) as mount:

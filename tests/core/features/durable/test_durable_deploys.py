@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from converge.app import TaskFailed
 from converge.coordination.approvals import Approvals
 from tests.core.features.durable import workflow_shop
 from tests.core.features.durable.durable_programs import cases, sample, virtual
@@ -193,6 +194,11 @@ async def test_parameters_and_fields_may_be_added_with_defaults(shop, model, cal
     if callee == "approved step":
         await shop.work()
     shop.edit(text)
+    if callee == "step that waits for approval":  # its request has not shown the new values
+        with pytest.raises(TaskFailed, match="its values differ from those that were approved"):
+            await shop.finish()
+        assert shop.world.effects == ""
+        return
     await shop.finish()
     assert shop.world.effects == ("book book ship" if callee == "running subtask" else "book ship")
     assert len(shop.world.keys_of("book")) == 1
