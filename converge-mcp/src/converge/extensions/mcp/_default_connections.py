@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 class DefaultConnections:
     """Stands in for an `McpConnection`, and lets no two users or sessions share one. Use it from one event loop.
 
-    The connection that lists the tools belongs to whoever has opened them. That is usually the app, and it then serves
-    the calls with neither a user nor a session. At a `url`, everybody else gets a connection too. A local server
-    refuses them: a process for each user is costly, and would split a state that they are meant to share.
+    The app, or the user or session that opens the tools, owns the first connection. The app's connection serves calls
+    without a user or a session. At a `url`, each other user or session gets its own connection. A local server refuses
+    their calls, because a process for each user is costly, and would split state that they are meant to share.
     """
 
     def __init__(self, options: MCPToolsOptions) -> None:
