@@ -10,7 +10,7 @@ import pytest
 from converge.app import Member, Sale
 from converge.app._endings import types_of
 from converge.app._worker import _kind_of
-from converge.core._exact_form import ExactForm, _name_of
+from converge.core._exact_form import ExactForm, name_of
 from converge.core._migrations.class_names import MOVED
 from converge.core.identity import Identity
 from converge.core.plain import repack
@@ -22,7 +22,7 @@ def test_each_class_is_written_and_found_under_its_released_path(released):
     oldest = next(path for path, present in MOVED.items() if present == module.__name__)
     for name, kind in vars(module).items():
         if isinstance(kind, type) and kind.__module__ == module.__name__:
-            assert _name_of(kind) == f"{oldest}:{name}"
+            assert name_of(kind) == f"{oldest}:{name}"
             assert ExactForm().class_by_name(f"{released}:{name}") is kind
             if not name.startswith("_"):  # as LangGraph finds the class of a user's value in a checkpoint
                 assert pickle.loads(f"c{released}\n{name}\n.".encode()) is kind

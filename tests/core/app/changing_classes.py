@@ -109,6 +109,8 @@ CHANGES = {
     "a migration": Change(
         adding('unit: str = "old"', code=MIGRATION), {"to": lambda to: to + "@example.org", "unit": "new"}
     ),
+    "a renamed field": Change(replacing(3, 'remark: str = ""'), refuses="note"),
+    "a validator that repeats": Change(replace(OLD, code=CODES["in cents"]), validates="amount"),
     "another name": Change(replace(OLD, name="Payment")),
     "another module": Change(replace(OLD, module="models")),
     "a pydantic model": Change(replace(OLD, kind="model")),

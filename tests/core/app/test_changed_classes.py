@@ -91,6 +91,26 @@ def deploys(caplog):
     sys.modules.pop("changing", None)
 
 
+PAYMENTS = """\
+  class Charge(BaseModel):
+      euros: int
+  class Refund(BaseModel):
+      euros: int
+  class Voucher(BaseModel):
+      code: str
+"""
+BATCH = "[Charge(euros=5)] * 500"  # too large for a spare exact form
+BOX = """\
+  import typing
+  T = typing.TypeVar("T")
+  @dataclass
+  class Box(typing.Generic[T]):
+      items: list[T]
+      def __post_init__(self):
+          assert self.items
+"""
+LEVELS = "- Level = enum.Enum('Level', 'LOW HIGH')\n+ Level = enum.Enum('Level', 'LOW MEDIUM HIGH')\n"
+
 ARRIVALS = {
     "an unset field stays unset under its new name": (
         """
@@ -406,6 +426,59 @@ ARRIVALS = {
         "Hint(path='a', euros=3)",
         "value.euros == 3",
     ),
+    "a renamed member of a union": (
+        """
+        - class Cat(BaseModel):
+        + class Kitten(BaseModel):
+              kind: Literal["cat"] = "cat"
+          class Dog(BaseModel):
+              kind: Literal["dog"] = "dog"
+        - Hint = Dog | Cat
+        + Hint = Dog | Kitten
+        """,
+        "Cat()",
+        "type(value) is Kitten",
+    ),
+    "a large batch whose union grows at its end": (
+        f"{PAYMENTS}- Hint = list[Charge | Voucher]\n+ Hint = list[Charge | Voucher | Refund]",
+        BATCH,
+        "{*map(type, value)} == {Charge}",
+    ),
+    "a large batch whose class has its old name too": (
+        f"{PAYMENTS}- Hint = list[Charge | Voucher]\n+ Charge = Refund\n+ Hint = list[Refund | Voucher]",
+        BATCH,
+        "{*map(type, value)} == {Refund}",
+    ),
+    "a text whose type now allows a path": (
+        "  from pathlib import Path\n  class Hint(BaseModel):\n-     to: str\n+     to: str | Path",
+        "Hint(to='ann')",
+        "value.to == 'ann'",
+    ),
+    "a named tuple grows at its end": (
+        "  class Hint(NamedTuple):\n      payer: str\n+     note: str = ''",
+        "Hint('ann')",
+        "value == ('ann', '')",
+    ),
+    "a numbered enum grows at its end": (
+        "- Hint = enum.Enum('Hint', 'LOW HIGH')\n+ Hint = enum.Enum('Hint', 'LOW HIGH URGENT')",
+        "Hint.HIGH",
+        "value is Hint.HIGH",
+    ),
+    "a loose field stays as it was sent beside a new one": (
+        "  @dataclass\n  class Hint:\n      day: date\n+     note: str = ''",
+        "Hint('2030-01-01')",
+        "value.day == '2030-01-01'",
+    ),
+    "a new field whose default does not fit its own type, beside a validator": (
+        """
+          class Line(BaseModel):
+              to: Annotated[str, AfterValidator(str.lower)]
+        +     seats: int = None
+          Hint = list[Line]
+        """,
+        "[Line(to='ann')] * 500",
+        "(value[0].to, value[0].seats) == ('ann', None)",
+    ),
     "a root model": (
         """
           class Line(BaseModel):
@@ -444,16 +517,6 @@ WARNINGS = {
         "Hint(count=1, colour='red')",
         "Hint has no field 'colour'",
     ),
-    "a new validator that repeats": (
-        """
-          class Hint(BaseModel):
-              to: Annotated[str, AfterValidator(str.lower)]
-        -     amount: int
-        +     amount: Cents
-        """,
-        "Hint(to='a', amount=25)",
-        "Hint.amount keeps its stored value",
-    ),
     "a migration": (
         """
           class Hint(BaseModel):
@@ -465,24 +528,6 @@ WARNINGS = {
         "Hint(to='Ann')",
         "a validator has migrated the stored value of Hint.to",
     ),
-    "a new alias, without an exact form": (
-        "  class Hint(BaseModel):\n-     page_size: int = 10\n+     page_size: int = Field(10, alias='pageSize')",
-        "Hint(page_size=50)",
-        "Hint.page_size is stored under a key that its alias lacks",
-    ),
-    "a renamed member of a union": (
-        """
-        - class Cat(BaseModel):
-        + class Kitten(BaseModel):
-              kind: Literal["cat"] = "cat"
-          class Dog(BaseModel):
-              kind: Literal["dog"] = "dog"
-        - Hint = Dog | Cat
-        + Hint = Dog | Kitten
-        """,
-        "Cat()",
-        "a stored Cat arrives as Kitten",
-    ),
 }
 
 
@@ -493,6 +538,131 @@ def test_a_value_that_changes_arrives_with_a_warning(deploys, text, sent, warnin
 
 
 REFUSALS = {
+    "a new validator that repeats": (
+        "  class Hint(BaseModel):\n-     amount: int\n+     amount: Cents",
+        "Hint(amount=2500)",
+        "Hint.amount: a validator would alter its stored value in each validation",
+    ),
+    "a new validator that repeats, beside an old one": (
+        """
+          class Hint(BaseModel):
+              to: Annotated[str, AfterValidator(str.lower)]
+        -     amount: int
+        +     amount: Cents
+        """,
+        "Hint(to='a', amount=25)",
+        "Hint.amount: a validator would alter",
+    ),
+    "a new validator that repeats on the items of a field": (
+        "  class Hint(BaseModel):\n-     amounts: dict[str, int]\n+     amounts: dict[str, Cents]",
+        "Hint(amounts={'ann': 25})",
+        "Hint.amounts: a validator would alter",
+    ),
+    "a renamed class with a new validator that repeats": (
+        """
+        - class Order(BaseModel):
+        -     euros: Annotated[int, AfterValidator(abs)]
+        - Hint = Order
+        + class Hint(BaseModel):
+        +     euros: Cents
+        """,
+        "Order(euros=2)",
+        "Hint.euros: a validator would change it",
+    ),
+    "a new alias": (
+        "  class Hint(BaseModel):\n-     page_size: int = 10\n+     page_size: int = Field(10, alias='pageSize')",
+        "Hint(page_size=50)",
+        "Hint.page_size is stored under a key that its alias lacks",
+    ),
+    "a renamed field": (
+        "  @dataclass\n  class Hint:\n-     discount: int = 0\n+     rebate: int = 0",
+        "Hint(30)",
+        "Hint.discount is gone and rebate is new",
+    ),
+    "a renamed field with another default, beside an unset one": (
+        "  class Hint(BaseModel):\n      note: str = ''\n-     timeout: int = 30\n+     timeout_sec: int = 60",
+        "Hint(timeout=5)",
+        "Hint.timeout is gone and timeout_sec is new",
+    ),
+    "a renamed field with a factory": (
+        "  @dataclass\n  class Hint:\n-     cc: list[str]\n+     copies: list[str] = field(default_factory=list)",
+        "Hint(['ann'])",
+        "Hint.cc is gone and copies is new",
+    ),
+    "a renamed key of a TypedDict": (
+        "  class Hint(TypedDict, total=False):\n-     discount: int\n+     rebate: int",
+        "Hint(discount=30)",
+        "Hint.discount is gone and rebate is new",
+    ),
+    "the fields of a named tuple change places": (
+        "  class Hint(NamedTuple):\n-     payer: str\n      payee: str\n+     payer: str",
+        "Hint(payer='ann', payee='bob')",
+        "Hint.payee: the fields were stored in the order payer, payee",
+    ),
+    "the fields of a renamed Struct that is stored as a list change places": (
+        """
+        - class Move(msgspec.Struct, array_like=True):
+        + class Transfer(msgspec.Struct, array_like=True):
+        -     payer: str
+              payee: str
+        +     payer: str
+        - Hint = Move
+        + Hint = Transfer
+        """,
+        "Move(payer='ann', payee='bob')",
+        "Transfer.payee: the fields were stored in the order payer, payee",
+    ),
+    "another class, while its own exists": (
+        f"{PAYMENTS}- Hint = Charge\n+ Hint = Refund",
+        "Charge(euros=5)",
+        "a stored Charge is no Refund",
+    ),
+    "another class for a value with an exact form": (
+        f"{PAYMENTS}  class Late(Charge): ...\n- Hint = Charge\n+ Hint = Refund",
+        "Late(euros=5)",
+        "a stored Late is no Refund",
+    ),
+    "a union begins with a new class": (
+        f"{PAYMENTS}- Hint = Charge\n+ Hint = Refund | Charge",
+        "Charge(euros=5)",
+        "a stored Charge would arrive as Refund",
+    ),
+    "a large batch whose union has another order": (
+        f"{PAYMENTS}- Hint = list[Charge | Refund]\n+ Hint = list[Refund | Charge]",
+        BATCH,
+        "a stored Charge would arrive as another class",
+    ),
+    "a large batch whose class leaves its union": (
+        f"{PAYMENTS}- Hint = list[Charge | Refund]\n+ Hint = list[Refund]",
+        BATCH,
+        "a stored Charge would arrive as another class",
+    ),
+    "a date whose type now allows a text": (
+        "  class Hint(BaseModel):\n-     day: date\n+     day: date | str",
+        "Hint(day=date(2030, 1, 1))",
+        "Hint.day: a stored date would arrive as str",
+    ),
+    "a numbered enum gains a member in its middle": (
+        f"{LEVELS}  Hint = Level",
+        "Level.HIGH",
+        "a stored Level.HIGH would arrive as MEDIUM",
+    ),
+    "a numbered enum gains a member in its middle, beside an unset field": (
+        f"{LEVELS}  class Hint(BaseModel):\n      level: Level\n      note: str = ''",
+        "Hint(level=Level.HIGH)",
+        "a stored Level.HIGH would arrive as MEDIUM",
+    ),
+    "a retyped field beside a loose one": (
+        "  @dataclass\n  class Hint:\n      day: date\n-     count: str\n+     count: int",
+        "Hint('2030-01-01', '25')",
+        "Hint.count: ",
+    ),
+    "another type argument": (f"{BOX}- Hint = Box[str]\n+ Hint = Box[int]", "Box(['25'])", "Box.items: "),
+    "another type argument in a field": (
+        f"{BOX}  @dataclass\n  class Hint:\n-     box: Box[str]\n+     box: Box[int]\n      loose: Any = (1,)",
+        "Hint(Box(['25']))",
+        "Box.items: ",
+    ),
     "a new field that follows from one that repeats": (
         """
           class Hint(BaseModel):
@@ -612,20 +782,20 @@ def test_a_value_that_does_not_fit_is_refused_by_name(deploys, text, sent, reaso
     assert reason in deploys.across(text, sent)
 
 
-def test_a_reader_with_a_class_of_its_own_validates_a_value_that_has_a_spare(deploys):
+def test_a_reader_with_a_class_of_its_own_converts_a_value_that_has_a_spare(deploys):
     text = """
         - class Order(BaseModel):
         -     euros: Annotated[int, AfterValidator(abs)]
         -     day: date
         - Hint = Order
         + class View(BaseModel):
-        +     euros: Cents
-        +     day: Any
+        +     euros: Decimal
+        +     day: str
         + class LaterView(View): ...
         + Hint = View | LaterView
     """
     value = deploys.across(text, "Order(euros=2, day='2030-01-01')")
-    assert repr(value) == "View(euros=200, day='2030-01-01')"
+    assert repr(value) == "View(euros=Decimal('2'), day='2030-01-01')"
 
 
 def test_the_old_name_of_a_class_settles_an_ambiguous_union(deploys):
@@ -652,7 +822,7 @@ SPARES = {
 def test_only_a_small_value_with_code_and_without_secrets_has_a_spare(deploys, text, sent, has_spare):
     task_id = deploys.submit(text, sent)
     stored = pack(deploys.module.app.tasks.get_task(task_id).inputs)
-    assert (b"$exact" in stored, b"secret" in stored) == (has_spare, False)
+    assert (b"spare" in stored, b"secret" in stored) == (has_spare, False)
 
 
 UNION = """

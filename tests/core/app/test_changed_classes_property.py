@@ -23,8 +23,6 @@ class Example:
     def __init__(self, chance, change):
         self.change_name, self.change = change, CHANGES[change]
         kinds = [name for name, kind in KINDS.items() if kind.hook or not self.change.new.code]
-        if change in ("another order", "a field less", "a field without a default") or self.change.new.kind:
-            kinds.remove("named tuple")  # its plain form is a list, so it may only grow at its end
         self.kind = chance.choice(kinds)
         self.code = chance.choice([*CODES]) if KINDS[self.kind].hook else "no code"
         if self.change.validates == "to" and self.code == "lower case":  # that code is written for a text
@@ -34,7 +32,10 @@ class Example:
             outer = [name for name in outer if name == "model" or not NESTINGS[name].holder]
         self.places = [chance.choice([*INNERMOST]), *chance.sample(outer, chance.randrange(3))]
         self.nestings = [INNERMOST[self.places[0]], *(NESTINGS[name] for name in self.places[1:])]
-        self.note = chance.choice(["", ', note="n"'])
+        # A large value has no spare exact form.
+        self.note = chance.choice(["", ', note="n"', ', note="n" * 17_000'])
+        if change == "a renamed field":  # nothing is lost with a field that nobody has set
+            self.note = self.note or ', note="n"'
 
     def __repr__(self):
         return repr((self.change_name, self.kind, self.code, self.places, self.note))
@@ -80,8 +81,19 @@ class Example:
     def allowed_refusal(self):
         """Return the name by which the value may be refused, or None if it has to arrive."""
         change, new = self.change, self.change.new
+        is_large = "17_000" in self.note
+        if is_large and "union" in self.places[0] and (new != OLD or self.code == "file is gone"):
+            return "Pay"  # validation may prefer its twin
+        if self.change_name == "a renamed field" and self.code == "file is gone":
+            return "Payout"  # its new name is a new field, which the validator might fill
         if change.refuses:
             return f"Payout.{change.refuses}"
+        if self.change_name == "a validator that repeats" and self.code != "file is gone":
+            return "Payout.amount"
+        if self.kind == "named tuple" and (new.kind or self.change_name in ("another order", "a field less")):
+            return "Payout"  # its plain form is a list, so it may only grow at its end
+        if self.code == "file is gone" and (is_large or len(new.fields) > len(OLD.fields)):
+            return new.name  # it has to be validated, and the validator of the whole class refuses
         if change.validates and (
             self.code == "file is gone" or (self.code, change.validates) == ("in cents", "amount")
         ):
@@ -133,11 +145,8 @@ def check(example, sent, arrived, warnings):
     was_set, is_set = right.pop("set"), fields.pop("set")
     if was_set is not None and is_set is not None:
         assert is_set == was_set & right.keys(), example
-    if change.new.code and example.code == "file is gone":  # the migration cannot run
-        assert (fields, "Payout.unit is new" in warnings) == ({**right, "to": "ann", "unit": "old"}, True), example
-        return
     assert repr(fields) == repr(right), example
     if change.warns:
         assert change.warns in warnings, example
-    elif not change.new.code and change.new.name == OLD.name and example.code != "file is gone":
+    elif not change.new.code:
         assert not warnings, example

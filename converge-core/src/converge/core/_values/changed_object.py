@@ -25,7 +25,7 @@ from converge.core._values.fields import (
     is_named_tuple,
     private_attributes_of,
 )
-from converge.core._values.hints import Tolerance, field_fits
+from converge.core._values.hints import Tolerance, applied_fields, class_of, field_fits
 from converge.core._values.notices import Unfit
 from converge.core._values.rows import ROW_STATE, is_row
 from converge.core._values.spare import checks_whole_objects
@@ -34,7 +34,7 @@ from converge.core.plain import repack, same
 
 if TYPE_CHECKING:
     from converge.core._exact_form import ExactForm
-    from converge.core._values.classes import Choice
+    from converge.core._values.hints import Hint
     from converge.core._values.notices import KeepDefault
     from converge.core._values.sent import SentObject
 
@@ -48,12 +48,13 @@ class SentParts:
 
 
 class ChangedObject:
-    """One sent object, and today's class for it. `validated` is what validation of the whole value has made of it."""
+    """One sent object, and today's `hint` for it. `validated` is what validation of the whole value has made of it."""
 
     def __init__(
         self,
         sent: SentObject,
-        choice: Choice,
+        hint: Hint,
+        relation: Relation,
         parts: SentParts,
         validated: Validated,
         exact: ExactForm,
@@ -61,22 +62,18 @@ class ChangedObject:
         is_spare: bool,
     ) -> None:
         self._sent = sent
-        self._kind: Any = choice.kind
-        self._relation = choice.relation
+        self._hint = hint
+        self._kind = class_of(hint)
+        self._relation = relation
         self._is_spare = is_spare
-        # The validators of the sent class have left a value with a spare alone. So whatever those of another class
-        # change, they change for the first time.
-        self._is_first_validation = choice.relation is Relation.REPLACED or (
-            is_spare and choice.relation is not Relation.SAME
-        )
-        self._fields = fields_of(choice.kind)
+        self._fields = applied_fields(hint)
         self._parts = parts
         self._is_same = exact.is_same
         self._sent_fields = {name: value for name, value in parts.values.items() if name in sent.fields}
 
         # The object is not validated with the whole value if it is of a subclass, or of the wrong member of a union, or
         # if another part was refused. A row never is.
-        self._is_validated_alone = validated.once is MISSING or is_row(choice.kind)
+        self._is_validated_alone = validated.once is MISSING or is_row(self._kind)
         self._validated = self._validate_alone() if self._is_validated_alone else validated
         self._once = self._validated.once
         self._made = {} if self._once is MISSING else _attributes_of(self._once)
@@ -90,7 +87,7 @@ class ChangedObject:
         if self._once is MISSING and self._relation is not Relation.SAME:
             # The reader of a replaced class may have asked for the wrong type, which no other code would cure.
             error = TypeError if self._relation is Relation.REPLACED else Unfit
-            raise error(why_refused(self._kind, self._sent_fields))
+            raise error(why_refused(self._hint, self._sent_fields))
         kept = [name for name in self._fields if self._can_keep(name)]
         migrated = self._find_migrations(kept)
 
@@ -99,7 +96,7 @@ class ChangedObject:
             if name in migrated:
                 state[name] = self._trusted_value(name)
             elif name in kept:
-                state[name] = self._kept_value(name)
+                state[name] = self._sent_fields[name]
             elif name in self._sent.fields:
                 state[name] = self._retyped_value(field)
             else:
@@ -111,14 +108,16 @@ class ChangedObject:
         if self._problems:
             raise Unfit("; ".join(self._problems))
 
-        self._warn(state, migrated)
+        self._check_new_validators(state)
+        self._check_dropped_fields(state)
+        notices.warn_of_migration(self._kind, [name for name in migrated if not self._fields[name].is_computed])
         state |= notices.keep_new_defaults(new_fields, state, partial(repack, self._sent.node), keep)
         return _assemble(self._kind, state | attributes)
 
     # -- what validation has done
 
     def _validate_alone(self) -> Validated:
-        once = validate_alone(self._kind, self._sent_fields)
+        once = validate_alone(self._hint, self._sent_fields)
         if once is MISSING and self._sent.unset:  # a validator may never have seen the default of an unset field
             once = self._without_unset
         return Validated.of_object(once)
@@ -127,7 +126,7 @@ class ChangedObject:
     def _without_unset(self) -> Any:  # noqa: ANN401  # an instance, or MISSING
         """What the class makes of the fields that the sender has set."""
         given = {name: value for name, value in self._sent_fields.items() if name not in self._sent.unset}
-        return validate_alone(self._kind, given)
+        return validate_alone(self._hint, given)
 
     @cached_property
     def _twice(self) -> object:
@@ -172,10 +171,9 @@ class ChangedObject:
     def _find_migrations(self, kept: list[str]) -> set[str]:
         """Return the fields among `kept` whose validated value wins, and note those whose change is `repeated`."""
         changed = [name for name in kept if self._is_changed(name, self._sent_fields[name])]
-        if self._is_first_validation:
-            return {name for name in changed if self._is_changed_around_objects(name)}
         self.repeated = [name for name in changed if not self._is_stable(name)]
-        if self._relation is Relation.RENAMED:
+        # Nothing says whether the sent class had that validator too.
+        if self._relation in (Relation.RENAMED, Relation.REPLACED):
             for name in self.repeated:
                 self._refuse(name, f"a validator would change it, and may have done so in {self._sent.class_name}")
 
@@ -237,12 +235,6 @@ class ChangedObject:
             tolerance = tolerance._replace(int_is_float=False)
         return field_fits(self._sent_fields[name], self._fields[name], tolerance)
 
-    def _kept_value(self, name: str) -> object:
-        """Return a field as it was sent. A class that reads the spare of another class gets what it asks for."""
-        sent = self._sent_fields[name]
-        is_for_validation = self._is_spare and self._is_first_validation and not _holds_objects(sent)
-        return self._made[name] if is_for_validation and self._has_read(name) else sent
-
     def _retyped_value(self, field: Field) -> object:
         """Return the value for a field that was sent, and cannot be restored or does not fit its hint."""
         name = field.name
@@ -250,12 +242,12 @@ class ChangedObject:
         if isinstance(error, Unfit):
             self._problems.append(str(error))
             return None
-        if error is None and not self._sent.is_typed and self._may_be_loosely_typed(name):
+        if error is None and self._is_loose(name):
             return self._sent_fields[name]
 
         # Validating alone has not seen a part that could not be restored.
         is_validated = self._has_read(name) and not (error and self._is_validated_alone)
-        if is_validated and (self._is_first_validation or self._is_stable(name)):
+        if is_validated and self._is_stable(name):
             if error or self._is_converted_by_validator(name):
                 notices.warn_of_migration(self._kind, [name])
             return self._trusted_value(name)
@@ -272,14 +264,16 @@ class ChangedObject:
             stored_as = type(self._sent_fields[name]).__name__
             reason = f"its stored {stored_as} does not fit the type or the bounds that it has now"
             if self._once is MISSING:  # perhaps because of another field, whose file is gone
-                reason += f", and validation cannot convert it: {why_refused(self._kind, self._sent_fields)}"
+                reason += f", and validation cannot convert it: {why_refused(self._hint, self._sent_fields)}"
             self._refuse(name, reason)
         return None
 
-    def _may_be_loosely_typed(self, name: str) -> bool:
-        """Return whether to keep a field that may never have had its type: if validation has nothing better."""
+    def _is_loose(self, name: str) -> bool:
+        """Return whether a field has never had its type. Without a mark, it has if validation has nothing better."""
         if is_named_tuple(self._kind) or self._relation is not Relation.SAME:
             return False
+        if self._sent.loose is not None:
+            return name in self._sent.loose
         return not self._has_read(name) or not self._is_stable(name)
 
     def _is_converted_by_validator(self, name: str) -> bool:
@@ -395,24 +389,35 @@ class ChangedObject:
     def _refuse(self, name: str, reason: str) -> None:
         self._problems.append(f"{self._kind.__qualname__}.{name}: {reason}")
 
-    def _warn(self, state: dict[str, object], migrated: set[str]) -> None:
-        kind = self._kind
-        notices.warn_of_migration(kind, [name for name in migrated if not self._fields[name].is_computed])
-        if self._is_spare:  # validation left the value alone when it was sent, so the validator that repeats is new
-            flat = [name for name in self.repeated if not _holds_objects(state[name])]
-            notices.warn_of_repeats(kind, [name for name in flat if not self._fields[name].is_computed])
-        new_names = state.keys() - self._sent.fields.keys()
-        if self._once is MISSING and checks_whole_objects(kind):
-            unsent = [name for name in new_names if self._sent.fields.keys().isdisjoint(self._fields[name].keys)]
-            notices.warn_of_skipped_validators(kind, unsent)
+    def _check_new_validators(self, state: dict[str, object]) -> None:
+        """Raise `Unfit` if a new validator would change a field each time, or could not fill a new one."""
+        # Validation left a value with a spare alone when it was sent, so a validator that repeats is new.
+        for name in self.repeated if self._is_spare else ():
+            if not _holds_objects(state[name]) and not self._fields[name].is_computed:
+                raise notices.repeat_error(f"{self._kind.__qualname__}.{name}")
+        unsent = self._unsent_fields()
+        if unsent and self._once is MISSING and checks_whole_objects(self._kind):
+            field = f"{self._kind.__qualname__}.{unsent[0]}"
+            why = why_refused(self._hint, self._sent_fields)
+            raise Unfit(f"{field}: it is new, and the validator that may fill it refuses the stored value: {why}")
 
-        takes_any_field = is_model(kind) and kind.model_config.get("extra") == "allow"
-        # The reader of a replaced class may well want only some of the fields.
-        if not takes_any_field and self._relation is not Relation.REPLACED:
-            # A validator may have moved the value of a renamed field.
-            moved = [state[name] for name in new_names if not self._is_same(state[name], self._fields[name].default)]
-            dropped = [name for name, value in self._undeclared_fields().items() if not self._is_among(value, moved)]
-            notices.warn_of_dropped_fields(kind.__qualname__, dropped)
+    def _check_dropped_fields(self, state: dict[str, object]) -> None:
+        """Warn of the sent fields that are gone. Raise `Unfit` if a new field may be one of them."""
+        if is_model(self._kind) and self._kind.model_config.get("extra") == "allow":
+            return
+        # A validator may have moved the value of a renamed field.
+        unsent = self._unsent_fields()
+        moved = [state[name] for name in unsent if not self._fields[name].is_default(state[name])]
+        dropped = [name for name, value in self._undeclared_fields().items() if not self._is_among(value, moved)]
+        unfilled = [name for name in unsent if self._fields[name].may_be_default(state[name])]
+        if dropped and unfilled:
+            raise notices.rename_error(self._kind, dropped, unfilled)
+        notices.warn_of_dropped_fields(self._kind.__qualname__, dropped)
+
+    def _unsent_fields(self) -> list[str]:
+        """Return the fields that were sent under none of their keys."""
+        sent = self._sent.fields.keys()
+        return [name for name, field in self._fields.items() if name not in sent and sent.isdisjoint(field.keys)]
 
     def _is_among(self, value: object, others: list[object]) -> bool:
         return any(self._is_same(value, other) for other in others)

@@ -63,6 +63,14 @@ class Field(NamedTuple):
             return value is self.default or bool(value == self.default)
         return False
 
+    def may_be_default(self, value: object) -> bool:
+        """Return whether a new field may have got `value` from its default, and not from a validator."""
+        if self.is_computed:
+            return False
+        if self.factory is None:
+            return self.is_default(value)
+        return self.has_varying_default or not value
+
     def make_default(self) -> object:
         """Return a default that shares nothing with other instances."""
         return deepcopy(self.default) if self.factory is None else self.factory()

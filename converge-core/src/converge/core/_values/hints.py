@@ -77,7 +77,7 @@ def item_options(options: Iterable[Hint], key: object) -> list[Hint]:
         kind = class_of(option)
         args = typing.get_args(option)
         if has_fields(kind):
-            field = _field_at(kind, key)
+            field = _field_at(option, key)
             found += options_of(Any if field is None else field.hint)
         elif is_any(option):
             found.append(Any)
@@ -97,10 +97,31 @@ def _has_items(kind: object) -> bool:
     return issubclass(kind, Collection)
 
 
-def _field_at(kind: type, key: object) -> Field | None:
-    fields = fields_of(kind)
-    by_key: dict[Any, Field] = dict(enumerate(fields.values())) if is_named_tuple(kind) else fields
+def _field_at(hint: Hint, key: object) -> Field | None:
+    fields = applied_fields(hint)
+    by_key: dict[Any, Field] = dict(enumerate(fields.values())) if is_named_tuple(class_of(hint)) else fields
     return by_key.get(key)
+
+
+def option_for(kind: type, options: Iterable[Hint]) -> Hint:
+    """Return the option that names this class, with its type arguments, or else the class itself."""
+    return next((option for option in options if class_of(option) is kind), kind)
+
+
+def applied_fields(hint: Hint) -> dict[str, Field]:
+    """Like `fields_of`. In `Box[int]`, a field that is declared as `list[T]` has the hint `list[int]`."""
+    kind = class_of(hint)
+    arguments = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(hint), strict=False))
+    if not arguments:
+        return fields_of(kind)
+    return {name: field._replace(hint=_applied(field.hint, arguments)) for name, field in fields_of(kind).items()}
+
+
+def _applied(hint: Hint, arguments: Mapping[Hint, Hint]) -> Hint:
+    if isinstance(hint, typing.TypeVar):
+        return arguments.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if typing.get_args(hint) else ()
+    return hint[tuple(arguments.get(variable, variable) for variable in variables)] if variables else hint
 
 
 def hints_within(hint: Hint, seen: set[int] | None = None) -> Iterator[Hint]:
@@ -146,7 +167,7 @@ _USUAL: Final = Tolerance()
 def fits(value: object, hint: Hint, tolerance: Tolerance = _USUAL) -> bool:
     """Return whether `value` has the type and keeps the bounds that `hint` declares. In doubt, it does.
 
-    This does not look into the fields of a dataclass or a model.
+    Of the fields of a dataclass or a model, this looks only into those that a type argument applies to.
     """
     if type(value) is hint and not is_named_tuple(hint):
         return True
@@ -168,7 +189,7 @@ def fits(value: object, hint: Hint, tolerance: Tolerance = _USUAL) -> bool:
         return isinstance(value, kind) or value in [member.value for member in kind]
     if not _is_instance(value, kind):
         return False
-    return all(fits_part(part, part_hint) for part, part_hint in _parts_with_hints(value, kind, args))
+    return all(fits_part(part, part_hint) for part, part_hint in _parts_with_hints(value, hint))
 
 
 def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
@@ -183,14 +204,20 @@ def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
     return isinstance(value, kind)
 
 
-def _parts_with_hints(value: Any, kind: type, args: tuple[Hint, ...]) -> list[tuple[object, Hint]]:  # noqa: ANN401  # any value
-    """Return the keys and the items of a container that is a `kind`, each with its hint."""
+def _parts_with_hints(value: Any, hint: Hint) -> list[tuple[object, Hint]]:  # noqa: ANN401  # any value
+    """Return the keys and the items of a container that has the class of `hint`, each with its own hint."""
+    kind = class_of(hint) or NoneType
+    args = typing.get_args(hint)
     if is_typed_dict(kind):
-        return [(value[name], field.hint) for name, field in fields_of(kind).items() if name in value]
+        return [(value[name], field.hint) for name, field in applied_fields(hint).items() if name in value]
     if is_named_tuple(kind):
-        return [(getattr(value, name), field.hint) for name, field in fields_of(kind).items()]
-    if not args or has_fields(kind):
+        return [(getattr(value, name), field.hint) for name, field in applied_fields(hint).items()]
+    if not args:
         return []
+    if has_fields(kind):
+        applied = [field for name, field in applied_fields(hint).items() if field.hint != fields_of(kind)[name].hint]
+        parts = [(getattr(value, field.name, field.default), field) for field in applied]
+        return [(part, field.hint) for part, field in parts if not field.is_default(part)]
     if isinstance(value, Mapping):
         item_hint = (*args, Any)[1]
         return [(key, args[0]) for key in value] + [(item, item_hint) for item in value.values()]
@@ -205,13 +232,11 @@ def field_fits(value: object, field: Field, tolerance: Tolerance = _USUAL) -> bo
     return fits(value, field.hint, tolerance) or field.is_default(value)
 
 
-def all_fields_fit(kind: type, state: Mapping[str, object]) -> bool:
-    """Return whether the fields in the `state` of an instance fit what its class declares."""
+def loose_fields(kind: type, state: Mapping[str, object]) -> list[str]:
+    """Return the fields in the `state` of an instance that do not fit what its class declares."""
     tolerance = Tolerance.of_class(kind)
-    for name, field in fields_of(kind).items():
-        if name in state and not field_fits(state[name], field, tolerance):
-            return False
-    return True
+    fields = fields_of(kind).items()
+    return [name for name, field in fields if name in state and not field_fits(state[name], field, tolerance)]
 
 
 def _keeps_bounds(value: object, metadata: Iterable[Any]) -> bool:

@@ -1,7 +1,7 @@
-"""The mark in an exact form that says "the fields of this object had their types and kept their bounds when sent".
+"""The mark in an exact form that says which fields of an object did not fit their hints when it was sent.
 
-With the mark, a field that does not fit its hint today was retyped by a deploy. Without it, the field may always have
-held another type than it declares, which works and has to go on working.
+Such a *loose* field has always held another type than it declares, which works and has to go on working. Any other
+field that does not fit today was retyped by a deploy. In an object without a mark, each field may be loose.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from converge.core._exact_form import EXACT, TYPED, exact_part
+from converge.core._exact_form import EXACT, LOOSE, STAMP, TYPED, exact_part, plain_part
 from converge.core.plain import repack, unpack_own
 
 if TYPE_CHECKING:
@@ -19,8 +19,35 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 
+def without_stamps(data: Any) -> Any:  # noqa: ANN401  # plain data
+    """Return `data` as it identifies a call or an event: without what only serves to notice a change of its classes."""
+    if (packed := exact_part(data)) is not None:
+        node = unpack_own(packed)
+        is_stamp = type(node) is list and node[0] == STAMP
+        return plain_part(data) if is_stamp else data | {EXACT: repack(_without_names(node))}
+    if isinstance(data, dict):
+        return {key: without_stamps(item) for key, item in data.items()}
+    if isinstance(data, list):
+        return [*map(without_stamps, data)]
+    return data
+
+
+def _without_names(node: Node) -> Node:
+    """Return a node without the names of loose fields and of numbered members."""
+    match node:
+        case ["object", name, [tag, _], fields, dict(state)] if tag == LOOSE:
+            return ["object", name, None, fields, _without_names(state)]
+        case ["call", name, int(number), str()]:
+            return ["call", name, number]
+        case list():
+            return [*map(_without_names, node)]
+        case dict():
+            return {key: _without_names(part) for key, part in node.items()}
+    return node
+
+
 def split_marks(data: Plain) -> tuple[Plain, list[int]]:
-    """Return `data` without marks, and the numbers of the objects in its exact forms that had the mark."""
+    """Return `data` without the mark `TYPED`, and the numbers of the objects in its exact forms that had it."""
     marked = []
     numbers = count()
 

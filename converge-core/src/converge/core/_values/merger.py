@@ -11,11 +11,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from converge.core._values.changed_object import ChangedObject, SentParts
-from converge.core._values.classes import ClassChooser
+from converge.core._values.classes import ClassChooser, Relation
 from converge.core._values.containers import counterpart, is_container, with_items
 from converge.core._values.fields import MISSING, fields_of, has_fields, is_object_class, is_stored_as_list
-from converge.core._values.hints import all_fields_fit, class_of, hints_within, is_any, item_options, options_of
-from converge.core._values.notices import warn_of_other_class
+from converge.core._values.hints import (
+    applied_fields,
+    class_of,
+    hints_within,
+    is_any,
+    item_options,
+    loose_fields,
+    option_for,
+    options_of,
+)
+from converge.core._values.notices import other_class_error
 from converge.core._values.sent import SentObject, SentReader
 from converge.core._values.validation import NOT_VALIDATED
 
@@ -74,17 +83,18 @@ class Merger:
         if validated_class is not kind or _has_shifted_fields(kind, sent):
             validated = NOT_VALIDATED
 
-        parts = self._restore_parts(sent, kind, validated)
-        changed = ChangedObject(sent, choice, parts, validated, self._exact, is_spare=self._is_spare)
+        hint = option_for(kind, options)
+        parts = self._restore_parts(sent, hint, validated)
+        changed = ChangedObject(sent, hint, choice.relation, parts, validated, self._exact, is_spare=self._is_spare)
         value = changed.restore(self._keep)
         self.repeated += [f"{kind.__qualname__}.{name}" for name in changed.repeated]
-        if kind.__qualname__ != sent.class_name:
-            warn_of_other_class(sent.class_name, kind)
+        if choice.relation is Relation.REPLACED and kind.__qualname__ != sent.class_name:
+            raise other_class_error(sent.class_name, kind)
         return value
 
-    def _restore_parts(self, sent: SentObject, kind: type, validated: Validated) -> SentParts:
+    def _restore_parts(self, sent: SentObject, hint: Hint, validated: Validated) -> SentParts:
         """Restore the fields and attributes of `sent`, each with the same part of `validated`."""
-        fields = fields_of(kind)
+        fields = applied_fields(hint)
         by_key = {key: field for field in fields.values() for key in field.keys}
         parts = SentParts()
         for name, node in (sent.attributes | sent.private | sent.fields).items():
@@ -106,7 +116,7 @@ class Merger:
         parts = Merger(self._exact, Any, None, None)._restore_parts(sent, kind, NOT_VALIDATED)
         required = [field for field in fields_of(kind).values() if not field.has_default]
         has_required = all(sent.fields.keys() & field.keys for field in required)
-        return has_required and all_fields_fit(kind, parts.values)
+        return has_required and not loose_fields(kind, parts.values)
 
 
 def _wants_dict(options: list[Hint]) -> bool:

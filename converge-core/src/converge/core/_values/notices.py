@@ -1,4 +1,4 @@
-"""How restoring a value tells of a change: the error, the warnings, and the defaults that a workflow has to keep."""
+"""How restoring a value tells of a change: the errors, the warnings, and the defaults that a workflow has to keep."""
 
 from __future__ import annotations
 
@@ -24,6 +24,28 @@ _log = logging.getLogger("converge.values")
 
 class Unfit(TypeError):
     """A value that was valid when it was stored cannot be restored with today's version of its own class."""
+
+
+def repeat_error(field: str) -> Unfit:
+    """Return the error for a new validator that changes a `Class.field` each time that it runs."""
+    return Unfit(
+        f"{field}: a validator would alter its stored value in each validation; "
+        "add a new field, and convert only the values that lack it"
+    )
+
+
+def rename_error(kind: type, gone: Iterable[str], new: Iterable[str]) -> Unfit:
+    """Return the error for an object that has a field which is `gone`, and lacks a `new` one."""
+    return Unfit(
+        f"{kind.__qualname__}.{min(gone):.60} is gone and {min(new)} is new, so it may have been renamed; "
+        "give the new field an alias, or keep both fields until no stored value has the old one"
+    )
+
+
+def other_class_error(sent_name: str, kind: type) -> Unfit:
+    """Return the error for an object that would arrive as `kind`, although its own class still exists."""
+    name = kind.__qualname__
+    return Unfit(f"a stored {sent_name} is no {name}; add {sent_name} to the hint, or write `{sent_name} = {name}`")
 
 
 def keep_new_defaults(
@@ -54,40 +76,11 @@ def warn_of_migration(kind: type, names: Iterable[str]) -> None:
         _warn_once(f"a validator has migrated the stored value of {kind.__qualname__}.{name}")
 
 
-def warn_of_repeats(kind: type, names: Iterable[str]) -> None:
-    """Log that a new validator was not applied to these fields."""
-    for name in sorted(names):
-        _warn_once(
-            f"{kind.__qualname__}.{name} keeps its stored value, which a validator would change in each validation; "
-            "to migrate that value, add a field and convert only values that lack it"
-        )
-
-
 def warn_of_dropped_fields(class_name: str, names: Collection[str]) -> None:
     """Log that a class does not take these stored fields."""
     if names:
         shown = ", ".join(f"{name!r:.60}" for name in sorted(names)[:_MAX_NAMES])
-        _warn_once(f"{class_name} has no field {shown}, so that value is dropped; if it was renamed, give it an alias")
-
-
-def warn_of_unread_fields(kind: type, names: Iterable[str]) -> None:
-    """Log that validation has not read these fields, since it looks for them under other keys."""
-    for name in sorted(names):
-        _warn_once(f"{kind.__qualname__}.{name} is stored under a key that its alias lacks, so it gets its default")
-
-
-def warn_of_skipped_validators(kind: type, names: Iterable[str]) -> None:
-    """Log that new fields have their defaults, although a validator might have filled them or migrated others."""
-    for name in sorted(names):
-        _warn_once(
-            f"{kind.__qualname__}.{name} is new, and gets its default in a stored value that the class refuses by now. "
-            "That matters only if a validator should have filled this field, or migrated another"
-        )
-
-
-def warn_of_other_class(sent_name: str, kind: type) -> None:
-    """Log that a value arrives as a class of another name."""
-    _warn_once(f"a stored {sent_name} arrives as {kind.__qualname__}")
+        _warn_once(f"{class_name} has no field {shown}, so that value is dropped")
 
 
 @lru_cache(1_024)

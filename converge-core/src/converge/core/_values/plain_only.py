@@ -1,4 +1,4 @@
-"""A value that has no exact form is what validation makes of its plain form. This tells where the two differ."""
+"""A value that has no exact form is what validation makes of its plain form. This finds the fields that it lost."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ from converge.core._values.fields import (
 )
 from converge.core._values.hints import COLLECTIONS, class_of, hints_within
 from converge.core._values.notices import (
+    Unfit,
     keep_new_defaults,
+    rename_error,
     warn_of_dropped_fields,
     warn_of_migration,
-    warn_of_unread_fields,
 )
 from converge.core._values.spare import runs_code
 from converge.core.plain import repack, same
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from converge.core._values.hints import Hint
     from converge.core._values.notices import KeepDefault
     from converge.core.plain import Plain
@@ -65,7 +68,7 @@ def holds_classes(hint: Hint) -> bool:
 
 
 class Review:
-    """Warns of the fields that validation has dropped or changed, and has `keep` settle the defaults of new ones."""
+    """Refuses a value if validation has missed one of its fields, and has `keep` settle the defaults of new ones."""
 
     def __init__(self, hint: Hint, source: Source, keep: KeepDefault | None) -> None:
         self._hint = hint
@@ -73,7 +76,7 @@ class Review:
         self._keep = keep
 
     def of(self, value: Any, data: Any) -> Any:  # noqa: ANN401  # any value, and its plain form
-        """Return `value`, which was validated from `data`. Its objects are changed in place."""
+        """Return `value`, which was validated from `data`. Its objects are changed in place. Raises `Unfit`."""
         kind: type = type(value)
         layout = _layout_of(kind)
         if layout is not None:
@@ -120,29 +123,38 @@ class Review:
         # JSON may have more than its reader wants, and its validators are there to change it.
         may_be_json = self._source != "python"
         has_rule_for_extras = getattr(kind, "model_config", {}).get("extra") is not None
-        if self._source != "json":
-            warn_of_unread_fields(kind, [field.name for field in fields if _is_unread(value, field, data)])
+        for field in fields if self._source != "json" else ():
+            if _is_unread(value, field, data):
+                cure = "let it accept its old key too, as with `populate_by_name=True`"
+                raise Unfit(f"{kind.__qualname__}.{field.name} is stored under a key that its alias lacks; {cure}")
         if self._source == "json" or (may_be_json and (layout.runs_code or has_rule_for_extras)):
             return
         unknown_keys = data.keys() - {key for field in fields for key in field.keys}
-        if unknown_keys or layout.runs_code:
-            with suppress(TypeError):  # JSON may validate to a value that cannot be stored
-                self._warn_of_differences(value, data, unknown_keys, layout)
-
-    def _warn_of_differences(self, value: object, data: dict[str, Plain], unknown: set[str], layout: _Layout) -> None:
-        kind: type = type(value)
-        arrived = encode(value)
-        if not isinstance(arrived, dict):  # it has a serializer of its own
+        if not unknown_keys and not layout.runs_code:
             return
-        # A validator may have moved the value of a renamed field.
-        added = [item for key, item in arrived.items() if key not in data]
-        dropped = [key for key in unknown - arrived.keys() if data[key] not in added]
-        warn_of_dropped_fields(kind.__qualname__, dropped)
+        arrived = _plain_fields(value)
+        if arrived is None:
+            return
 
+        # A validator may have moved the value of a renamed field.
+        filled = [field for field in new_fields if not field.is_default(values.get(field.name))]
+        moved = [arrived[key] for field in filled for key in field.keys if key in arrived]
+        dropped = [key for key in unknown_keys - arrived.keys() if data[key] not in moved]
+        unfilled = [field.name for field in new_fields if field.may_be_default(values.get(field.name))]
+        self._drop(kind, dropped, unfilled)
         if layout.runs_code:
-            changed_keys = {key for key, item in data.items() if item != arrived.get(key, item)}
-            flat = [field for field in fields_of(kind).values() if field not in layout.nested]
+            # A field that has another type now was converted, and not migrated.
+            comparable = [key for key, item in data.items() if type(arrived.get(key)) is type(item)]
+            changed_keys = {key for key in comparable if arrived.get(key) != data[key]}
+            flat = [field for field in fields if field not in layout.nested]
             warn_of_migration(kind, [field.name for field in flat if not changed_keys.isdisjoint(field.keys)])
+
+    def _drop(self, kind: type, dropped: Collection[str], unfilled: Collection[str]) -> None:
+        """Warn of the keys that a class has not taken. Raise `Unfit` if an `unfilled` field may be one of them."""
+        # JSON often has other keys, and leaves out the optional ones.
+        if dropped and unfilled and self._source == "python":
+            raise rename_error(kind, dropped, unfilled)
+        warn_of_dropped_fields(kind.__qualname__, dropped)
 
     def _review_dict(self, value: dict[Any, object], data: dict[str, Plain]) -> None:
         if len(value) == len(data):
@@ -153,14 +165,14 @@ class Review:
         for key in value.keys() & data.keys():
             value[key] = self.of(value[key], data[key])
         if self._source != "json":
-            self._warn_of_dropped_keys(value, data)
+            self._review_dropped_keys(value, data)
 
-    def _warn_of_dropped_keys(self, value: dict[Any, object], data: dict[str, Plain]) -> None:
-        """Warn of the keys that a TypedDict has not taken. A dict does not say which TypedDict it is."""
+    def _review_dropped_keys(self, value: dict[Any, object], data: dict[str, Plain]) -> None:
+        """Review the keys that a TypedDict has not taken. A dict does not say which TypedDict it is."""
         classes = [class_of(part) for part in hints_within(self._hint)]
         for kind in classes:
             if is_typed_dict(kind) and value.keys() <= fields_of(kind).keys():
-                warn_of_dropped_fields(kind.__qualname__, data.keys() - value.keys())
+                self._drop(kind, data.keys() - value.keys(), fields_of(kind).keys() - value.keys())
                 return
 
     def _review_set(self, value: set[object] | frozenset[object], data: list[Any]) -> object:
@@ -178,6 +190,14 @@ class Review:
         classes: set[type] = {type(member) for member in value}
         has_same_fields = all(fields_of(kind).keys() == {*keys} for kind in classes)
         return value if has_same_fields else with_items(value, review_member)
+
+
+def _plain_fields(value: object) -> dict[str, Plain] | None:
+    """Return the plain form of an object, unless a serializer makes something else than a dict of it."""
+    with suppress(TypeError):  # JSON may validate to a value that cannot be stored
+        arrived = encode(value)
+        return arrived if isinstance(arrived, dict) else None
+    return None
 
 
 def _is_unread(value: object, field: Field, data: dict[str, Plain]) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from converge.core._plain_form import decode, for_msgspec
+from converge.core._plain_form import decode, encode, for_msgspec
 from converge.core._values.fields import Field, fields_of, has_fields, is_named_tuple, is_required
-from converge.core._values.hints import class_of, item_options, options_of
+from converge.core._values.hints import applied_fields, class_of, item_options, options_of
 from converge.core.plain import copied
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def _refused_names(data: Plain, options: list[Hint]) -> list[str]:
     classes = [option for option in options if has_fields(class_of(option))]
     if any(_accepts(option, data) for option in classes):
         return []
-    names = [name for option in classes for name in _refused_in_class(data, class_of(option))]
+    names = [name for option in classes for name in _refused_in_class(data, option)]
     containers = [option for option in options if option not in classes]
     if containers and isinstance(data, dict | list):
         items = data.items() if isinstance(data, dict) else enumerate(data)
@@ -37,15 +37,18 @@ def _refused_names(data: Plain, options: list[Hint]) -> list[str]:
     return names
 
 
-def _refused_in_class(data: Plain, kind: type) -> list[str]:
+def _refused_in_class(data: Plain, hint: Hint) -> list[str]:
+    kind: type = class_of(hint)
     fields = fields_of(kind)
     if is_named_tuple(kind) and isinstance(data, list):
         data = dict(zip(fields, data, strict=False))
+    if isinstance(data, list):  # it was stored as a named tuple, say
+        return [kind.__qualname__]
     if not isinstance(data, dict):  # the field that holds it is to blame
         return []
 
     is_of_pydantic = hasattr(kind, "__pydantic_validator__")
-    refused = _refused_by_pydantic(data, kind) if is_of_pydantic else _refused_by_msgspec(data, kind)
+    refused = _refused_by_pydantic(data, kind) if is_of_pydantic else _refused_by_msgspec(data, hint)
     names = []
     for field in refused:
         given = [data[key] for key in field.keys if key in data]
@@ -70,14 +73,22 @@ def _refused_by_pydantic(data: dict[str, Plain], kind: Any) -> list[Field]:  # n
     return [by_key.get(key) or Field(key[:60], Any, ()) for key in dict.fromkeys(keys)]
 
 
-def _refused_by_msgspec(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # a class
+def _refused_by_msgspec(data: dict[str, Plain], hint: Hint) -> list[Field]:
     refused = []
-    for field in fields_of(kind).values():
+    for field in applied_fields(hint).values():
         key = field.keys[0]
-        is_missing = key not in data and is_required(kind, field) and not field.is_computed
+        is_missing = key not in data and is_required(class_of(hint), field) and not field.is_computed
         if is_missing or (key in data and not _accepts(field.hint, data[key])):
             refused.append(field)
     return refused
+
+
+def accepts_value(hint: Hint, value: object) -> bool:
+    """Return whether validation for `hint` accepts the plain form of `value`."""
+    try:
+        return _accepts(hint, encode(value))
+    except TypeError:  # it has no plain form
+        return False
 
 
 def _accepts(hint: Hint, data: Plain) -> bool:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from contextlib import suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._plain_form import decode, encode, for_msgspec
+from converge.core._values.containers import counterpart, is_container
 from converge.core._values.fields import (
     FIELDS_SET,
     MISSING,
@@ -16,9 +18,10 @@ from converge.core._values.fields import (
     is_object_class,
     is_stored_as_list,
 )
+from converge.core._values.hints import class_of
 from converge.core._values.refusals import refusal_text
 from converge.core._values.rows import is_row
-from converge.core.plain import copied
+from converge.core.plain import copied, same
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -57,27 +60,27 @@ class Validated(NamedTuple):
 NOT_VALIDATED = Validated(MISSING, lambda: MISSING)
 
 
-def validate_alone(kind: type, values: Mapping[str, object]) -> Any:  # noqa: ANN401  # an instance
+def validate_alone(hint: Hint, values: Mapping[str, object]) -> Any:  # noqa: ANN401  # an instance
     """Return what a class makes of the plain forms of these `values`, given by name; `MISSING` if it refuses."""
     with suppress(Exception):  # a validator may refuse in any way
-        return _validate(kind, _plain_form(kind, values))
+        return _validate(hint, _plain_form(class_of(hint), values))
     return MISSING
 
 
-def why_refused(kind: type, values: Mapping[str, object]) -> str:
+def why_refused(hint: Hint, values: Mapping[str, object]) -> str:
     """Return why `validate_alone` has returned `MISSING`."""
-    data = _plain_form(kind, values)
+    data = _plain_form(class_of(hint), values)
     try:
-        _validate(kind, copied(data))
+        _validate(hint, copied(data))
     except Exception as error:  # noqa: BLE001  # as above
-        return refusal_text(error, data, kind)
+        return refusal_text(error, data, hint)
     return "a validator has refused it once"
 
 
-def _validate(kind: Any, data: Plain) -> object:  # noqa: ANN401  # a class
-    if is_row(kind):  # no other way of making a row validates it
-        return kind.model_validate(data)
-    return decode(data, for_msgspec(kind))
+def _validate(hint: Hint, data: Plain) -> object:
+    if is_row(class_of(hint)):  # no other way of making a row validates it
+        return hint.model_validate(data)
+    return decode(data, for_msgspec(hint))
 
 
 def _plain_form(kind: type, values: Mapping[str, object]) -> Plain:
@@ -109,3 +112,47 @@ def validate_again_alone(once: object) -> object:
         set_names = getattr(once, FIELDS_SET)
         twice = validate_alone(kind, {name: value for name, value in values.items() if name in set_names})
     return twice
+
+
+def first_repeat(once: Any, twice: object, place: str = "the value") -> str | None:  # noqa: ANN401  # any value
+    """Return the first `Class.field` that a second validation has changed again, or None if it has changed none."""
+    kind: type = type(once)
+    if is_object_class(kind):
+        return _first_repeat_in_object(once, twice if type(twice) is kind else validate_again_alone(once))
+    if twice is not MISSING and _have_same_plain_form(once, twice):
+        return None
+    if not is_container(once):
+        return None if twice is MISSING else place
+
+    for key, item in once.items() if isinstance(once, dict) else enumerate(once):
+        item_again = counterpart(twice, once, key)
+        is_unpaired = item_again is MISSING and twice is not MISSING
+        # Only an object can be validated again by itself.
+        if is_unpaired and not is_object_class(type(item)):
+            return place
+        if (found := first_repeat(item, item_again, place)) is not None:
+            return found
+    has_other_length = isinstance(twice, Sized) and len(twice) != len(once)
+    return place if has_other_length else None
+
+
+def _first_repeat_in_object(once: object, twice: object) -> str | None:
+    kind: type = type(once)
+    if twice is MISSING:  # it refuses its own output
+        return kind.__qualname__
+    for name, field in fields_of(kind).items():
+        # A computed field has only asked the disk or the clock again.
+        if field.is_computed or not hasattr(once, name):
+            continue
+        found = first_repeat(getattr(once, name), getattr(twice, name, MISSING), f"{kind.__qualname__}.{name}")
+        if found is not None:
+            return found
+    return None
+
+
+def _have_same_plain_form(once: object, twice: object) -> bool:
+    with suppress(TypeError):
+        first, second = encode(once), encode(twice)
+        # 3 equals 3.0, and NaN is the same as NaN.
+        return first == second or same(first, second)
+    return True  # it is no data, such as a lock
