@@ -150,12 +150,12 @@ def test_any_combination_of_forms_gives_the_clean_rows_or_names_the_option_that_
         sheet, names = Spreadsheet(rng), rng.sample([*random_row(rng)], rng.choice([2, 4, 13]))
         rows = [{name: row[name] for name in names} for row in (random_row(rng) for _ in range(rng.choice([1, 4])))]
         text, options = sheet.text(rows), []
-        while isinstance(found := submit(text, *options), str) or "--decimal comma." in submit.err:
-            named = re.search(r"line \d+: .*(?:ambiguous;|should,) add (--\w+)", submit.err)
+        while isinstance(found := submit(text, *options), str):
+            named = re.search(r"line \d+: .*ambiguous; add (--\w+)", submit.err)
             assert named, (seed, text, found)
             assert named[1] not in options, (seed, text, found)
             options += [named[1], {"--decimal": sheet.mark, "--dates": sheet.order}[named[1]]]
-        if sheet.mark == "comma" and sheet.gap == "." and sheet.delimiter != ";" and not re.search(r"\d,\d", text):
+        if sheet.mark == "comma" and sheet.gap == "." and sheet.delimiter == "," and not re.search(r"\d,\d", text):
             continue  # nothing tells these numbers from those of JSON
         assert repr(found) == repr(rows), (seed, text, options)
         asked += options[::2]
@@ -207,7 +207,16 @@ def test_a_cell_with_one_meaning_is_read(submit, name, cell, value):
             date(2030, 3, 4),
         ),
         ("name;unit_price\na;1.234 €", "it is ambiguous", "--decimal comma", Decimal(1234)),
-        ("name,kg\na,1\nb,2\nTotal weight,3", "It looks like a totals row", "--skip-line 4", 2.0),
+        ("name,kg\na,1\nb,2\nTotal weight,3", "looks like a totals row", "--skip-line 4", 2.0),
+        ("name;unit_price\na;980\nb;1.250", "line 3: unit_price is '1.250'", "--decimal comma", Decimal(1250)),
+        ("name;kg\na;1.250", "it is ambiguous", "--decimal point", 1.25),
+        ("name\tkg\na\t1.250", "it is ambiguous", "--decimal comma", 1250.0),
+        ("name,unit_price\na,1.250 €", "it is ambiguous", "--decimal comma", Decimal(1250)),
+        ("name;took\na;1.250 s", "it is ambiguous", "--decimal comma", timedelta(seconds=1250)),
+        ("name,kg\na,1\nTotal,7", "line 3: 'Total' looks like a totals row", "--skip-line 3", 1.0),
+        ("name,kg\na,1\nTotal Energies,7", "--skip-line 3", "--keep-totals", 7.0),
+        ("name,kg\na,1\nTotal:,7\nb,2", "totals row", "--skip-line 3", 2.0),
+        ("name,kg\na,1\nSubtotal North,7\nb,2", "totals row", "--skip-line 3", 2.0),
         ("day\n47576", "line 2: day is '47576'", "--dates serial", date(2030, 4, 3)),
         ("sent\n47576.75", "day number", "--dates serial", datetime.fromisoformat("2030-04-03T18:00")),
         ('kg\n"1,234"', "line 2: kg is '1,234': it is ambiguous", "--decimal point", 1234.0),
@@ -219,8 +228,8 @@ def test_a_cell_with_one_meaning_is_read(submit, name, cell, value):
         ("took\n90", "its unit is ambiguous", "--unit took=seconds", timedelta(seconds=90)),
         ("Remarks,kg\nx,1", "line 1: there is no parameter 'Remarks'", "--skip-column Remarks", 1.0),
         (",kg\n0,1", "column 1 has no name", "--skip-column 1", 1.0),
-        ("name,kg\na,1\nb,2\nTotal,3", "sums of the rows above. It looks like a totals row", "--skip-line 4", 2.0),
-        ("day,kg\n2030-01-01,1\nTotal,1", "It looks like a totals row", "--skip-line 3", 1.0),
+        ("name,kg\na,1\nb,2\nTotal,3", "'Total' looks like a totals row", "--skip-line 4", 2.0),
+        ("day,kg\n2030-01-01,1\nTotal,1", "looks like a totals row", "--skip-line 3", 1.0),
         ('name,kg\n"a\nb",kilos\nc,2', "line 2: kg is 'kilos'", "--skip-line 2", 2.0),
     ],
 )
@@ -243,6 +252,11 @@ def test_what_is_ambiguous_or_extra_is_refused_with_an_option_that_settles_it(su
         ("kg\n1.5", "--decimal comma", "differs from that of --decimal comma"),
         ("unit_price\n$1\n€2", "", "the currency of unit_price differs"),
         ("kg\n10²", "", "kg is '10²'"),
+        ("unit_price\nInfinity", "", "line 2: unit_price is 'Infinity': expected a finite number"),
+        ("unit_price\n-inf", "", "expected a finite number"),
+        ("unit_price\nNaN", "", "expected a finite number"),
+        ("name,kg\na,1\nNorth Total,1\nb,2\nc,3\nTotal South,5\nd,1", "--skip-line 3", "add --skip-line 6"),
+        ("name,day\na,03/04/2030\nTotal,\nb,13/04/2030", "", "line 3: 'Total' looks like a totals row"),
         ("grade\nA-", "", "expected one of"),
         ("day\n31/04/2030", "", "line 2: day is '31/04/2030'"),
         ("day\n2030-04-03 10:00", "", "line 2: day is"),
@@ -263,10 +277,17 @@ def test_a_later_row_settles_earlier_ones(submit):
     assert [(row["day"].day, row["kg"]) for row in rows] == [(3, 1), (13, 1234), (5, 2.5)]
 
 
-def test_what_is_left_out_or_assumed_is_said(submit):
-    assert submit("```csv\nOrders\nName;Kg (net)\nTotal;1.234\n```") == [{"name": "Total", "kg": 1.234}]
-    for warning in ("above the header in line 3", "'1.234' does not mark thousands", "line 4 is submitted as a task"):
-        assert warning in submit.err
+def test_what_is_left_out_is_said(submit):
+    assert submit("```csv\nOrders\nName;Kg (net)\na;1.5\n```") == [{"name": "a", "kg": 1.5}]
+    assert "above the header in line 3" in submit.err
+
+
+def test_a_name_that_begins_with_total_is_a_task_among_others(submit):
+    assert [row["kg"] for row in submit("name,kg\na,1\nTotal Energies,7\nb,2")] == [1, 7, 2]
+
+
+def test_a_decimal_in_json_lines_must_be_finite(submit):
+    assert "expected a finite number" in submit('{"unit_price": "Infinity"}', form="jsonl")
 
 
 def test_without_a_worker_a_title_and_the_form_of_dates_are_not_guessed(submit):

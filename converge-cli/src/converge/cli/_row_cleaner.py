@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import click
 
+from converge.cli._rows import is_only_for_totals
 from converge.cli._spellings.cells import NUMBERS, Column, fold, only_match
 from converge.cli._spellings.conventions import Conventions, Undecided
 from converge.core.text import did_you_mean
@@ -36,6 +37,7 @@ class ReadOptions(NamedTuple):
     skip_columns: Collection[str]
     skip_lines: Collection[int]
     encoding: str | None
+    keeps_totals: bool = False
 
 
 class RowCleaner:
@@ -53,6 +55,7 @@ class RowCleaner:
         self._parameters = parameters
         self._folded = only_match(parameters or ())
         self._skipped = {fold(name): name for name in options.skip_columns}
+        self._keeps_totals = options.keeps_totals
         self._conventions = Conventions(decimal=options.decimal, dates=options.dates)
         self.types = {self.parameter_of(name) or name: kind for name, kind in options.types.items()}
         units = {self.parameter_of(name) or name: unit for name, unit in options.units.items()}
@@ -79,7 +82,7 @@ class RowCleaner:
     def csv(self, reader: RowReader) -> Iterator[_Row]:
         """Yield the rows of CSV. Raises `ValueError` for the row at `reader.line`."""
         names = reader.csv_header(self._parameters or (), self.parameter_of)
-        self._conventions.has_semicolons = reader.delimiter == ";"
+        self._conventions.delimiter = reader.delimiter
         if self._parameters is None and (typed := [name for name in names if name != name.lower() or " " in name]):
             advice = "start a worker first, so that it is matched to a parameter"
             click.echo(f"Warning: the column {typed[0]!r:.60} is sent under exactly this name; {advice}.", err=True)
@@ -92,11 +95,9 @@ class RowCleaner:
             None if fold(name) in self._skipped or number in by_number else name
             for number, name in zip(numbers, names, strict=True)
         ]
-        totals = _Totals([name for name, column in self._columns.items() if column.kinds & NUMBERS])
-        for row in self._in_order(reader, self._rows_by_parameter(reader, kept), as_text=True):
-            totals.add(row, reader.line)
-            yield row
-        totals.check_last(reader)
+        rows = self._in_order(reader, self._rows_by_parameter(reader, kept), as_text=True)
+        amounts = [name for name, column in self._columns.items() if column.kinds & NUMBERS]
+        yield from rows if self._keeps_totals else _refusing_totals(reader, rows, amounts)
 
     def json_lines(self, reader: RowReader) -> Iterator[_Row]:
         """Like `csv` for JSON Lines."""
@@ -151,8 +152,6 @@ class RowCleaner:
                 yield from self._when_decided(reader, row, rows, as_text=as_text)
             else:
                 yield clean
-        if self._conventions.warning is not None:
-            click.echo(f"Warning: {self._conventions.warning}.", err=True)
 
     def _when_decided(self, reader: RowReader, first: _Row, rows: Iterator[_Row], *, as_text: bool) -> Iterator[_Row]:
         """Keep rows in a temporary file until later ones have shown how they are read, and then yield them."""
@@ -191,29 +190,36 @@ class RowCleaner:
                 continue
 
 
-class _Totals:
-    """Notices a last row that has the sums of the others, and would pass for a task."""
+def _refusing_totals(reader: RowReader, rows: Iterator[_Row], amounts: list[str]) -> Iterator[_Row]:
+    """Yield `rows`, and raise `ValueError` at one that may be a total. `amounts` names the columns of numbers.
 
-    def __init__(self, columns: list[str]) -> None:
-        self._sums = dict.fromkeys(columns, 0.0)  # with the last row
-        self._last: _Row = {}
-        self._line = self._count = 0
+    A label such as "Total Energies" may be a name. It counts only in the last row, or beside a sum of the rows above.
+    """
+    sums = dict.fromkeys(amounts, 0.0)
+    line = 0
+    for row in rows:
+        # A row that was left out may be the subtotal of the group before.
+        if reader.has_skipped_after(line):
+            sums = dict.fromkeys(amounts, 0.0)
+        line = reader.line
+        numbers = {name: _number_or_zero(row.get(name)) for name in amounts}
+        if (label := reader.total_labels.get(line)) is not None:
+            has_sum = any(number and math.isclose(number, sums[name]) for name, number in numbers.items())
+            if has_sum or is_only_for_totals(label):
+                raise _total_error(label, line)
+        for name, number in numbers.items():
+            sums[name] += number
+        yield row
+    if (label := reader.total_labels.get(line)) is not None:
+        reader.line = line
+        raise _total_error(label, line)
 
-    def add(self, row: _Row, line: int) -> None:
-        self._last = row
-        self._line = line
-        self._count += 1
-        for name in self._sums:
-            self._sums[name] += _number_or_zero(row.get(name))
 
-    def check_last(self, reader: RowReader) -> None:
-        if not reader.is_total(self._line):
-            return
-        amounts = {name: amount for name in self._sums if (amount := _number_or_zero(self._last.get(name)))}
-        reader.line = self._line
-        if self._count > 2 and amounts and all(math.isclose(2 * amounts[name], self._sums[name]) for name in amounts):
-            raise ValueError("its numbers are the sums of the rows above")
-        click.echo(f"Warning: line {self._line} is submitted as a task.{reader.advice()}", err=True)
+def _total_error(label: str, line: int) -> ValueError:
+    return ValueError(
+        f"{label!r:.60} looks like a totals row; to leave it out, add --skip-line {line}. "
+        "If all such rows are tasks, add --keep-totals"
+    )
 
 
 def _number_or_zero(text: str | None) -> float:
