@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from converge.core._exact_form import is_numpy_scalar
 from converge.core._plain_form import decode, encode, for_msgspec
+from converge.core._sorted_sets import PLAIN_SETS
 from converge.core.plain import same
 
 
@@ -58,7 +59,8 @@ def _unwrap_hint(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
 def _conformed_to_one(value: object, hints: tuple[Any, ...], where: str) -> object:
     converted = []
     errors = []
-    for hint in sorted(hints, key=lambda each: type(value) not in (each, typing.get_origin(each))):
+    kind = PLAIN_SETS.get(type(value), type(value))
+    for hint in sorted(hints, key=lambda each: kind not in (each, typing.get_origin(each))):
         try:
             converted.append(conformed(value, hint, where))
         except TypeError as error:
@@ -68,7 +70,7 @@ def _conformed_to_one(value: object, hints: tuple[Any, ...], where: str) -> obje
                 return value
     if not converted:
         raise errors[0]
-    return next((each for each in converted if type(each) is type(value)), converted[0])
+    return next((each for each in converted if type(each) is kind), converted[0])
 
 
 def _is_container(kind: object, value: object) -> bool:

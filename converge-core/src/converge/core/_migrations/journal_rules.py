@@ -67,6 +67,8 @@ PAYMENTS: Final = Rule(since="0.10")
 """A step that has read its key has `paid`, and one in `except` has `may_refund`. `undos` reads what came before."""
 OPTIONAL_PURPOSES: Final = Rule(since="0.10")
 """Each call that a deploy may add to an agent's loop, or remove from it, has a `purpose`; see `optional_by_name`."""
+SORTED_SETS: Final = Rule(since="0.10")
+"""The body gets its stored sets in sorted order. Before, a loop made its calls in the order of their hashes."""
 
 
 def optional_by_name(calls: Mapping[str, Mapping[str, Any]]) -> set[str]:
