@@ -101,6 +101,7 @@ KINDS = {
     "dataclass": (echo_of(DataOrder), (DataOrder(**FIELDS | {"lines": [DataLine(**line) for line in LINES]}),)),
     "model, one unset": (echo_of(Order), (Order(**REQUIRED),)),
     "model, a validator": (echo_of(ValidatedOrder), (ValidatedOrder(**FIELDS),)),
+    "2,000 models": (echo_of(list[Line]), ([Line(sku="tea", count=number) for number in range(2_000)],)),
 }
 
 
@@ -136,8 +137,8 @@ def serve_batches() -> None:
     batches = {}
     for kind, (function, arguments) in KINDS.items():
         typed = converge.app.App("memory:").task(function).typed
-        run_batch(typed, arguments, 20)  # imports and caches
-        count = math.ceil(1e6 * SECONDS_OF_BATCH / run_batch(typed, arguments, 20).total)
+        run_batch(typed, arguments, 5)  # imports and caches
+        count = math.ceil(1e6 * SECONDS_OF_BATCH / run_batch(typed, arguments, 5).total)
         batches[kind] = (typed, arguments, count)
     print(converge.app.__file__, flush=True)
     for line in sys.stdin:

@@ -195,6 +195,9 @@ def test_it_names_each_argument_that_does_not_fit_in_tasks_that_have_not_begun(t
     assert (changed.returncode, workflows) == (1, "1 of 1 open workflow does not fit this code")
     assert tasks.startswith("1 other open task would fail with this code; ")
 
+    (tmp_path / "renamed.py").write_text(PAYOUTS.replace("euros: int", "amount: int = 0"))
+    assert project("check", "renamed.py").stdout.count("Payout.euros is gone and amount is new") == 3
+
     report = json.loads(project("check", "new.py", "--only", "pay", "--json").stdout)
     assert (report["checked"], [misfit["function"] for misfit in report["misfits"]]) == (0, ["pay"])
 
