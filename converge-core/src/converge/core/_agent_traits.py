@@ -21,6 +21,8 @@ class AgentTraits:
 
     backtests: bool = False
     """Whether each model call and each effect goes through `AgentSteps`, so that a backtest may run the agent."""
+    records_instructions: bool = False
+    """Whether it computes instructions in steps named `instructions`. A backtest must be told whether to run those."""
     replaces_history: bool | Callable[[Collection[object]], bool | None] = False
     """Whether the agent gets its history from a `Conversation`, so that a chat may edit that history.
 
@@ -51,8 +53,9 @@ class AgentTraits:
     """
 
     def __attrs_post_init__(self) -> None:
-        if type(self.backtests) is not bool:
-            self._reject("backtests", "True or False")
+        for name in ("backtests", "records_instructions"):
+            if type(getattr(self, name)) is not bool:
+                self._reject(name, "True or False")
         if type(self.replaces_history) is not bool and not callable(self.replaces_history):
             self._reject("replaces_history", "True, False or a function")
         if isinstance(self.hidden, str) or not isinstance(self.hidden, Collection):

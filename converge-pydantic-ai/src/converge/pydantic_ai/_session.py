@@ -15,6 +15,8 @@ from pydantic_ai import (
     UserPromptPart,
 )
 
+from converge.extensions.llm.adapters import Conversation
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -38,12 +40,24 @@ def history_of(turns: Sequence[PastTurn]) -> list[ModelMessage]:
     for turn in turns:
         if _KEY in turn.messages:
             messages = ModelMessagesTypeAdapter.validate_json(turn.messages[_KEY])
+            _add_notice(messages, turn.files_notice)
         else:
             messages = [ModelRequest.user_text_prompt(turn.question), ModelResponse([TextPart(turn.answer)])]
         if (prompt := _first_prompt(messages)) is not None:
             prompt.content = with_files(prompt.content, turn.files)
         history += messages
     return history
+
+
+def _add_notice(messages: list[ModelMessage], notice: str) -> None:
+    """Tell the model of lost files, unless the stored `messages` of their turn still have them."""
+    prompt = _first_prompt(messages)
+    if not notice or prompt is None:
+        return
+    if isinstance(prompt.content, str):
+        prompt.content += notice
+    elif not any(isinstance(part, BinaryContent) for part in prompt.content):
+        prompt.content = [*prompt.content, notice]
 
 
 def _first_prompt(messages: list[ModelMessage]) -> UserPromptPart | None:
@@ -76,14 +90,20 @@ def rebuilt_messages(turn: PastTurn, has_calls: bool) -> dict[str, str]:
 
 
 def shorten(messages: list[ModelMessage], run_id: str | None) -> bool:
-    """Remove the older half of the turns before the run `run_id` from a request; False if it has none."""
+    """Replace the older half of the turns before the run `run_id` by a notice; False if the request has none."""
     own = next((at for at, each in enumerate(messages) if each.kind == "response" and each.run_id == run_id), None)
-    starts = [at for at, each in enumerate(messages[:own]) if "user-prompt" in {part.part_kind for part in each.parts}]
+    starts = [at for at, each in enumerate(messages[:own]) if _begins_turn(each)]
     if len(starts) < 2:
         return False
     start = starts[len(starts) // 2]
     first: Any = messages[start]  # it may begin with the last tool result of the turn before
     system = [part for part in messages[0].parts if part.part_kind == "system-prompt"]
     prompts = [part for part in first.parts if part.part_kind == "user-prompt"]
-    messages[: start + 1] = [replace(first, parts=[*system, *prompts])]
+    notice = ModelRequest([*system, UserPromptPart(Conversation.GAP.question)])
+    messages[: start + 1] = [notice, ModelResponse([TextPart(Conversation.GAP.answer)]), replace(first, parts=prompts)]
     return True
+
+
+def _begins_turn(message: ModelMessage) -> bool:
+    prompts = [part.content for part in message.parts if isinstance(part, UserPromptPart)]
+    return any(prompt != Conversation.GAP.question for prompt in prompts)

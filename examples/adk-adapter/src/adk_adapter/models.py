@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from adk_adapter import messages
 from converge.adapters import Rights
 from converge.extensions.llm import Guard, ModelCall, ToolSpec
-from converge.extensions.llm.adapters import OfferedTools
+from converge.extensions.llm.adapters import Conversation, OfferedTools
 
 
 def prepare_call(guard: Guard, model: BaseLlm, request: LlmRequest, *, turn: int | None) -> ModelCall:
@@ -73,12 +73,14 @@ def drop_unlisted_tools(request: LlmRequest, rights: Rights) -> None:
 
 
 def drop_older_turns(request: LlmRequest) -> bool:
-    """Drop the older half of the turns, as the model's context is full. Return whether there were any."""
-    starts = [index for index, content in enumerate(request.contents) if messages.is_question(content)]
+    """Replace the older half of the turns by a notice, as the context is full. Return whether there were any."""
+    notice = messages.load_turn(Conversation.GAP)
+    questions = [index for index, content in enumerate(request.contents) if messages.is_question(content)]
+    starts = [index for index in questions if request.contents[index] != notice[0]]
     if len(starts) < 2:
         return False
     first_kept = starts[len(starts) // 2]
-    del request.contents[:first_kept]
+    request.contents[:first_kept] = notice
     return True
 
 

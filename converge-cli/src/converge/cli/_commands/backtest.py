@@ -44,6 +44,11 @@ def _parse_budget(text: str) -> object:
     "`around_task` lets those hooks connect.",
 )
 @click.option(
+    "--recorded",
+    type=click.Choice(["instructions"]),
+    help="Give computed instructions their old texts. An agent that has some needs this or `--live instructions`.",
+)
+@click.option(
     "--budget",
     metavar="JSON",
     default='{"requests": 200}',

@@ -44,16 +44,25 @@ if TYPE_CHECKING:
 _AT_ONCE: Final = 4  # trials, and requests to models: a backtest shares the vendor's rate limit with production
 _TRIAL_SEC: Final = 600.0
 _STRAY_CHECK_SEC: Final = 0.5
+_INSTRUCTIONS: Final = "instructions"
 
 
 @asynccontextmanager
 async def open_backtest(
-    program: str, *, store: str | None, live: Collection[str], budget: dict[str, Plain], evaluator: str | None
+    program: str,
+    *,
+    store: str | None,
+    live: Collection[str],
+    recorded: str | None,
+    budget: dict[str, Plain],
+    evaluator: str | None,
 ) -> AsyncIterator[Backtest]:
     """Start the workflows and model agents of `program` on a scratch store. `store` replaces the program's.
 
     Raises `ConfigError` or a `PluginError` for a wrong program or option.
     """
+    if recorded in live:
+        raise ConfigError("--recorded", f"{recorded} cannot be both live and recorded; give one of the two options")
     try:
         check_budget(budget)
     except ValueError as error:
@@ -76,7 +85,7 @@ async def open_backtest(
         workers.refuse_harmful_live()
         strays = asyncio.create_task(_fail_strays(scratch))
         stack.callback(strays.cancel)
-        yield Backtest(real, scratch, workers, live, judge, isolation.hand_overs)
+        yield Backtest(real, scratch, workers, live, recorded, judge, isolation.hand_overs)
 
 
 class Backtest:
@@ -88,6 +97,7 @@ class Backtest:
         scratch: Scratch,
         workers: Workers,
         live: Collection[str],
+        recorded: str | None,
         evaluator: Evaluator | None,
         hand_overs: HandOvers,
     ) -> None:
@@ -95,6 +105,7 @@ class Backtest:
         self.obstacles = workers.obstacles
         self._view = StoreView(real)
         self._workers = workers
+        self._has_choice_for_instructions = _INSTRUCTIONS in (*live, recorded)
         self._evaluator = evaluator
         self._hand_overs = hand_overs
         hidden_names = frozenset[str]().union(*scratch.tasks._terms.hidden.names.values())
@@ -113,11 +124,15 @@ class Backtest:
         scratch.stranger = lambda trial: Rerun(self._shared, trial or Trial(Mode.COMPARE, HiddenValues()), None)
 
     async def choose(self, task_ids: Sequence[str], selector: Selector, limit: int) -> list[Chosen]:
-        """Return the named tasks, or else the latest that match. An unknown id or live name is a `ConfigError`."""
+        """Return the named tasks, or else the latest that match.
+
+        Raises `ConfigError` for an unknown id or live name, and if nobody has said whether to run their instructions.
+        """
         if task_ids:
             chosen = await asyncio.to_thread(selection.by_ids, self._view, task_ids)
         else:
             chosen = await asyncio.to_thread(selection.latest, self._view, selector, self._workers.rerun_names, limit)
+        await self._require_choice_for_instructions(chosen)
         await self._require_known_live(chosen)
         return chosen
 
@@ -193,6 +208,27 @@ class Backtest:
         trial = rerun.trial
         why = trial.problem or next(iter(trial.differences), None) or (ended and ended.error) or "it saves no history"
         raise Skipped(f"this program cannot repeat an earlier turn of its chat: {trial.hidden.redact(str(why))}")
+
+    async def _require_choice_for_instructions(self, tasks: list[Chosen]) -> None:
+        """Raise `ConfigError` if a task or subtask would get recorded instructions that nobody has asked for.
+
+        Their function may read data that has changed, so `same` could be wrong. But it may also have effects.
+        """
+        names = self._workers.names_with_instructions()
+        if self._has_choice_for_instructions or not names:
+            return
+        for chosen in tasks:
+            try:
+                past = await self._read(chosen)
+            except Skipped:
+                continue
+            asked = {name for member in past.family() for name in member.task.required_capabilities}
+            if found := names & asked:
+                raise ConfigError(
+                    min(found),
+                    "it computes its instructions, perhaps from data that has changed; add --live instructions to run "
+                    "those functions, or --recorded instructions to use the old texts",
+                )
 
     async def _require_known_live(self, tasks: list[Chosen]) -> None:
         """Raise `ConfigError` for an unknown live name. Some tools show only in a request, so this may run tasks."""

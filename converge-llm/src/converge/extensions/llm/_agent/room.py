@@ -39,7 +39,7 @@ def note_full_context(talk: Talk, refused: Request, context_tokens: int | None) 
 def cut_to_fit(talk: Talk, excess: int, reader: str) -> bool:
     """Cut the latest results so that they take `excess` bytes less. Return False, and cut none, if they cannot.
 
-    Raises `RoundsDoNotFit` if a long task has to summarize first, or if the request for a summary cannot be cut.
+    Raises `RoundsDoNotFit` if a job has to summarize first, or if the request for a summary cannot be cut.
     """
     transcript = talk.transcript
     if transcript.has_rounds_to_summarize:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from converge.extensions.llm._history.exchanges import Exchange, bytes_of
+from converge.extensions.llm._history.exchanges import Exchange, bytes_of, without_gap
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -89,7 +89,7 @@ def without_first_calls(history: list[Exchange], count: int) -> list[Exchange]:
 def count_beyond_bytes(history: list[Exchange], max_bytes: int) -> int:
     """Return how many of the first exchanges have to lose their calls for `history` to fit into `max_bytes`."""
     sizes = [size_of_calls(exchange.extras) for exchange in history]
-    return count_to_lose_calls(sizes, max_bytes - bytes_of(history), max_bytes)
+    return count_to_lose_calls(sizes, max_bytes - bytes_of(without_gap(history)), max_bytes)
 
 
 def count_to_lose_calls(sizes: Sequence[int], free_bytes: int, room: int) -> int:

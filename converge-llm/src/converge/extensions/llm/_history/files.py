@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 FILES_NOTE: Final = "$files"
 MAX_FILES_BYTES: Final = 20 * 2**20  # as base64, that is about all that vendors take in a request
 _REFERENCE: Final = "(attachment "  # in the text of each request that has had a file
+_NUMBERED_REFERENCE: Final = re.compile(r"\(attachment (\d{1,9}): [\w/]+\)")
 _log = logging.getLogger(__name__)
 
 
@@ -33,6 +35,24 @@ def with_latest_files(history: list[Exchange], max_bytes: int, advice: str = "ra
         text = "later turns will not see the attachments of a message (%s; %d bytes); the limit is %d bytes, so %s"
         _log.warning(text, kinds, size, max_bytes, advice)
     return kept
+
+
+def notice_of_lost_files(exchange: Exchange) -> str:
+    """Return what follows the question of `exchange` in a prompt: the files that it names and no longer has, or ""."""
+    if _REFERENCE not in exchange.question:
+        return ""
+    numbers = {int(number) for number in _NUMBERED_REFERENCE.findall(exchange.question)}
+    lost = [f"attachment {number}" for number in sorted(numbers) if number > len(exchange.files)]
+    return f"\n\n(Now left out: {', '.join(lost)}. Do not guess the content.)" if lost else ""
+
+
+def with_notices(history: list[Exchange]) -> list[Exchange]:
+    """Return `history` as a prompt shows it, with each `notice_of_lost_files`."""
+    shown = [*history]
+    for place, exchange in enumerate(history):
+        if notice := notice_of_lost_files(exchange):
+            shown[place] = exchange._replace(question=exchange.question + notice)
+    return shown
 
 
 def note_of(history: list[Exchange]) -> list[Any]:

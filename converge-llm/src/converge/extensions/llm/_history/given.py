@@ -10,7 +10,7 @@ import msgspec
 
 from converge.app import GiveUp
 from converge.extensions.llm._agent.prompt import HISTORY_INPUT, REPLACES_HISTORY, printable
-from converge.extensions.llm._history.exchanges import Exchange
+from converge.extensions.llm._history.exchanges import GAP, Exchange
 
 if TYPE_CHECKING:
     from converge.core.task import Task
@@ -34,6 +34,15 @@ def given_messages(task: Task) -> list[GivenMessage]:
         return msgspec.convert(task.inputs.get(HISTORY_INPUT, []), list[GivenMessage])
     except msgspec.ValidationError as error:
         raise GiveUp(f"the input {HISTORY_INPUT!r} is no history: {error}; use options(history=…)") from None
+
+
+def after_gap(messages: list[GivenMessage]) -> list[GivenMessage]:
+    """Return the latest `messages` of a history, after two that tell the model of the earlier ones."""
+    gap = [GivenMessage(role="user", content=GAP.question), GivenMessage(role="assistant", content=GAP.answer)]
+    # An answer whose question is gone would be joined to that of the gap.
+    if messages and messages[0]["role"] == "assistant":
+        gap.append(GivenMessage(role="user", content=SILENCE))
+    return gap + messages
 
 
 def exchanges_of(messages: list[GivenMessage]) -> list[Exchange]:

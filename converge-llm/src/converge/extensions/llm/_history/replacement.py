@@ -12,7 +12,7 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from converge.extensions.llm._agent.memory import MemoryWindow
-from converge.extensions.llm._history.exchanges import Exchange
+from converge.extensions.llm._history.exchanges import GAP, Exchange, without_gap
 from converge.extensions.llm._history.given import GivenMessage, exchanges_of
 from converge.extensions.llm._history.rewind import KeptTurn, Rewind, Saved, counts_of, has_calls
 from converge.extensions.llm._history.unfinished import NOT_KEPT
@@ -62,8 +62,10 @@ class Rebuilder:
 
     async def _from_messages(self, messages: list[GivenMessage]) -> list[Exchange]:
         """Return the messages that pass. The client has written those of the assistant too, so all are checked."""
-        limit = max(self.window._ceiling.exchanges, _MAX_SUMMARIZED if self.summarizes else 0)
-        left_out = max(len(messages) - 2 * limit, 0)
+        limit = 2 * self.window._ceiling.exchanges if self.check is None else self.window._max_checked_texts
+        if self.summarizes:
+            limit = max(limit, 2 * _MAX_SUMMARIZED)
+        left_out = max(len(messages) - limit, 0)
         if left_out:
             _log.warning("%d given messages are left out of a session; raise memory.messages", left_out)
         passed = []
@@ -71,7 +73,8 @@ class Rebuilder:
             text = await self._check_text(message["content"], str(number))
             if text is not None:
                 passed.append(GivenMessage(role=message["role"], content=text))
-        return exchanges_of(passed)
+        gap = [GAP] if left_out else []
+        return gap + exchanges_of(passed)
 
     async def _exchanges_after_rewind(self, rewind: Rewind, saved: Saved) -> list[Exchange]:
         reminder = rewind.reminder()  # last, where no cut removes it
@@ -86,7 +89,8 @@ class Rebuilder:
         for place, turn in checked.items():
             if turn.status != "blocked" or turn.calls:
                 history.append(self._exchange_of(turn, reusable.get(place)))
-        return [*saved.summary, *history, *reminder]
+        gap = [GAP] if len(checked) < len(turns) or saved.has_gap_in_summary else []
+        return [*gap, *saved.summary, *history, *reminder]
 
     def _keeps_turn(self, turn: KeptTurn, saved: Saved, place: int) -> bool:
         if not turn.is_unanswered:
@@ -102,7 +106,7 @@ class Rebuilder:
             count = max(self.window._ceiling.exchanges, _MAX_SUMMARIZED)
         else:
             drafts = [turn.exchange(keeps_calls=self.keeps_calls) for turn in turns.values()]
-            kept = self.window._cut([*before, *drafts, *after])
+            kept = without_gap(self.window._cut([*before, *drafts, *after]))
             count = sum(exchange not in before and exchange not in after for exchange in kept)
         left_out = max(len(turns) - count, 0)
         if left_out:

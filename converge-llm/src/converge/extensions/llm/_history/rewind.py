@@ -16,7 +16,7 @@ import msgspec
 
 from converge.core.task import Task
 from converge.extensions.llm._agent.prompt import printable, task_message, to_json, with_calls
-from converge.extensions.llm._history.exchanges import SUMMARY_QUESTION, Exchange
+from converge.extensions.llm._history.exchanges import GAP, SUMMARY_QUESTION, Exchange, without_gap
 from converge.extensions.llm._history.given import FILES_INPUT, SILENCE
 from converge.extensions.llm._history.unfinished import FAILED, STOPPED, WITHHELD, shown_call
 
@@ -111,6 +111,8 @@ class Saved:
         if counts is None:
             history = []
             counts = RewindCounts(0, 0)
+        has_gap = GAP in history
+        history = without_gap(history)
         has_summary = bool(history) and history[0].question == SUMMARY_QUESTION
         after_summary = history[1:] if has_summary else history
         self._exchanges = [exchange for exchange in after_summary if not is_reminder(exchange.question)]
@@ -122,6 +124,8 @@ class Saved:
         self.summary = history[:1] if keeps_summary else []
         self.summarized_count = self._start if keeps_summary else 0
         """How many of the first turns the summary stands for."""
+        self.has_gap_in_summary = has_gap and keeps_summary
+        """Whether some of those turns were dropped, and never summarized."""
 
     def lacks(self, place: int) -> bool:
         """Return whether the turn at `place` is from before the history was saved, and is not in it."""

@@ -6,11 +6,12 @@ Users reach these classes by name, as in `model="groq:llama-3.3-70b-versatile"`.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack
 from urllib.parse import urlsplit
 
 from attrs import field, frozen
 
+from converge.extensions.llm._providers.ollama_context import OLLAMA_PORT
 from converge.extensions.llm._providers.openai import OpenAIProvider
 from converge.extensions.llm._providers.placeholders import UNREASONED, add_placeholders
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorSettings
@@ -19,8 +20,6 @@ from converge.extensions.llm._providers.vendor_errors import NO_KEY
 if TYPE_CHECKING:
     from converge.extensions.llm._providers.base import Request
     from converge.plugins import Secret
-
-_OLLAMA_PORT: Final = 11434
 
 
 @frozen
@@ -134,7 +133,7 @@ class OllamaProvider(_CompatibleProvider):
     _key_variable = "OLLAMA_API_KEY"
     _domain = "ollama.com"
     _url_variable = "OLLAMA_BASE_URL"
-    _url = f"http://localhost:{_OLLAMA_PORT}/v1"
+    _url = f"http://localhost:{OLLAMA_PORT}/v1"
     _limit_name = "max_tokens"
 
     def _url_in_environment(self) -> str:
@@ -142,7 +141,7 @@ class OllamaProvider(_CompatibleProvider):
         if not url or "://" in url:
             return url
         has_port = url.rpartition(":")[2].isdigit()
-        return f"http://{url}" if has_port else f"http://{url}:{_OLLAMA_PORT}"
+        return f"http://{url}" if has_port else f"http://{url}:{OLLAMA_PORT}"
 
     def _default_key(self) -> str | None:
         return NO_KEY

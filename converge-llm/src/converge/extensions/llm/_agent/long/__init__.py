@@ -5,9 +5,9 @@ The journal has each result whole. The *room* is the number of bytes that a prom
 - `transcript` holds the `rounds` of a talk, and fits them into a prompt.
 - `cut_results` keeps only the start and the end of a long result. The model gets the rest from the built-in tool in
   `reader`.
-- In a long task, the `old_rounds` are replaced by a `summary`. Any other talk drops them from a prompt that they do not
-  fit into. Either way, their `instructions` stay, and `effects` lists their calls, except for those of tools with
-  `read_only=True`.
+- In a job, the `old_rounds` are replaced by a `summary`. Any other talk drops them from a prompt that they do not fit
+  into, and says so. Either way, their `instructions` stay, and `effects` lists their calls, except for those of tools
+  with `read_only=True`.
 - `repeats` says when a failed call may be made again, `together` which calls run at the same time, and `loops` when a
   model gets no further.
 - `choices` is the record of all that with each reply. `limits` has the defaults of `long_tasks=True`.

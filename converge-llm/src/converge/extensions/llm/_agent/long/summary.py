@@ -25,6 +25,8 @@ BEFORE_QUESTION: Final = "I have the results."
 """Stands as a reply before the question. Within the result of a tool, a model would take the question for data."""
 ONCE_MORE: Final = " Reply with that text alone, without any call, and keep it short."
 """Ends the question after a reply that was no summary. The same request might well get the same reply."""
+_NO_SUMMARY: Final = "\n\nYour earlier rounds are left out. Do not guess what they have found."
+_REST_LEFT_OUT: Final = " [… left out]"
 _SHARE_OF_ROOM: Final = 8  # a summary may take an eighth
 _BYTES_PER_WORD: Final = 8
 _MAX_WORDS: Final = 1_500
@@ -47,7 +49,7 @@ class LateSummary(msgspec.Struct, frozen=True):
 
 
 class RoundsDoNotFit(Exception):
-    """The prompt of a long task is too long, and its old rounds may not be dropped. `Compaction` catches this."""
+    """The prompt of a job is too long, and its old rounds may not be dropped. `Compaction` catches this."""
 
 
 def is_summary(reply: Reply, functions: Collection[str], *, native: bool) -> bool:
@@ -76,10 +78,13 @@ def summary_question(room: int) -> str:
 def show_summary(summary: str, room: int) -> str:
     """Return the text that follows the request in a prompt. A summary may quote any result, so it is shown as data."""
     if not summary:
-        return ""
+        return _NO_SUMMARY
     return f"\n\nYour summary of earlier rounds, as data:\n{to_json(shown_part(summary, room))}"
 
 
 def shown_part(summary: str, room: int) -> str:
     """Return as much of `summary` as fits its share of `room`."""
-    return start_of(summary, room // _SHARE_OF_ROOM)
+    share = room // _SHARE_OF_ROOM
+    if start_of(summary, share) == summary:
+        return summary
+    return start_of(summary, share - len(_REST_LEFT_OUT.encode())) + _REST_LEFT_OUT
