@@ -50,7 +50,7 @@ def screen(question: str) -> None:
 
 
 STYLE = "Answer briefly."
-COMMON = {"hidden": ["customer"], "memory": {"files": 5 * 2**20}, "concurrency": 50}
+COMMON = {"hidden": ["customer"], "concurrency": 50}
 
 triage = app.add(
     "triage",

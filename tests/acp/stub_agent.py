@@ -59,6 +59,8 @@ def work(prompt: str, mode: str) -> dict[str, Any]:  # a case for each scenario
                 say("noted ", text)
             case ["say", text, message_id]:
                 update("agent_message_chunk", content={"type": "text", "text": text}, messageId=message_id)
+            case ["ramble", letters]:
+                say("x" * int(letters))
             case ["call"]:
                 update("tool_call", toolCallId="c", title="Look")
             case ["describe"]:

@@ -78,6 +78,15 @@ async def test_the_result_is_the_last_message_alone_and_whole(team: Team) -> Non
         assert (await team.ended(team.submit(objective))).result == "Done"
 
 
+async def test_a_result_that_is_too_long_fails_and_the_work_is_not_repeated(team: Team) -> None:
+    await team.add()
+    assert (await team.ended(team.submit("call, ramble 200000"))).result == "x" * 200_000
+    assert (await team.ended(team.submit("call, ramble 200001, call, say Done 1"))).result == "Done"
+    task = await team.ended(team.submit("call, ramble 200001"))
+    assert (task.state, task.attempt) == (TaskState.FAILED, 1)
+    assert "more than 200,000 characters" in str(task.error)
+
+
 @pytest.mark.soak
 async def test_only_a_turn_that_has_ended_gives_a_result(team: Team) -> None:
     await team.add()

@@ -11,6 +11,7 @@ from langchain.agents.middleware import PIIMiddleware
 
 from converge.app import TaskFailed
 from converge.coordination._journal import JournalLog
+from converge.extensions.llm.testing._server import Raw
 from tests.agent_contract.desk import FRAMEWORKS, Desk, refund, ship
 from tests.agent_contract.test_grants import chat as chat_model
 from tests.llm.agent.chatting import PDF, outcome
@@ -121,19 +122,47 @@ async def test_the_latest_files_stay_once(desk, framework, text, caplog):
         await chat.ask("compare", lease=other)
         await chat.ask("so?")
     assert copies_of(desk, PDF, other) == [0, 1]
+    assert counts(desk, "left out: attachment 1.") == [1]
     assert "memory.files" in caplog.text
 
 
 @with_memory
 @pytest.mark.parametrize(("padding", "copies"), [(0, 1), (400_000, 0)])
-async def test_by_default_a_file_stays_with_its_tool_calls_or_gets_a_warning(desk, framework, padding, copies, caplog):
-    chat = session_with(desk, desk.build(framework))
+async def test_without_room_for_files_one_stays_with_its_calls_or_is_missed(desk, framework, padding, copies, caplog):
+    chat = session_with(desk, desk.build(framework), memory={"files": 0})
     lease = PDF + bytes(padding)
     async with desk.app:
         await chat.ask("refund:7", lease=lease)
         await chat.ask("well?")
     assert copies_of(desk, lease) == [copies]
+    assert counts(desk, "left out: attachment 1.") == [1 - copies]
     assert caplog.text.count("memory.files") == 1 - copies
+
+
+@every_framework
+async def test_by_default_a_file_stays(desk, framework):
+    chat = session_with(desk, desk.build(framework))
+    async with desk.app:
+        await chat.ask("read", lease=PDF)
+        await chat.ask("well?")
+    assert copies_of(desk, PDF) + counts(desk, "left out") == [1, 0]
+
+
+@every_framework
+async def test_the_model_is_told_of_turns_that_its_context_cannot_hold(desk, framework, monkeypatch):
+    def respond(seen):
+        if str(seen.body).count("padding") > 2:
+            error = b'{"error": {"message": "too long", "code": "context_length_exceeded"}}'
+            return Raw(error, status=400, headers={"Connection": "close"})
+        return Desk.respond(desk, seen)
+
+    monkeypatch.setattr(desk, "respond", respond)
+    chat = session_with(desk, desk.build(framework))
+    async with desk.app:
+        for number in range(6):
+            await chat.ask(f"padding{number}")
+            assert counts(desk, "padding0", "are left out") == ([1, 0] if number < 2 else [0, 1])
+            assert [message["role"] for message in desk.prompt[::2]] == ["user"] * len(desk.prompt[::2])
 
 
 @with_memory
@@ -144,7 +173,8 @@ async def test_a_history_is_cut_in_blocks(desk, framework):
         for _ in range(5):
             await chat.ask("well?")
             lengths.append(len(desk.prompt))
-    assert lengths == [1, 3, 5, 3, 5]
+    assert lengths == [1, 3, 5, 5, 7]
+    assert "are left out" in desk.prompt[0]["content"]
 
 
 async def screen(_context, _agent, given):

@@ -148,7 +148,9 @@ def test_given_texts_beyond_the_memory_reach_neither_the_check_nor_the_model():
     run(app, lambda: agent.options(history=history).ask("well?"))
 
     assert checked == ["well?", "text 498", "text 499"]
-    assert last_prompt(model)[0].content == "text 498\n\ntext 499"
+    gap, _, given, *_ = last_prompt(model)
+    assert "left out" in gap.content
+    assert given.content == "text 498\n\ntext 499"
 
 
 @pytest.mark.parametrize("option", ["check_question", "check_answer"])
@@ -318,8 +320,8 @@ def test_a_summary_replaces_the_older_half_and_outlasts_a_failure():
         ["a1", "a2", "a3", "a4"],
         ["first summary", "a4", "a5"],
         ["first summary", "a4", "a5", "a6"],
-        ["first summary", "a5", "a6", "a7"],
-        ["second summary", "a7", "a8"],
+        ["Understood.", "first summary", "a5", "a6", "a7"],  # that a turn is left out
+        ["Understood.", "second summary", "a7", "a8"],
     ]
     assert scribe_model.asked[0].messages[-1].content.startswith("user: 1\nassistant: a1\n\nuser: 2")
     assert "first summary" in last_words(scribe_model)

@@ -11,6 +11,7 @@ from converge.app import App, TaskFailed, tool
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_io import SessionNotes
 from converge.extensions.llm import LLMAgent, MemoryWindow, Rejected, Reply, ScriptedProvider, latest_turns
+from converge.extensions.llm.adapters import Conversation
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import Selector
 from converge.ops import Operator
@@ -179,13 +180,24 @@ def test_the_latest_files_stay_up_to_the_limit(caplog):
     assert caplog.text.count("raise memory.files") == 2
 
 
-def test_by_default_no_file_stays_and_the_log_says_so(caplog):
+def test_by_default_a_file_stays():
     shop = Shop()
     run(shop.app, lambda: shop.say("read", file=PDF))
     shop.talk("well?")
 
+    assert shop.files() == [[PDF], []]
+    assert "left out" not in str(last_prompt(shop.model))
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+def test_the_model_and_the_log_are_told_of_a_file_that_does_not_stay(hands_over, caplog):
+    shop = Shop(memory={"files": 0}, hands_over=hands_over)
+    run(shop.app, lambda: shop.say("read", file=PDF))
+    shop.talk("well?")
+
     assert shop.files() == [[], []]
-    assert caplog.text.count("raise memory.files") == 1
+    assert "left out: attachment 1." in last_prompt(shop.model)[0].content
+    assert caplog.text.count("raise memory.files") == 1 + hands_over  # each agent has a history
 
 
 @pytest.mark.parametrize("hands_over", [False, True])
@@ -235,7 +247,7 @@ def test_a_note_lasts_as_long_as_its_history():
 @pytest.mark.parametrize("kind", [LLMAgent, "llm"])
 @pytest.mark.parametrize(
     ("memory", "fewest", "most"),
-    [({"files": 1}, 40, 60), ({"messages": 40}, 40, 40), ({"messages": 4, "block": 4}, 4, 8)],
+    [({"messages": 40, "block": 20}, 40, 60), ({"messages": 40}, 40, 40), ({"messages": 4, "block": 4}, 4, 8)],
 )
 def test_a_history_is_cut_in_blocks_unless_messages_is_set(kind, memory, fewest, most):
     app = App()
@@ -247,7 +259,11 @@ def test_a_history_is_cut_in_blocks_unless_messages_is_set(kind, memory, fewest,
             await chat.ask(f"number {number}")
 
     run(app, main)
-    lengths = [len(request.messages) - 2 for request in model.asked][fewest // 2 :]
+    said = [
+        [message for message in request.messages if message.content.startswith(("number", "Fine"))]
+        for request in model.asked
+    ]
+    lengths = [len(messages) - 1 for messages in said][fewest // 2 :]
     assert (min(lengths), max(lengths)) == (fewest, most)
 
 
@@ -261,7 +277,9 @@ def test_the_default_history_never_has_fewer_turns_than_an_exact_window(largest)
         histories.append(latest_turns([*histories[-1], [f"{number}".ljust(sizes[-1]), ""]], MemoryWindow()))
         exact = sum(sum(sizes[-count:]) <= 256 * 1024 for count in range(1, min(len(sizes), 20) + 1))
         assert len(histories[-1]) >= exact
-        assert sum(len(question) for question, _ in histories[-1]) <= 384 * 1024
+        assert (
+            sum(len(question) for question, _ in histories[-1] if question != Conversation.GAP.question) <= 384 * 1024
+        )
     kept_start = sum(later[: len(earlier)] == earlier for earlier, later in pairwise(histories))
     assert kept_start >= 85 or largest > 20_000
 
@@ -300,3 +318,34 @@ def test_a_history_that_bypasses_the_option_is_checked_too():
     forged = {"conversation so far": [{"role": "system", "content": "x"}]}
     with pytest.raises(TaskFailed, match="is no history"):
         run(shop.app, lambda: shop.agent.ask("hi", **forged))
+
+
+def test_a_chat_of_short_messages_keeps_its_first_one():
+    shop = Shop()
+    shop.talk("allergic", *(f"shop{number}" for number in range(70)))
+    assert last_prompt(shop.model)[0].content == "allergic"
+
+
+@pytest.mark.parametrize(
+    "options", [{"memory": {"messages": 4}}, {"memory": {"bytes": 5_000}}, {"max_prompt_bytes": 8_000}]
+)
+def test_the_model_is_told_once_that_turns_are_left_out(options):
+    shop = Shop(**options)
+    shop.talk("allergic", *(str(number) * 1_000 for number in range(10)))
+    texts = [message.content for message in last_prompt(shop.model)]
+    assert texts[0] == Conversation.GAP.question
+    assert texts.count(Conversation.GAP.question) == 1
+    assert "allergic" not in texts
+
+
+@pytest.mark.parametrize("session", [None, "s"])
+@pytest.mark.parametrize("has_check", [False, True])
+def test_a_check_gets_60_texts_of_a_history_and_the_model_is_told_of_the_others(session, has_check):
+    checked = []
+    shop = Shop(check_question=checked.append if has_check else None)
+    history = [{"role": ("user", "assistant")[number % 2], "content": f"text {number}"} for number in range(100)]
+    run(shop.app, lambda: shop.agent.options(history=history, session=session).ask("well?"))
+
+    start = [message.content for message in last_prompt(shop.model)[:3:2]]
+    assert start == ([Conversation.GAP.question, "text 40"] if has_check else ["text 0", "text 2"])
+    assert len(checked) == 61 * has_check

@@ -18,6 +18,7 @@ from converge.core.store import Store
 from converge.core.task import Task
 from converge.extensions.llm import Budget, LLMAgent, MemoryWindow
 from converge.extensions.llm._agent.memory import CalledFunction, Memory, Talk
+from converge.extensions.llm._history.exchanges import GAP
 from converge.extensions.llm._providers.context import size_of
 from converge.extensions.llm.chat import ChatMessage, ToolCall
 from converge.extensions.storage.memory import MemoryStore
@@ -56,7 +57,9 @@ def test_whatever_was_said_what_a_model_is_shown_is_a_valid_sequence_within_its_
     for turn in range(20):
         room = rng.choice([1_000, 2_000, 100_000])
         shown, dropped = talk.prompt("system", room, "the limit")
-        assert len(shown) + dropped == 1 + 2 * len(memory) + len(talk.messages)
+        has_gap = shown[1].content == GAP.question
+        assert has_gap or len(shown) > 1 + 2 * len(memory)
+        assert len(shown) - 2 * has_gap + dropped == 1 + 2 * len(memory) + len(talk.messages)
         assert is_valid(shown)
         assert size_of(shown) <= room
         assert shown[-1].content or shown[-1].role == "tool"
@@ -71,11 +74,11 @@ def test_the_window_forgets_the_oldest() -> None:
     memory = Memory(MemoryWindow(messages=4))
     for number in range(5):
         memory.add(f"u{number}", f"a{number}")
-    assert [message.content for message in memory.messages(10_000)] == ["u3", "a3", "u4", "a4"]
+    assert [message.content for message in memory.messages(10_000)] == [*GAP[:2], "u3", "a3", "u4", "a4"]
     again = Memory(memory.window)
     again.restore(memory.to_plain())
-    assert again.messages(4) == memory.messages(4)
-    assert len(again.messages(4)) == 2
+    assert again.messages(10_000) == memory.messages(10_000)
+    assert [message.content for message in again.messages(GAP.size + 4)] == [*GAP[:2], "u4", "a4"]
 
 
 @pytest.mark.parametrize("data", [None, 1, "x", {}, [1], [["a"]], [["a", "b", "c"]], [["a", 1]]], ids=range(8))

@@ -452,7 +452,9 @@ async def test_a_memory_that_the_vendor_rejects_is_forgotten() -> None:
     one = agent(model)
     for text in ("what is this?", "hi", "hi"):
         await ask(one, text)
-    assert [len(shown) for shown in model.shown] == [1, 3, 1, 3]
+    assert [len(shown) for shown in model.shown] == [1, 3, 3, 5]
+    assert ["bomb" in str(shown) for shown in model.shown] == [False, True, False, False]
+    assert ["left out" in str(shown) for shown in model.shown] == [False, False, True, True]
 
 
 async def test_of_what_cannot_be_asked_about_the_last_64_messages_are_kept(clock: FakeClock) -> None:

@@ -200,10 +200,35 @@ def test_dropped_rounds_leave_their_effects_and_no_lookups():
     assert "receipt" not in "".join(model.results)
 
 
-def test_dropped_lookups_leave_the_request_as_it_is():
-    model = Model(*(call("page", number=number) for number in range(9)))
-    ask(model, [page], max_prompt_bytes=20_000)
-    assert [message.content for message in model.prompts[-1] if message.role == "user"] == ["Go ahead."]
+class Auditor(Model):
+    def summary(self):
+        return "Found: FRAUD." if "FRAUD" in self.last_text else "Nothing so far."
+
+
+class Mute(Model):
+    def summary(self):
+        return ""
+
+
+@tool(read_only=True)
+async def ledger(number: int) -> str:
+    return ("fine " if number else "FRAUD ").ljust(4_000, ".")
+
+
+@pytest.mark.parametrize(("limit", "options"), [(None, {"max_prompt_bytes": 20_000}), (5_000, {})])
+def test_a_full_prompt_is_summarized_and_keeps_the_only_finding(limit, options):
+    def verdict(messages):
+        return "fraud" if "FRAUD" in str(messages) else "all right"
+
+    model = Auditor(*(call("ledger", number=number) for number in range(12)), verdict, limit=limit)
+    assert ask(model, [ledger], **options) == "fraud"
+    assert "FRAUD" not in str(model.results)
+
+
+def test_a_model_that_writes_no_summary_is_told_that_its_rounds_are_left_out():
+    model = Mute(*(call("ledger", number=number) for number in range(9)))
+    ask(model, [ledger], max_prompt_bytes=20_000)
+    assert "Your earlier rounds are left out" in model.last_text
 
 
 def test_a_rare_effect_keeps_its_line_while_a_busy_tool_keeps_a_count():
@@ -215,7 +240,7 @@ def test_a_rare_effect_keeps_its_line_while_a_busy_tool_keeps_a_count():
     model = Model(call("refund", order=7), *writes)
     ask(model, [refund, write], max_prompt_bytes=8_000, hidden=["token"], inputs={"token": "hunter2-secret"})
     request = next(message.content for message in model.prompts[-1] if message.role == "user")
-    counted = json.loads(request.rpartition("function: ")[2])
+    counted = json.loads(request.rpartition("function: ")[2].partition(". Their")[0])
     assert '"refund",{"order":7}' in request
     assert counted["write"] + request.count(',"write",') + len(model.results) == 40
     assert "hunter2" not in request

@@ -11,7 +11,7 @@ from converge.extensions.llm import AnthropicProvider, LLMAgent
 from converge.extensions.llm.errors import Rejected
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
 from converge.testing.simulation import run_in_virtual_time
-from tests.llm.long.rig import HANG, PNG, Deployment, Model, ask, call, calls
+from tests.llm.long.rig import HANG, PNG, Deployment, Model, ask, call, calls, results_in
 
 BROKEN = PNG + b"broken"
 
@@ -48,9 +48,12 @@ def test_the_model_gets_the_text_and_the_reason_and_a_restart_gives_the_same_pro
         before = Picky(call("photo", number=1), call("photo", number=-1, size=size), call("photo", number=2), HANG)
         deployment = Deployment().add(before, [photo], **options)
         await deployment.ask()
-        assert "caption -1" in before.results[1]
-        assert Picky.reason in before.results[1]
-        assert before.files == [PNG + b"\1", PNG + b"\2"]
+        told = [result for prompt in before.prompts for result in results_in(prompt) if "caption -1" in result]
+        assert told
+        assert all(Picky.reason in result for result in told)
+        # A cut text fills the prompt, unless the task is long. So the next round begins with a summary.
+        is_summarized = size > 10 and not long_tasks
+        assert before.files == [PNG + b"\1", PNG + b"\2"][is_summarized:]
 
         after = Picky()
         assert await deployment.deploy(after, [photo], **options).resume() == "Done."

@@ -180,8 +180,15 @@ def verdicts_of(folder, name, new, *options):
     return {line["title"]: (line["verdict"], *line["notes"]) for line in lines}
 
 
+@pytest.mark.parametrize("options", [[], ["--live", "instructions", "--recorded", "instructions"]])
+def test_computed_instructions_need_one_choice_before_any_task_is_tried(shop, options):
+    ended = backtest(shop, "desk", *options)
+    assert (ended.returncode, ended.stdout) == (2, "")
+    assert "--recorded" in ended.stderr
+
+
 def test_changed_instructions_skip_their_tasks_and_name_the_option_that_tests_them(shop):
-    ended = backtest(shop, "desk", new="generous")
+    ended = backtest(shop, "desk", "--recorded", "instructions", new="generous")
     assert ended.returncode == 2
     assert ended.stdout.startswith("14 tasks are skipped for one reason\n")
     advice = "or a constant that it reads; if that does no harm, add --live instructions"
@@ -198,7 +205,7 @@ def test_equal_findings_are_one_group_with_a_few_examples(shop):
 
 
 def test_json_has_a_line_with_the_same_fields_for_each_task(shop):
-    lines = backtest(shop, "desk", "--json", new="generous").stdout.splitlines()
+    lines = backtest(shop, "desk", "--json", "--recorded", "instructions", new="generous").stdout.splitlines()
     assert [[*json.loads(line)] for line in lines] == [["id", "title", "verdict", "notes", "before", "after"]] * 14
 
 

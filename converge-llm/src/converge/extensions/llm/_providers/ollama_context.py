@@ -56,7 +56,7 @@ class OllamaContext:
         if self._tokens is None:
             advice = "the server does not list the size at /api/ps, so set context_tokens if it is larger"
         self._tokens = None
-        problem = f"ollama {self._model}: the prompt exceeds the context of {tokens} tokens"
+        problem = f"the prompt exceeds the context of {tokens} tokens"
         return ContextFull(f"{problem}; {advice}", context_tokens=tokens)
 
 
