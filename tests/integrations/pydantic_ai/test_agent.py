@@ -13,6 +13,7 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from converge.app import App, TaskFailed
 from converge.extensions.llm import MemoryWindow
+from converge.extensions.llm.adapters import Conversation
 from converge.inspection._conversation import conversation_in, journal_entries, total_usage
 from converge.plugins import PluginError
 from converge.pydantic_ai import PydanticAIAgent, durable
@@ -183,7 +184,8 @@ async def test_a_session_has_its_system_prompt_and_its_latest_exchanges():
     async with app.workers():
         for session, text in [("ann", "One?"), ("ann", "Two?"), ("bob", "Other?"), ("ann", "Three?")]:
             await clerk.options(session=session).ask(text)
-    assert [part.content for each in shop.asked[-1] for part in each.parts] == ["Be kind.", "Two?", "Yes.", "Three?"]
+    texts = [part.content for each in shop.asked[-1] for part in each.parts]
+    assert texts == ["Be kind.", Conversation.GAP.question, Conversation.GAP.answer, "Two?", "Yes.", "Three?"]
 
 
 async def test_the_stream_has_the_items_of_an_llm_agent():

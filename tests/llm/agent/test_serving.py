@@ -28,6 +28,7 @@ from converge.extensions.llm import (
     result_schema,
     retrying,
 )
+from converge.extensions.llm.adapters import Conversation
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.app.failure_records import attempts_of, record_of
 from tests.core.features.durable.running import finish, virtual, work
@@ -160,7 +161,7 @@ async def test_sessions_run_side_by_side_each_with_its_own_history(app, caplog):
     handles = [desk.options(session=str(who)).submit(f"{who}{turn}") for turn in "abc" for who in range(50)]
     async with app.workers(), asyncio.timeout(5):
         answers = await asyncio.gather(*handles)
-    assert answers[100:] == [f"{who}b {who}c" for who in range(50)]
+    assert answers[100:] == [f"{Conversation.GAP.question} {who}b {who}c" for who in range(50)]
     assert "2 earlier messages are left out" in caplog.text
 
 

@@ -213,7 +213,8 @@ def test_no_changed_hook_wait_or_default_is_the_same_and_each_refactoring_is(tmp
     halves = Random(seed).choices(["first", "second"], k=len(parts))
     for name in ("first", "second"):
         versions = [generated_edits.CHANGED if half == name else generated_edits.REFACTORED for half in halves]
-        tried = run(name, versions, "-m", "converge.cli", "backtest", "PROGRAM", "--json", "--limit", "100")
+        options = ["--json", "--limit", "100", "--recorded", "instructions"]
+        tried = run(name, versions, "-m", "converge.cli", "backtest", "PROGRAM", *options)
         verdicts = {line["title"].removesuffix("()"): line for line in map(json.loads, tried.stdout.splitlines())}
         assert len(verdicts) == len(parts), tried.stderr
         wrong = []
