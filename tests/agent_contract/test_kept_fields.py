@@ -361,6 +361,22 @@ async def test_a_new_field_without_a_default_is_named(desk, shop):
             await chat.ask("look:0")
 
 
+async def test_a_renamed_field_fails_the_turn_until_both_names_are_kept(desk, shop, tmp_path):
+    async def deploy(keep, request):
+        desk.app = App(url)
+        chat = shop.add(keep=keep).options(session="s")
+        async with desk.app.workers():
+            await chat.ask(request)
+
+    url = f"sqlite:{tmp_path}/shop.db"
+    await deploy(["orders"], "add:1")
+    with pytest.raises(TaskFailed, match="has kept 'orders', which 'latest' may have replaced; keep both"):
+        await deploy(["latest"], "look:0")
+    await deploy(["orders", "latest"], "look:0 add:2")
+    await deploy(["latest"], "look:0")
+    assert shop.seen == [([1], 0), ([], 2)]
+
+
 class Counter(Worker):
     """The worker of a stranger's adapter, as the reference describes it."""
 

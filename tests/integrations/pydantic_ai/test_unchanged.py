@@ -5,7 +5,6 @@ import sqlite3
 from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, field
 from decimal import Decimal
-from fractions import Fraction
 from functools import partial
 
 import pytest
@@ -115,10 +114,10 @@ async def test_a_field_whose_default_varies_keeps_what_a_tool_has_set():
 
 
 async def test_a_change_that_cannot_be_stored_stops_the_replay(caplog):
-    with pytest.raises(TaskFailed, match=r"changed deps\.anything, .* annotate it"):
-        await across_a_wait(lambda cart: setattr(cart, "anything", Fraction(1, 3)), lambda task: Cart())
+    with pytest.raises(TaskFailed, match=r"changed deps\.anything, .* as an argument"):
+        await across_a_wait(lambda cart: setattr(cart, "anything", Notes()), lambda task: Cart())
     warned, *_ = [record.message for record in caplog.records if "deps.anything" in record.message]
-    assert warned.startswith("a change to deps.anything cannot be recorded, so a replay will fail; annotate it")
+    assert warned.startswith("a change to deps.anything cannot be recorded, so a replay will fail; let it hold")
 
 
 class Client:

@@ -6,6 +6,7 @@
 - `Rights` says which tools a model may be offered.
 - `adapter_state` is where the hooks of an adapter keep what they learn during a task, a step or a tool.
 - `key_of` gives the key of a call without counting that as a payment.
+- `dump_value` and `load_value` store a user's value, and `TaskInputs` reads those that a task was given.
 - `doubt_within` says whether a call with a key of the adapter's making may repeat a payment.
 
 `converge.extensions.llm.adapters` adds the history and the kept fields of a session, and the tools of a request.
@@ -15,6 +16,7 @@ from converge.adapters._keys import doubt_within, key_of
 from converge.adapters._state import adapter_state
 from converge.adapters._steps import AgentSteps, ReplyReused
 from converge.adapters._tool_use import ToolUse
+from converge.adapters._values import TaskInputs, dump_value, load_value
 from converge.core._agent_traits import AgentTraits
 from converge.core._grants.rights import Rights
 from converge.core._tool_traits import ToolTraits
@@ -24,9 +26,12 @@ __all__ = [
     "AgentTraits",
     "ReplyReused",
     "Rights",
+    "TaskInputs",
     "ToolTraits",
     "ToolUse",
     "adapter_state",
     "doubt_within",
+    "dump_value",
     "key_of",
+    "load_value",
 ]

@@ -14,7 +14,8 @@ from converge.core._tool_traits import ToolTraits
 class AgentTraits:
     """The value of `Agent.converge_traits`. Each default is the cautious one. A wrong type raises `TypeError`.
 
-    Set it on the class, since `backtests`, `replaces_history` and `replace_model` are read before an agent is built.
+    Set it on the class, since `backtests`, `replaces_history`, `takes_objects` and `replace_model` are read before an
+    agent is built.
     A durable `Worker` whose class sets it is the loop of an agent: a deploy may add or remove its hooks.
     An instance adds what depends on its options: `self.converge_traits = attrs.evolve(self.converge_traits, …)`.
     """
@@ -27,6 +28,8 @@ class AgentTraits:
     If that depends on the options, the class gives a function of their values, which returns None if it cannot tell.
     The instance then sets a bool.
     """
+    takes_objects: bool = False
+    """Whether the agent reads its task through `TaskInputs`. Callers then store the types of what they send."""
     hidden: Collection[str] = ()
     """The inputs that the agent keeps from its model. Converge keeps their values out of logs and errors."""
     hidden_advice: str = "rename that parameter"
@@ -51,8 +54,9 @@ class AgentTraits:
     """
 
     def __attrs_post_init__(self) -> None:
-        if type(self.backtests) is not bool:
-            self._reject("backtests", "True or False")
+        for name in ("backtests", "takes_objects"):
+            if type(getattr(self, name)) is not bool:
+                self._reject(name, "True or False")
         if type(self.replaces_history) is not bool and not callable(self.replaces_history):
             self._reject("replaces_history", "True, False or a function")
         if isinstance(self.hidden, str) or not isinstance(self.hidden, Collection):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from dataclasses import dataclass, is_dataclass
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import date, time, timedelta
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, lru_cache, partial
 from hashlib import sha256
 from numbers import Number
 from pathlib import PurePath
@@ -15,9 +16,10 @@ from types import NoneType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-_SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
-_MAX_ITEMS = 10_000  # beyond this, only a change of length is noticed: each step reads the whole state
+SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
+CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+_RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
+_MAX_ITEMS = 10_000  # a larger container gets one digest for all its items: each step reads the whole state
 
 
 @dataclass
@@ -43,21 +45,38 @@ def snapshot_of(value: Any, holders: tuple[int, ...] = ()) -> Snapshot:  # noqa:
     """Return the snapshot of `value`. `holders` are the ids of the objects around it."""
     inner = (*holders, id(value))
     fields = None
-    if isinstance(value, _SCALARS):
+    if isinstance(value, SCALARS):
         content: object = value
     elif id(value) in holders or (len(holders) > 1 and _is_connection(value)):
         content = None
-    elif isinstance(value, _CONTAINERS) and len(value) > _MAX_ITEMS:
-        content = len(value)
+    elif isinstance(value, CONTAINERS) and len(value) > _MAX_ITEMS:
+        content = _digest_of_items(value, inner)
     elif (values := fields_of(value)) is not None:
         fields = {name: snapshot_of(each, inner) for name, each in values.items()}
         content = [(name, each.digest) for name, each in fields.items()]
-    elif isinstance(value, _CONTAINERS):
+    elif isinstance(value, CONTAINERS):
         digests = [snapshot_of(each, inner).digest for each in [*(value.items() if isinstance(value, dict) else value)]]
         content = sorted(digests) if isinstance(value, set | frozenset) else digests
     else:
         content = id(value)
     return Snapshot(value, sha256(ascii((type(value).__name__, content)).encode()).hexdigest()[:16], fields)
+
+
+def _digest_of_items(container: Any, holders: tuple[int, ...]) -> object:  # noqa: ANN401  # one of `CONTAINERS`
+    """Return what a large container holds. msgspec reads builtins and dataclasses many times faster than Python."""
+    import msgspec
+
+    items = [*container.items()] if isinstance(container, dict) else container
+    # It cannot sort each set, nor keys other than texts, and it finds a cycle only by running out of stack.
+    with suppress(TypeError, ValueError, OverflowError, RecursionError):
+        describe = partial(_digest_within, holders)
+        return sha256(msgspec.msgpack.encode(items, enc_hook=describe, order="deterministic")).digest()
+    digests = [_digest_within(holders, item) for item in [*items]]
+    return sorted(digests) if isinstance(container, set | frozenset) else digests
+
+
+def _digest_within(holders: tuple[int, ...], value: object) -> str:
+    return snapshot_of(value, holders).digest
 
 
 def has_changed(before: Snapshot, after: Snapshot) -> bool:
@@ -82,24 +101,40 @@ def fields_of(value: object) -> dict[str, Any] | None:
         return {**value} if all(isinstance(key, str) for key in [*value]) else None
     if isinstance(value, tuple):
         return dict(zip(getattr(value, "_fields", map(str, range(len(value)))), value, strict=True))
-    if isinstance(value, _CONTAINERS) or not _is_data(type(value)):
+    if isinstance(value, CONTAINERS) or not _is_data(type(value)):
         return None
-    places = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")
+    slots = [name for kind in type(value).__mro__ for name in _own_slots(kind)]
+    places = ("__pydantic_private__", "__pydantic_extra__")
+    extras = [name for place in places for name in getattr(value, place, None) or ()]
     return {
         name: getattr(value, name, None)
-        for name in [name for place in places for name in getattr(value, place, None) or ()]
+        for name in [*getattr(value, "__dict__", ()), *slots, *extras]
         if not name.startswith("__") and not isinstance(getattr(type(value), name, None), cached_property)
     }
 
 
+def _own_slots(kind: type) -> list[str]:
+    slots = vars(kind).get("__slots__", ())
+    return [slots] if isinstance(slots, str) else [*slots]
+
+
+@lru_cache(1_024)
 def _is_data(kind: type) -> bool:
     """Return whether the attributes of a `kind` are the program's data, and not the inner workings of a library."""
     package = kind.__module__.partition(".")[0]
     if package in ("converge", "agents", "pydantic_ai", *sys.stdlib_module_names):
         return kind is SimpleNamespace
     files = [getattr(sys.modules.get(each.__module__), "__file__", None) or "" for each in kind.__mro__]
-    return is_dataclass(kind) or hasattr(kind, "model_fields") or not any("-packages" in each for each in files)
+    is_record = any(hasattr(kind, mark) for mark in _RECORD_MARKS)
+    return is_record or not any("-packages" in each for each in files)
+
+
+def can_close(kind: type) -> bool:
+    """Return whether a `kind` has `close`, or is a context manager."""
+    return any(callable(getattr(kind, name, None)) for name in ("close", "aclose", "__enter__", "__aenter__"))
 
 
 def _is_connection(value: object) -> bool:
-    return any(callable(getattr(type(value), name, None)) for name in ("close", "aclose", "__enter__", "__aenter__"))
+    """Return whether `value` is a library's object that can be closed. The program's own ticket can be closed too."""
+    kind: type = type(value)
+    return not _is_data(kind) and can_close(kind)

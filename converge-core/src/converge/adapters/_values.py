@@ -1,0 +1,93 @@
+"""A user's values in the records of an adapter. They are stored as the arguments of tasks are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from attrs import evolve
+
+from converge.core._exact_form import POSITIONAL, ExactForm, exact_part, plain_inputs
+from converge.core._typed_values import ValueType, as_plain
+from converge.core.plain import copied
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+
+def dump_value(value: object, hint: object = Any) -> Plain:
+    """Return `value` as plain data, from which `load_value` with the same `hint` restores it with all its types.
+
+    The data may have bytes, and has to be stored whole. Raises `TypeError` if `value` cannot be stored, or is not of
+    the type `hint`. Unlike an argument, it is never converted: a replay must get what the first run has had.
+    """
+    value_type = ValueType(hint, any_class=True)
+    data = value_type.to_plain(value)
+    if not ExactForm().is_same(value, value_type.restore(copied(data))):
+        raise TypeError(f"a {type(value).__name__} would be restored as another value")
+    return data
+
+
+def load_value(data: Plain, hint: object = Any) -> Any:  # noqa: ANN401  # what the hint says
+    """Return the value that `dump_value` was given. Raises `TypeError` if it no longer fits `hint` or its class."""
+    return ValueType(hint, any_class=True).restore(copied(data))
+
+
+class TaskInputs:
+    """Reads the objective and the inputs of `task` for places that have type hints.
+
+    An agent with the trait `takes_objects` gets what Python code has sent. Plain data, such as JSON from a command,
+    is converted if the hint takes all of it, and otherwise stays as it is. The methods raise `TypeError` for an object
+    that does not fit its hint, or its changed class.
+    """
+
+    def __init__(self, task: Task) -> None:
+        self._inputs = task.inputs
+        # An objective has to be plain data, so an input that nobody is shown has its exact form.
+        exact_objective = task.inputs.get(POSITIONAL)
+        self._objective = task.objective if exact_part(exact_objective) is None else exact_objective
+        self.plain_task = evolve(task, inputs=plain_inputs(task.inputs))
+        """The task as people, models and the program's own functions read it."""
+
+    def input(self, name: str, hint: object = Any) -> Any:  # noqa: ANN401  # what the hint says
+        """Return the input `name`."""
+        return _load_input(self._inputs[name], hint)
+
+    def objective(self, hint: object = Any) -> Any:  # noqa: ANN401  # as above
+        """Return the objective."""
+        return _load_input(self._objective, hint)
+
+    def objective_field(self, name: str, hint: object = Any) -> Any:  # noqa: ANN401  # as above
+        """Return one field of an objective whose plain form is a dict."""
+        sent = self.objective()
+        plain: Any = self.plain_task.objective
+        # The plain form may have an alias for the name of a field.
+        value = sent.get(name, plain[name]) if isinstance(sent, Mapping) else getattr(sent, name, plain[name])
+        return _load_input(dump_value(value), hint)
+
+
+def _load_input(data: Plain, hint: object) -> object:
+    try:
+        value_type = ValueType(hint, any_class=True)
+    except (TypeError, NameError):  # the hint is a protocol, say
+        value_type = ValueType(Any, any_class=True)
+    if exact_part(data) is not None:
+        return value_type.restore(copied(data))
+
+    # Frameworks do not check their hints, so programs work whose hints are only roughly right.
+    with suppress(TypeError):
+        value = value_type.from_plain(copied(data))
+        if _has_all_keys(as_plain(value), data):
+            return value
+    return copied(data)
+
+
+def _has_all_keys(converted: Plain, given: Plain) -> bool:
+    """Return whether a conversion has dropped no key of a dict in `given`."""
+    if isinstance(given, dict) and isinstance(converted, dict):
+        return all(key in converted and _has_all_keys(converted[key], item) for key, item in given.items())
+    if isinstance(given, list) and isinstance(converted, list):
+        return all(map(_has_all_keys, converted, given))
+    return True

@@ -1,0 +1,59 @@
+"""Up to 0.9, the adapters stored a value as pydantic's JSON, and their digests of a state left more of it out."""
+
+from __future__ import annotations
+
+import json
+from hashlib import sha256
+from typing import Any
+
+from converge.extensions.llm._adapters.snapshots import CONTAINERS, SCALARS, can_close, fields_of
+
+_MAX_ITEMS = 10_000
+
+
+def is_json_text(stored: object) -> bool:
+    """Return whether a stored value is the name of a type and a text of JSON."""
+    return isinstance(stored, list)
+
+
+def plain_of_json(text: str) -> Any:  # noqa: ANN401  # JSON
+    """Return the plain form of such a value."""
+    return json.loads(text)
+
+
+def value_of_json(text: str, kind: object) -> object:
+    """Return such a value. Raises what pydantic and the validators of `kind` raise."""
+    from pydantic import TypeAdapter  # the frameworks bring it
+
+    return TypeAdapter(kind).validate_json(text)
+
+
+def shallow_digest(value: Any, holders: tuple[int, ...]) -> str:  # noqa: ANN401  # anything
+    """Return the digest that leaves out each object with `close`, and the items of each large container.
+
+    `holders` are the ids of the objects around `value`.
+    """
+    inner = (*holders, id(value))
+    if isinstance(value, SCALARS):
+        content: object = value
+    elif id(value) in holders or (len(holders) > 1 and can_close(type(value))):
+        content = None
+    elif isinstance(value, CONTAINERS) and len(value) > _MAX_ITEMS:
+        content = len(value)
+    elif (fields := fields_of(value)) is not None:
+        content = [(name, shallow_digest(part, inner)) for name, part in fields.items() if _was_seen(value, name)]
+    elif isinstance(value, CONTAINERS):
+        items = value.items() if isinstance(value, dict) else value
+        digests = [shallow_digest(item, inner) for item in items]
+        content = sorted(digests) if isinstance(value, set | frozenset) else digests
+    else:
+        content = id(value)
+    return sha256(ascii((type(value).__name__, content)).encode()).hexdigest()[:16]
+
+
+def _was_seen(holder: object, name: str) -> bool:
+    """Return False for a slot that `holder` has inherited."""
+    if isinstance(holder, CONTAINERS):
+        return True
+    places = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")
+    return any(name in (getattr(holder, place, None) or ()) for place in places)

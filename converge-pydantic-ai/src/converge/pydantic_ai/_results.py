@@ -1,0 +1,48 @@
+"""The results of tools as objects. Pydantic AI stores JSON, but hooks and validators expect what the tool returned."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pydantic import TypeAdapter
+from pydantic_ai import ToolReturn
+from pydantic_core import to_json
+
+from converge.extensions.llm import StateChanges
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+
+
+def dump_result(returned: object, kind: object) -> Plain:
+    """Return what to store beside the JSON of a result of the type `kind`. None if nothing is needed, or possible."""
+    value = returned.return_value if isinstance(returned, ToolReturn) else returned
+    return None if _is_kept_by_json(value) else StateChanges.dump(value, [kind])
+
+
+def load_result(decoded: object, typed: Plain, kind: object, tool: str) -> object:
+    """Return the result that Pydantic AI has `decoded` from JSON, and for which `dump_result` has returned `typed`.
+
+    Raises `GiveUp` if it no longer fits its type.
+    """
+    if typed is not None:
+        value = StateChanges.load(typed, [kind], f"the result of {tool}")
+        return replace(decoded, return_value=value) if isinstance(decoded, ToolReturn) else value
+
+    # The result may be too large to be stored twice.
+    with suppress(Exception):  # validators may raise anything
+        validated: object = TypeAdapter(kind).validate_python(decoded, by_name=True)
+        if to_json(validated, by_alias=False) == to_json(decoded):
+            return validated
+    return decoded
+
+
+def _is_kept_by_json(value: object) -> bool:
+    """Return whether `value` has only the types of JSON, and those that Pydantic AI restores itself, such as files."""
+    if type(value) is list:
+        return all(map(_is_kept_by_json, value))
+    if type(value) is dict:
+        return all(type(key) is str and _is_kept_by_json(item) for key, item in value.items())
+    return value is None or type(value) in (str, int, float, bool) or type(value).__module__ == "pydantic_ai.messages"
