@@ -1,10 +1,10 @@
 """What a tool returns, or leaves in `deps` or `context`, is the same after a replay. Otherwise the task fails."""
 
 import sqlite3
-from collections import namedtuple
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from decimal import Decimal
+from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 import agents
@@ -12,16 +12,22 @@ import attrs
 import msgspec
 import pydantic_ai
 import pytest
+from agents.testing import ScriptedModel, assistant_message
 from pydantic import BaseModel, PrivateAttr, field_validator
 from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.models.test import TestModel
 
 from converge.app import GiveUp, TaskFailed
-from converge.extensions.llm import StateChanges
+from converge.extensions.llm import LLMAgent, ScriptedProvider, StateChanges
 from tests.agent_contract.desk import Desk, close
 from tests.agent_contract.test_kept_fields import OPTIONS, approve_after_parking
 
 NOON = datetime(2027, 1, 5, 12, tzinfo=ZoneInfo("Europe/Berlin"))
-Route = namedtuple("Route", "start end")
+
+
+class Route(NamedTuple):
+    start: str
+    end: str
 
 
 class Price(BaseModel):
@@ -179,6 +185,30 @@ def test_the_error_about_a_changed_class_names_the_field_and_not_the_value():
     with pytest.raises(GiveUp, match=r"no longer fits its type \(Card\.number\)") as raised:
         StateChanges.load(StateChanges.dump(before("x4711"), [before]), [after])
     assert "4711" not in str(raised.value)
+
+
+@pytest.mark.parametrize("framework", OPTIONS)
+async def test_returning_does_not_validate_the_output_of_an_agent_again(desk, framework):
+    if framework == "pydantic-ai":
+        agent = pydantic_ai.Agent(TestModel(custom_output_args={"cents": 25}), output_type=Price)
+    else:
+        agent = agents.Agent("quotes", model=ScriptedModel([[assistant_message('{"cents": 25}')]]), output_type=Price)
+    quotes = desk.app.add("quotes", agent, retries=0)
+    async with desk.app:
+        assert (await quotes.returning(Price).ask("How much?")).cents == 2_500
+
+
+async def test_a_function_of_an_llm_agent_gets_an_input_with_the_type_of_its_parameter(desk):
+    seen = []
+
+    def instructions(limit: Decimal) -> str:
+        seen.append(limit * 2)
+        return "Help."
+
+    clerk = desk.app.add("clerk", LLMAgent, ScriptedProvider(["Fine."]), system_prompt=instructions)
+    async with desk.app:
+        await clerk.ask("Hello.", limit=Decimal(15))
+    assert seen == [30]
 
 
 def guarded_shop(desk, make_result, seen):

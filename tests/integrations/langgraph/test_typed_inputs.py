@@ -113,6 +113,19 @@ async def test_settings_get_objects_and_a_message_gets_json():
     assert tasks[0].inputs["limit"] == "9"
 
 
+async def test_neither_a_checkpoint_nor_returning_validates_an_object_again():
+    class Quote(TypedDict):
+        price: Price
+
+    graph = StateGraph(Quote).add_node("repeat", lambda state: state).add_edge(START, "repeat").compile()
+    app = App("memory")
+    quotes = app.add("quotes", graph, retries=0).options(session="s")
+    async with app:
+        await quotes.ask("", price=Price(cents=25))
+        assert await quotes.ask("") == {"price": {"cents": 2_500}}
+        assert (await quotes.returning(Price).ask("")).cents == 2_500
+
+
 async def test_an_entrypoint_gets_the_object():
     @entrypoint()
     def double(price: Price) -> int:

@@ -7,6 +7,7 @@
 - `adapter_state` is where the hooks of an adapter keep what they learn during a task, a step or a tool.
 - `key_of` gives the key of a call without counting that as a payment.
 - `dump_value` and `load_value` store a user's value, and `TaskInputs` reads those that a task was given.
+- `is_changed_by_validation` finds the values that must not be validated twice. `dump_result` keeps a result from that.
 - `doubt_within` says whether a call with a key of the adapter's making may repeat a payment.
 
 `converge.extensions.llm.adapters` adds the history and the kept fields of a session, and the tools of a request.
@@ -16,7 +17,7 @@ from converge.adapters._keys import doubt_within, key_of
 from converge.adapters._state import adapter_state
 from converge.adapters._steps import AgentSteps, ReplyReused
 from converge.adapters._tool_use import ToolUse
-from converge.adapters._values import TaskInputs, dump_value, load_value
+from converge.adapters._values import TaskInputs, dump_result, dump_value, is_changed_by_validation, load_value
 from converge.core._agent_traits import AgentTraits
 from converge.core._grants.rights import Rights
 from converge.core._tool_traits import ToolTraits
@@ -31,7 +32,9 @@ __all__ = [
     "ToolUse",
     "adapter_state",
     "doubt_within",
+    "dump_result",
     "dump_value",
+    "is_changed_by_validation",
     "key_of",
     "load_value",
 ]

@@ -10,9 +10,12 @@ from attrs import evolve
 
 from converge.core._exact_form import POSITIONAL, ExactForm, exact_part, plain_inputs
 from converge.core._typed_values import ValueType, as_plain
-from converge.core.plain import copied
+from converge.core._values.fields import is_record
+from converge.core.plain import copied, repack
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from converge.core.plain import Plain
     from converge.core.task import Task
 
@@ -25,7 +28,10 @@ def dump_value(value: object, hint: object = Any) -> Plain:
     """
     value_type = ValueType(hint, any_class=True)
     data = value_type.to_plain(value)
-    if not ExactForm().is_same(value, value_type.restore(copied(data))):
+    restored = value_type.restore(copied(data))
+    exact = ExactForm()
+    # Only the bytes tell 3 from 3.0.
+    if not exact.is_same(value, restored) or repack(exact.node(value, [])) != repack(exact.node(restored, [])):
         raise TypeError(f"a {type(value).__name__} would be restored as another value")
     return data
 
@@ -33,6 +39,47 @@ def dump_value(value: object, hint: object = Any) -> Plain:
 def load_value(data: Plain, hint: object = Any) -> Any:  # noqa: ANN401  # what the hint says
     """Return the value that `dump_value` was given. Raises `TypeError` if it no longer fits `hint` or its class."""
     return ValueType(hint, any_class=True).restore(copied(data))
+
+
+def is_changed_by_validation(value: object) -> bool:
+    """Return whether validating the objects in `value` again would change one, as from euros to cents, or refuse it.
+
+    Store such a value with `dump_value`, and not with a framework's serializer.
+    """
+    value_types: dict[type, ValueType] = {}
+    for record in _outermost_records(value):
+        kind = type(record)
+        try:
+            value_type = value_types.get(kind) or value_types.setdefault(kind, ValueType(kind))
+            if not value_type.may_read_differently:
+                continue
+            data = as_plain(record)
+        except (TypeError, NameError):  # `dump_value` could not store it either
+            continue
+        try:
+            if as_plain(value_type.from_plain(copied(data))) != data:
+                return True
+        except Exception:  # noqa: BLE001  # a validator may reject its own output, in any way
+            return True
+    return False
+
+
+def _outermost_records(value: object) -> Iterator[object]:
+    if is_record(type(value)):
+        yield value
+    elif isinstance(value, dict | list | tuple | set | frozenset):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _outermost_records(item)
+
+
+def dump_result(task: Task, output: object, result: Plain) -> Plain:
+    """Return what a worker returns for `task`, given the `output` of its agent, and the plain `result` made of that.
+
+    The caller's `returning` validates a plain result, and would so change one that has been validated before.
+    Raises `TypeError` if such an output cannot be stored.
+    """
+    is_validated_twice = task.outputs is not None and is_changed_by_validation(output)
+    return dump_value(output) if is_validated_twice else result
 
 
 class TaskInputs:

@@ -13,7 +13,7 @@ from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
 
-from converge.langgraph._run import serde_of
+from converge.langgraph._serde import serde_of
 from converge.langgraph._thread import GraphThread, Record, config_at
 
 if TYPE_CHECKING:

@@ -16,6 +16,8 @@ from types import NoneType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+import msgspec
+
 SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
@@ -64,18 +66,19 @@ def snapshot_of(value: Any, holders: tuple[int, ...] = ()) -> Snapshot:  # noqa:
 
 def _digest_of_items(container: Any, holders: tuple[int, ...]) -> object:  # noqa: ANN401  # one of `CONTAINERS`
     """Return what a large container holds. msgspec reads builtins and dataclasses many times faster than Python."""
-    import msgspec
-
     items = [*container.items()] if isinstance(container, dict) else container
     # It cannot sort each set, nor keys other than texts, and it finds a cycle only by running out of stack.
     with suppress(TypeError, ValueError, OverflowError, RecursionError):
-        describe = partial(_digest_within, holders)
+        describe = partial(_describe_item, holders)
         return sha256(msgspec.msgpack.encode(items, enc_hook=describe, order="deterministic")).digest()
-    digests = [_digest_within(holders, item) for item in [*items]]
+    digests = [snapshot_of(item, holders).digest for item in [*items]]
     return sorted(digests) if isinstance(container, set | frozenset) else digests
 
 
-def _digest_within(holders: tuple[int, ...], value: object) -> str:
+def _describe_item(holders: tuple[int, ...], value: object) -> object:
+    """Return what msgspec encodes in place of an object that it does not know."""
+    if hasattr(value, "__pydantic_private__") and _is_data(type(value)):  # the usual rows of a catalogue
+        return [vars(value), value.__pydantic_private__, getattr(value, "__pydantic_extra__", None)]
     return snapshot_of(value, holders).digest
 
 
@@ -122,10 +125,12 @@ def _own_slots(kind: type) -> list[str]:
 def _is_data(kind: type) -> bool:
     """Return whether the attributes of a `kind` are the program's data, and not the inner workings of a library."""
     package = kind.__module__.partition(".")[0]
+    is_record = any(hasattr(kind, mark) for mark in _RECORD_MARKS)
+    if package == "types" and is_record:  # from `make_dataclass`, before Python 3.12
+        return True
     if package in ("converge", "agents", "pydantic_ai", *sys.stdlib_module_names):
         return kind is SimpleNamespace
     files = [getattr(sys.modules.get(each.__module__), "__file__", None) or "" for each in kind.__mro__]
-    is_record = any(hasattr(kind, mark) for mark in _RECORD_MARKS)
     return is_record or not any("-packages" in each for each in files)
 
 
