@@ -126,7 +126,7 @@ async def test_a_session_starts_each_task_with_the_first_agent_as_the_sdk_does(v
 async def test_a_change_to_the_context_that_cannot_be_stored_is_refused_on_resuming(vendor):
     @function_tool
     def sit(ctx: RunContextWrapper[Visit]) -> str:
-        ctx.context.desk = Offer(item="desk", price=1)  # not what its type hint says
+        ctx.context.desk = object()
         return "seated"
 
     vendor.replies, app = {"m": [[("sit", {})], REFUND]}, App()

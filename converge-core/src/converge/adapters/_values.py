@@ -31,7 +31,8 @@ def dump_value(value: object, hint: object = Any) -> Plain:
     restored = value_type.restore(copied(data))
     exact = ExactForm()
     # Only the bytes tell 3 from 3.0.
-    if not exact.is_same(value, restored) or repack(exact.node(value, [])) != repack(exact.node(restored, [])):
+    sent_bytes, restored_bytes = (repack(exact.node(form, [])) for form in (value, restored))
+    if sent_bytes != restored_bytes or not exact.is_same(value, restored):
         raise TypeError(f"a {type(value).__name__} would be restored as another value")
     return data
 
@@ -65,7 +66,8 @@ def is_changed_by_validation(value: object) -> bool:
 
 
 def _outermost_records(value: object) -> Iterator[object]:
-    if is_record(type(value)):
+    kind: type = type(value)
+    if is_record(kind):
         yield value
     elif isinstance(value, dict | list | tuple | set | frozenset):
         for item in value.values() if isinstance(value, dict) else value:
@@ -134,7 +136,9 @@ def _load_input(data: Plain, hint: object) -> object:
 def _has_all_keys(converted: Plain, given: Plain) -> bool:
     """Return whether a conversion has dropped no key of a dict in `given`."""
     if isinstance(given, dict) and isinstance(converted, dict):
-        return all(key in converted and _has_all_keys(converted[key], item) for key, item in given.items())
+        if given.keys() - converted.keys():
+            return False
+        return all(_has_all_keys(converted[key], item) for key, item in given.items())
     if isinstance(given, list) and isinstance(converted, list):
         return all(map(_has_all_keys, converted, given))
     return True

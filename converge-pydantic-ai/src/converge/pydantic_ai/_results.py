@@ -22,7 +22,7 @@ def dump_result(returned: object, kind: object) -> Plain:
     return None if _is_kept_by_json(value) else StateChanges.dump(value, [kind])
 
 
-def load_result(decoded: object, typed: Plain, kind: object, tool: str) -> object:
+def load_result(decoded: object, typed: Plain, kind: Any, tool: str) -> object:  # noqa: ANN401  # an annotation
     """Return the result that Pydantic AI has `decoded` from JSON, and for which `dump_result` has returned `typed`.
 
     Raises `GiveUp` if it no longer fits its type.
@@ -44,5 +44,7 @@ def _is_kept_by_json(value: object) -> bool:
     if type(value) is list:
         return all(map(_is_kept_by_json, value))
     if type(value) is dict:
-        return all(type(key) is str and _is_kept_by_json(item) for key, item in value.items())
-    return value is None or type(value) in (str, int, float, bool) or type(value).__module__ == "pydantic_ai.messages"
+        has_text_keys = all(type(key) is str for key in value)
+        return has_text_keys and _is_kept_by_json([*value.values()])
+    is_scalar = value is None or type(value) in (str, int, float, bool)
+    return is_scalar or type(value).__module__ == "pydantic_ai.messages"

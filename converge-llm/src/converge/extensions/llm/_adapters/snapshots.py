@@ -77,7 +77,8 @@ def _digest_of_items(container: Any, holders: tuple[int, ...]) -> object:  # noq
 
 def _describe_item(holders: tuple[int, ...], value: object) -> object:
     """Return what msgspec encodes in place of an object that it does not know."""
-    if hasattr(value, "__pydantic_private__") and _is_data(type(value)):  # the usual rows of a catalogue
+    kind: type = type(value)
+    if hasattr(value, "__pydantic_private__") and _is_data(kind):  # the usual rows of a catalogue
         return [vars(value), value.__pydantic_private__, getattr(value, "__pydantic_extra__", None)]
     return snapshot_of(value, holders).digest
 
@@ -104,9 +105,10 @@ def fields_of(value: object) -> dict[str, Any] | None:
         return {**value} if all(isinstance(key, str) for key in [*value]) else None
     if isinstance(value, tuple):
         return dict(zip(getattr(value, "_fields", map(str, range(len(value)))), value, strict=True))
-    if isinstance(value, CONTAINERS) or not _is_data(type(value)):
+    own_class: type = type(value)
+    if isinstance(value, CONTAINERS) or not _is_data(own_class):
         return None
-    slots = [name for kind in type(value).__mro__ for name in _own_slots(kind)]
+    slots = [name for kind in own_class.__mro__ for name in _own_slots(kind)]
     places = ("__pydantic_private__", "__pydantic_extra__")
     extras = [name for place in places for name in getattr(value, place, None) or ()]
     return {

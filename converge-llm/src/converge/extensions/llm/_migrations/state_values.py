@@ -21,7 +21,7 @@ def plain_of_json(text: str) -> Any:  # noqa: ANN401  # JSON
     return json.loads(text)
 
 
-def value_of_json(text: str, kind: object) -> object:
+def value_of_json(text: str, kind: Any) -> object:  # noqa: ANN401  # an annotation
     """Return such a value. Raises what pydantic and the validators of `kind` raise."""
     from pydantic import TypeAdapter  # the frameworks bring it
 
