@@ -35,7 +35,7 @@ async def refund(euros: int, token: str) -> str:
 @tool(read_only=True)
 async def search(query: str) -> str:
     """Search."""
-    note(f"search {query} {current_call().idempotency_key}")
+    note(f"search {query} {current_call()._call_id}")
     return "found"
 
 

@@ -149,7 +149,7 @@ def bomb(count: int) -> None:
 @tool
 def who() -> dict[str, object]:
     call = current_call()
-    return {"pid": os.getpid(), "key": call.idempotency_key, "agent": call.agent_id, "timeout": call.timeout_sec}
+    return {"pid": os.getpid(), "key": call._call_id, "agent": call.agent_id, "timeout": call.timeout_sec}
 
 
 @tool

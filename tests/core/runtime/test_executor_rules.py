@@ -68,7 +68,7 @@ class Desk:
             if note == "unknown order":
                 raise ToolParameterError(note)
             self.paid.append(euros)
-            self.keys.append((current_call().once_key, current_call().idempotency_key))
+            self.keys.append((current_call().once_key, current_call()._call_id))
             if note == "too late":
                 raise Refused("it has paid, and says otherwise")
 

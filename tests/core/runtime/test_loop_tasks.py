@@ -394,7 +394,7 @@ async def test_the_idempotency_keys_of_a_long_task_never_repeat(monkeypatch: pyt
     @tool
     async def key() -> str:
         """Return the idempotency key."""
-        return current_call().idempotency_key
+        return current_call()._call_id
 
     monkeypatch.setattr("converge.runtime._tools.calls._MAX_COUNTED", 1)
     tasks, registry = TaskManager(), ToolRegistry()

@@ -104,9 +104,18 @@ class TaskOptions(TypedDict, total=False):
     budget: Annotated[BudgetKeys | dict[str, float] | None, Stored(_budget_to_constraints, ("budget",))]
     durable: Annotated[bool | Literal["strict"], Default(False)]
     compensate: object
+    on_restart: Literal["commit", "carry"]
     limits: Annotated[Sequence[Limit], Default(()), Stored(limit_constraints, ("limits",))]
     index: Annotated[Sequence[str], Default(()), Stored(index_constraints, ("index",))]
     by: Literal["guests"] | None
+
+
+def check_on_restart(name: str, choice: object, *, is_workflow: bool) -> None:
+    """Raise `ValueError` for an unknown choice of `on_restart`, and `TypeError` if `name` cannot restart."""
+    if choice not in (None, "commit", "carry"):
+        raise ValueError(f'{name}: on_restart must be "commit" or "carry", not {choice!r}')
+    if choice is not None and not is_workflow:
+        raise TypeError(f"{name}: on_restart is for a workflow, since nothing else can call restart()")
 
 
 def _marks_by_option(kind: type[_Mark]) -> dict[str, _Mark]:

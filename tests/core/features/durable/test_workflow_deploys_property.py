@@ -129,7 +129,7 @@ class World:
         if self.has_crashed:
             raise ConnectionAbortedError("this process is dead, and nothing that it stores is kept")
         call, copy = current_call(), len(self.orders[what[0]].task_ids) - 1
-        slot = ":".join(call.idempotency_key.split(":")[-2:])
+        slot = ":".join(call._call_id.split(":")[-2:])
         effect = Effect(what, is_compensation, value, call.once_key, call.task_id, slot, copy, self.process)
         running = (other.what for other in self.effects if other.is_running and other.process == self.process)
         effect.has_overtaken = is_compensation and what in running

@@ -3,10 +3,12 @@
 import pytest
 
 from converge._features.streams import events as _events
+from converge._features.streams.unreceived import unreceived
 from converge.coordination._journal import JournalLog
 from converge.coordination.task_io import TaskNotes, send_event
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
+from converge.core.text import command_text
 from converge.extensions.storage.memory import MemoryStore
 
 
@@ -34,7 +36,10 @@ def test_the_end_of_a_task_names_the_events_that_it_has_left(manager, open_manag
     assert caplog.messages == []
     manager.report("w", "a", None)
     manager.release_expired_claims()
-    assert caplog.messages == ["task a is completed and has not received these events: 2 of 'stop', 2 of 'used'"]
+    left = (
+        "It has not received these events: 2 of 'stop', 2 of 'used'. Deal with them, and then run `converge forget a`."
+    )
+    assert caplog.messages == [f"task a is completed. {left}"]
 
 
 def test_a_retry_receives_or_reports_them_again(manager, caplog):
@@ -46,8 +51,9 @@ def test_a_retry_receives_or_reports_them_again(manager, caplog):
     receive(manager, "paid", 0)
     manager.cancel_task(copy)
     assert caplog.messages == [
-        f"task {end} and has not received these events: 1 of 'paid'; a retry can still receive them"
-        for end in ("a is failed", "a~2 is cancelled")
+        f"task {task_id} is {state}. It has not received these events: 1 of 'paid'. "
+        f"`{command_text('retry', task_id)}` can still receive them."
+        for task_id, state in (("a", "failed"), ("a~2", "cancelled"))
     ]
 
 
@@ -77,7 +83,7 @@ def test_the_limit_of_events_counts_from_the_last_restart(manager, clock, monkey
         restart(manager, clock.time(), events)
     for key in "xyxy":
         send_event(manager, "a", "used", 1, key=key)
-    assert _events.unreceived(manager.store, manager._tasks.read("a")[0]) == {"used": 3}
+    assert unreceived(manager.store, manager._tasks.read("a")[0]) == {"used": 3}
 
 
 def test_retention_deletes_the_subtasks_that_ended_before_a_restart(manager, clock):

@@ -77,4 +77,4 @@ class DeliveryState:
 
 def _has_happened_again(need: Need, state: Need) -> bool:
     """The need of a failure or a stopped payment lasts, and would hide new ones. Its count may stay level."""
-    return need.kind in ("failed", "payment") and (need.since or 0.0) > (state.since or 0.0)
+    return need.kind in ("failed", "payment", "event") and (need.since or 0.0) > (state.since or 0.0)

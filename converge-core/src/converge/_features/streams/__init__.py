@@ -5,6 +5,7 @@
 - `poll` reads for all readers of an event loop, and `listener` tells it of the store's notices.
 - `merger` gives a reader the items of specialists too, and on request the extras of a page.
 - `events` stores events, and `notes` what a server remembers beside them.
+- `unreceived` finds the events that a task has left.
 - `repeats` keeps a parent that runs again from sending its events twice.
 - `questions` are events with a reply, and `state` is what a workflow shows beside them.
 - `page_events` names the events by which the page of a chat answers the calls of its tools.

@@ -144,7 +144,7 @@ class _EarlierEvents:
         self._topic = topic
         _first_try_at, self._began_at, *failures = call._runs_again
         self._is_after_own_error = bool(failures)  # an earlier try of the step has raised
-        self._run = digest(call.idempotency_key, self._began_at)
+        self._run = digest(call._call_id, self._began_at)
         self._lock = threading.Lock()
         self._search: RunSearch | None = None
         self._unrepeated: dict[str, Unrepeated] = {}  # by subscriber

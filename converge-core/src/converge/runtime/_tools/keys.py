@@ -57,8 +57,8 @@ class CallKeys:
         once_key = digest(claim.once_key, call_digest, occurrence) if step is None else step._once_key
         return NextKey(once_key, step, counter, call_digest, occurrence)
 
-    def take_idempotency_key(self, claim: Claim) -> str:
-        """Count a call, and return its `idempotency_key`."""
+    def take_call_id(self, claim: Claim) -> str:
+        """Count a call, and return its `call_id`."""
         counter = self._counter_of(claim)
         counter[_ALL_CALLS] += 1
         return f"{claim.task_id}:{claim.attempt}:{counter[_ALL_CALLS]}"

@@ -43,4 +43,4 @@ def call_in_progress() -> ToolCall | None:
 
 def call_without_user(tool: str) -> ToolCall:
     """Return a call of `tool` that belongs to no task."""
-    return ToolCall(tool, agent_id="", idempotency_key=str(uuid.uuid4()))
+    return ToolCall(tool, agent_id="", call_id=str(uuid.uuid4()))

@@ -40,7 +40,7 @@ class RestartNotices:
         self._label = label
         self._tool_names = frozenset(tool_names)
         opener = call_in_progress()
-        self._opener_key = None if opener is None else opener.idempotency_key
+        self._opener_key = None if opener is None else opener._once_key
         self._notice = (
             f"Note: {label} has been restarted since your last call of it, and has lost its state, such as open pages "
             "or logins. This call went to the new server. Set up again what you still need."
@@ -53,7 +53,7 @@ class RestartNotices:
         task = None if call is None else call._task
         if task is None or not task.is_read_by_model:  # a program relies on the form of a result
             return await send(use)
-        if call is not None and call.idempotency_key == self._opener_key:  # this tool knows that its own server is new
+        if call is not None and call._once_key == self._opener_key:  # this tool knows that its own server is new
             return await send(use)
 
         try:

@@ -4,7 +4,7 @@ A compensation is *owed* until it has run, which it does only if its task does n
 
 Before a call with a compensation begins, its entry gets `"compensation": [name of the step, arguments, once_key]`.
 Under a grant, that happens only when the grant has allowed the call. `unbegun` finds the subtasks that owe nothing.
-Once that step has run, the entry gets `"compensated": True`. A restart carries those that are owed into the next
+Once that step has run, the entry gets `"compensated": True`. A restart may carry those that are owed into the next
 journal, where marks take the place of their entries.
 """
 

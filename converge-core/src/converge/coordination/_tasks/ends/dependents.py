@@ -16,7 +16,7 @@ wait for a single attempt. Those rank first in the lane, by attempt, and the edg
 | "close"           | a ballot, an auction | withdraw it, if the needed task is cancelled                |
 | "clean"           | (the needed task)    | submit its cleanup, if it was interrupted                   |
 | "compensate"      | (the needed task)    | submit its cleanup, unless it has completed                 |
-| "report"          | (the needed task)    | log the events that it has not received                     |
+| "report"          | (the needed task)    | report the events that it has not received                  |
 
 Any other edge is left for the later release that has written it.
 
@@ -325,7 +325,7 @@ class Dependents:
             elif action in ("clean", "compensate"):
                 changes |= self._cleanup_of(needed, after_any_failure=action == "compensate")
             elif action == "report":
-                self._log_unreceived_events(needed)
+                self._report_unreceived_events(needed)
             elif action == "close":
                 self._withdraw_poll(target, state)
             elif action == "follow" or (action is None and state == "completed"):
@@ -380,9 +380,9 @@ class Dependents:
                     return {new.id: Change(new.id, lambda known, _now: known, new=new)}
         return {}
 
-    def _log_unreceived_events(self, task_id: str) -> None:
-        """Log the events that were sent to an ended task and that it has not received."""
-        from converge._features.streams.events import report_unreceived  # few tasks have any
+    def _report_unreceived_events(self, task_id: str) -> None:
+        """Make a need of the events that were sent to an ended task and that it has not received."""
+        from converge._features.streams.unreceived import report_unreceived  # few tasks have any
 
         for record, _ in self._tasks.read_each([task_id]):
             report_unreceived(self._tasks.store, record)

@@ -1,0 +1,23 @@
+"""Why a workflow is *held*: going on would undo or miss something, so it waits for other code, or for a person."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class Hold(Enum):
+    """The causes. The reason in a task's history begins with the value of one, so these texts are a stored format."""
+
+    EVENT = "its time is up, and an event that came in time does not fit"
+    RESTART = "it calls restart() while it owes compensations"
+    SLIP = "an error in its code would undo finished work"
+
+    def reason(self, detail: str) -> str:
+        """Return the reason to store."""
+        return f"{self.value}: {detail}"
+
+
+def hold_in(reason: str) -> tuple[Hold, str] | None:
+    """Return the cause and the detail in the reason for which a workflow waits for other code, if it is a hold."""
+    start, _, detail = reason.partition(": ")
+    return next(((hold, detail) for hold in Hold if hold.value == start), None)
