@@ -154,7 +154,11 @@ async def send():
     {}
     await world.do("ship")
 """
-BRANCH = "async def branch():\n    {}\n    await ship()\nasync with asyncio.TaskGroup() as group: group.create_task(branch())"
+BRANCH = """\
+async def branch():
+    {}
+    await ship()
+async with asyncio.TaskGroup() as group: group.create_task(branch())"""
 # The body, and the wrong line in its place `{}` or else in the step and the subtask.
 SLIPS = {
     "a name in the body": ("{}\nawait ship()", "chrage()"),
