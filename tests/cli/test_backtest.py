@@ -82,7 +82,7 @@ def double(number: int) -> int:
     return number * (3 if NEW else 2)
 
 
-@app.workflow
+@app.workflow(on_restart="carry")
 async def order(kind: str, round: int = 0) -> int:
     await charge(5)
     if kind == "fails" and NEW:

@@ -45,7 +45,7 @@ class Desk(WorkflowShop):
 
     def begin(self, body, definitions="", **options):
         """Submit a workflow, and work until it has failed or waits."""
-        self.deploy(program(f"{QUOTE}{definitions}\n---\n{body}"))
+        self.deploy(program(f"{QUOTE}{definitions}\n---\n{body}", options="on_restart='carry'"))
         task = self.module.job._task({})
         task.id = "A7"
         self.tasks.submit(with_options(task, options))

@@ -754,7 +754,8 @@ async def test_the_waiting_question_of_a_graph_is_answered(upgrade, name, effect
 
 def with_types(value):
     """Equality alone takes a tuple for a named one, and a set field for an unset one."""
-    return value, type(value), getattr(value, "model_fields_set", None)
+    kind = set if isinstance(value, set) else type(value)  # a body gets one that iterates in sorted order
+    return value, kind, getattr(value, "model_fields_set", None)
 
 
 @since(0, 9)

@@ -87,7 +87,7 @@ def {function}(order, at, given):
 """
 HELPER = "\nasync def {label}(order, turn, lap, results):\n{0}\n"
 WORKFLOW = """
-@app.workflow(retries={retries}, backoff=0.2)
+@app.workflow(retries={retries}, backoff=0.2, on_restart="carry")
 async def job(order: int, turn: int = 0) -> dict[str, str]:
     results = {{}}
 {body}

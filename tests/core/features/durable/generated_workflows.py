@@ -134,7 +134,7 @@ async def pay_later(label: str, value: str, euros: int) -> str:
     return await service.call(label, value)
 
 
-@app.workflow(retries=3, backoff=0)
+@app.workflow(retries=3, backoff=0, on_restart="carry")
 async def subscription(rounds: list[Any], value: str, fails: bool) -> str:
     service.turns.append(rounds[0][1][0])
     value = await follow(rounds[0], value)

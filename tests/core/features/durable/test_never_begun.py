@@ -34,7 +34,7 @@ class Bank:
 
     async def fail(self, body, meanwhile=None, **options):
         """Run a workflow that fails after `body` at the latest, and return the ledger after its cleanup."""
-        workflow = self.app.workflow(body, name="buy")
+        workflow = self.app.workflow(body, name="buy", on_restart="carry")
         async with self.app:
             handle = workflow.options(**options).submit()
             if meanwhile is not None:

@@ -134,7 +134,7 @@ async def test_a_compensation_may_need_approval(shop):
 
 @virtual
 async def test_compensations_outlast_a_restart_and_then_only_a_fresh_retry_runs(shop):
-    shop.start(booking("await book(str(turn))\nif not turn: await restart(1)"))
+    shop.start(booking("await book(str(turn))\nif not turn: await restart(1)"), "on_restart='carry'")
     await shop.work()
     shop.cancel()
     await shop.work()

@@ -76,7 +76,7 @@ class GrantChecks:
         except Refused:
             # `ToolCalls` uses up both keys for a refused call, so later calls get the same keys under any executor.
             key.use()
-            keys.take_idempotency_key(claim)
+            keys.take_call_id(claim)
             raise
         return Permit(claim.task_id, decision.tool_name, key, receipt) if receipt.has_counted else None
 
