@@ -82,11 +82,11 @@ def double(number: int) -> int:
     return number * (3 if NEW else 2)
 
 
-@app.workflow(on_restart="carry")
+@app.workflow(on_restart="commit")
 async def order(kind: str, round: int = 0) -> int:
     await charge(5)
     if kind == "fails" and NEW:
-        raise KeyError("a new bug")
+        raise TypeError("a new bug")
     if kind == "process":
         subprocess.run([sys.executable, "-c", "open('effects.txt', 'a').write('process')"], check=True)
     if kind == "restarts" and not round:
