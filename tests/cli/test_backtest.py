@@ -223,7 +223,7 @@ def test_a_workflow_that_a_tool_has_started_is_tried_by_itself(shop):
 def test_a_new_failure_names_the_compensation_and_runs_none(shop):
     failing = shop.verdicts("--name", "order", "--where", "kind=fails", new="x")["order(kind='fails')"]
     assert (failing["verdict"], failing["notes"]) == ("calls", ["would run the compensation give_back"])
-    assert (failing["before"], failing["after"]) == ({"result": 0}, {"error": "KeyError: 'a new bug'"})
+    assert (failing["before"], failing["after"]) == ({"result": 0}, {"error": "TypeError: a new bug"})
     assert shop.take_effects() == []
 
 
