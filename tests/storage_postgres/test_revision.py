@@ -88,6 +88,30 @@ def test_a_server_that_forbids_the_change_still_takes_writes(server, url, schema
     assert caplog.text.count("no DDL") == 1
 
 
+@pytest.mark.parametrize("table", ["entries", "meta"])
+@pytest.mark.parametrize("is_new", [True, False])
+def test_another_tool_cannot_drop_the_tables(server, url, schema, table, is_new):
+    if not is_new:
+        create_as_released(server, schema)
+    with PostgresStore(url) as store:
+        store.put("a", 1)
+        with pytest.raises(psycopg.errors.DependentObjectsStillExist, match="converge_keeps_its_tasks_here"):
+            execute(server, f"DROP TABLE {schema}.{table}")
+        assert store.get("a") == 1
+
+
+def test_an_owner_of_the_tables_who_may_not_create_the_view_still_writes(server, url, schema, role):  # noqa: F811
+    create_as_released(server, schema)
+    execute(server, f"GRANT USAGE ON SCHEMA {schema} TO {role}")
+    execute(server, f"GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO {role}")
+    execute(server, f"GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO {role}")
+    execute(server, f"ALTER TABLE {schema}.entries OWNER TO {role}")
+    with PostgresStore(url.replace("postgres@", f"{role}@")) as store:
+        store.put("a", 1)
+        assert store.get("a") == 1
+    assert execute(server, f"SELECT viewname FROM pg_views WHERE schemaname = '{schema}'") == []
+
+
 def test_the_routine_of_a_later_release_stays(server, url, schema, store):
     ((definition,),) = execute(server, f"SELECT pg_get_functiondef('{schema}.apply_writes'::regproc)")
     execute(server, definition.replace("-- revision ", "-- revision 99"))

@@ -313,7 +313,7 @@ async def session(app, length):
 async def topic(app, length):
     news, got = app.topic("a" * length, int), asyncio.Queue()
 
-    @news.subscribe
+    @news.subscribe(each="machine")
     async def reader(event):
         got.put_nowait(event)
 

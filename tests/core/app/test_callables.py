@@ -54,12 +54,12 @@ async def test_a_wrapped_function_works_as_a_subscriber_and_as_a_durable_task():
     app, seen = App(MemoryStore()), []
     topic, step = app.topic("numbers", int), app.step(power)
 
-    @topic.subscribe
+    @topic.subscribe(each="machine")
     @forms.blocking
     async def first(number):
         seen.append(number)
 
-    topic.subscribe(functools.partial(lambda by, number: seen.append(by * number), 10))
+    topic.subscribe(functools.partial(lambda by, number: seen.append(by * number), 10), each="machine")
 
     @app.workflow
     @forms.passing

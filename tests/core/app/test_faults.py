@@ -37,11 +37,11 @@ def handle(who, n):
 def clerk(n: int) -> None:
     handle("clerk", n)
 
-@news.subscribe
+@news.subscribe(each="machine")
 def reader(n: int) -> None:
     handle("reader", n)
 
-@news.subscribe
+@news.subscribe(each="machine")
 async def slow(n: int) -> None:
     await asyncio.sleep(0.3 * (n == 1))
     handle("slow", n)

@@ -91,7 +91,7 @@ async def test_functions_schedules_and_subscribers_start():
         async def tick() -> None:
             ticked.set()
 
-        @orders.subscribe
+        @orders.subscribe(each="machine")
         async def cache(order: int) -> None:
             events.put_nowait("cache")
 

@@ -756,17 +756,22 @@ async def test_a_subscriber_for_the_deployment_gets_each_event_once_also_those_o
     assert sorted(order for order, _ in seen) == [*range(1100)]
 
 
-@pytest.mark.parametrize(("each", "warnings"), [(None, 2), ("machine", 0)])
+def test_a_subscriber_has_to_say_how_many_machines_get_an_event():
+    orders = App().topic("orders", int)
+    for arguments in ([], [print]):
+        with pytest.raises(TypeError, match=r"'orders' needs `each`; write subscribe\(each='deployment'\)"):
+            orders.subscribe(*arguments)
+
+
 @on_machines
-async def test_other_subscribers_get_each_event_on_each_machine_even_across_a_restart(cluster, caplog, each, warnings):
+async def test_other_subscribers_get_each_event_on_each_machine_even_across_a_restart(cluster):
     seen = []
-    cluster.define = shop(seen, each)
+    cluster.define = shop(seen, "machine")
     north, south = await cluster.start(), await cluster.start()
     await asyncio.sleep(10)
     await north.stop()
     await south.parts.publish(1)
     await asyncio.sleep(10)
-    assert sum("invoice also runs on" in text for text in warnings_in(caplog)) == warnings
     again = await cluster.start(disk=north.disk)
     await asyncio.sleep(1)
     assert seen == [(1, south), (1, again)]

@@ -66,7 +66,7 @@ async def test_a_generated_value_arrives_or_is_refused(seed):
 async def test_steps_events_topics_and_agents_keep_values_too():
     app, seen, sent = App(MemoryStore()), [], values.guarded()
     topic = app.topic("news", values.Guarded)
-    topic.subscribe(lambda event: seen.append(event))  # a subscriber needs a name and a module
+    topic.subscribe(lambda event: seen.append(event), each="machine")  # a subscriber needs a name and a module
 
     @app.step
     def step(value: values.Guarded) -> values.Guarded:

@@ -17,7 +17,7 @@ news = app.topic("news", str)
 heard = []
 
 
-@news.subscribe
+@news.subscribe(each="machine")
 async def listen(event: str) -> None:
     heard.append(event)
 

@@ -71,7 +71,7 @@ def tell(task_id: str) -> None:
     claim.handle(task_id).send("who", "Ada: ")
 
 
-@news.subscribe
+@news.subscribe(each="machine")
 async def listen(event: str) -> None:
     heard.append(event)
 

@@ -232,7 +232,7 @@ async def test_a_replay_repeats_no_auction_vote_or_event(app):
     board.add(app.add("ann", Fickle))
     news = app.topic("news", str)
 
-    @news.subscribe
+    @news.subscribe(each="machine")
     async def reader(text: str) -> None:
         asked.append(text)
 

@@ -105,13 +105,13 @@ async def test_each_subscriber_gets_each_event_once_and_a_failed_one_again():
     app, seen, failures = App(), asyncio.Queue(), [OSError()]
     orders = app.topic("orders", Order)
 
-    @orders.subscribe
+    @orders.subscribe(each="machine")
     async def mail(order):
         if order.number == 1 and failures:
             raise failures.pop()
         seen.put_nowait(("mail", order.number))
 
-    @orders.subscribe
+    @orders.subscribe(each="machine")
     async def audit(order):
         seen.put_nowait(("audit", order.number))
 

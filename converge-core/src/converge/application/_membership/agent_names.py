@@ -14,7 +14,7 @@ from converge.coordination._membership.names import BID, OWN, SILENT_SEC, VOTE, 
 from converge.coordination._tasks.known import terms
 from converge.core._names import RETIRED, REVOKED, read_key, read_keys
 from converge.core._store.records import Follower
-from converge.network.nodes import _NEWS, NodeDirectory, _send_news
+from converge.network.nodes import _NEWS, NodeDirectory
 from converge.runtime.dead_letters import _hand_over_dead_letters
 from converge.runtime.errors import ConfigError
 
@@ -240,9 +240,7 @@ class Naming:
         for key, other in record.replicas.items():
             if key == named.key or other.heir is not None or other.origin != own.origin:
                 continue
-            if other.runs_on(alive):
-                self._warn_of_twin(named, other, heard)
-            elif own.may_replace(other, _last_seen(other, heard)):
+            if not other.runs_on(alive) and own.may_replace(other, _last_seen(other, heard)):
                 record = self._replace(named, key, other) if self._joins_pools_of(named, key) else record
         former = frozenset(key for key, other in record.replicas.items() if other.heir == named.key)
         named.runtime.transport._former_ids |= former
@@ -250,14 +248,6 @@ class Naming:
             if (key, named.key) not in self._inherited:
                 self._inherit(named, key)
         return former
-
-    def _warn_of_twin(self, named: Named, twin: Replica, heard: Mapping[str, float]) -> None:
-        entry = named.member.config
-        if isinstance(entry, ProgramAgent) and (advice := entry.source._twin_warning) is not None:
-            own = self._records[named.name].replicas[named.key]
-            is_alive = _last_seen(twin, heard) >= own.since  # else it may have died just before this one started
-            if is_alive and self._warn_once("%s also runs on %s: %s", named.member.name, twin.host, advice):
-                _send_news(self._store, [str(twin.node)])  # so that it warns too
 
     def _replace(self, named: Named, key: str, seen: Replica) -> NameRecord:
         """Make `named` the heir of `key`, unless that has changed since it was `seen`."""
@@ -296,11 +286,10 @@ class Naming:
                 return False
         return True
 
-    def _warn_once(self, text: str, *args: object) -> bool:
-        if is_new := (text, args) not in self._told:
+    def _warn_once(self, text: str, *args: object) -> None:
+        if (text, args) not in self._told:
             self._told.add((text, args))
             _log.warning(text, *args)
-        return is_new
 
 
 def _last_seen(replica: Replica, heard: Mapping[str, float]) -> float:
