@@ -453,6 +453,16 @@ def test_a_search_says_which_tasks_lack_the_field(converge, tasks):
     assert "left out 1 task of export without a value for tenant" in converge("tasks", "--where", "tenant=acme").err
 
 
+@pytest.mark.parametrize("where", [["tenant=acme", "--yes"], ["tenant=nobody"]])
+def test_a_cancel_fails_while_open_tasks_lack_the_field(converge, tasks, where):
+    lacking = tasks.submit(call("export", 99))
+    done = converge("cancel", "--name", "export", "--where", *where)
+    assert done.code == 1
+    assert "left 1 open task of export without a value for tenant" in done.err
+    tasks.cancel_task(lacking)
+    assert converge("cancel", "--name", "export", "--where", *where).code == 0
+
+
 def test_forget_lists_the_conversation_that_it_leaves(store):
     tasks = TaskManager(store)
     tasks.cancel_task(tasks.submit(Task(constraints={"session": "c42"}, required_capabilities=["support"])))

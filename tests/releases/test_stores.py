@@ -697,6 +697,23 @@ async def test_a_model_gets_the_call_of_an_earlier_turn(upgrade):
     assert theatre.effects == ["find"]
 
 
+@since(0, 9)
+@pytest.mark.parametrize(
+    ("stored_times", "is_kept"),
+    [(None, True), ({"sessions_sec": 30.0 * DAY}, True), ({"sessions_sec": 20.0 * DAY}, False)],
+)
+def test_the_state_of_a_session_stays_unless_a_limit_was_written(store, stored_times, is_kept):
+    sessions = store.get_many(store.list("agent-session:"))
+    states = [key for key, (session, _) in sessions.items() if session.get("state") == ["tea"]]
+    assert states
+    store.delete("retention:times")
+    if stored_times is not None:
+        store.put("retention:times", stored_times)
+    with clock_set_to(WRITTEN_AT + 40 * DAY):
+        sweep(store)
+    assert [store.get(key) is not None for key in states] == [is_kept] * len(states)
+
+
 @since(0, 8)
 def test_a_history_with_a_rank_expires_30_days_after_its_last_use(written, store):
     histories = store.get_many(store.list("agent-session:"))

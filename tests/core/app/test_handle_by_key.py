@@ -239,3 +239,50 @@ def test_a_plain_loop_reads_the_stream_of_a_retry_in_the_sandbox(converge_sandbo
         first.result()
     app.tasks.requeue(first.id)
     assert [*count.handle(key="k").stream()] == [(1, 7)]
+
+
+async def test_cancelling_an_unknown_task_raises(converge_sandbox):
+    shop = Shop()
+    async with shop.app:
+        for handle in (shop.ship.handle("typo"), shop.ship.handle(key="typo")):
+            with pytest.raises(UnknownTask, match=r"typo.*outbox"):
+                handle.cancel()
+
+
+async def test_a_workflow_can_catch_the_cancel_of_an_unknown_task_in_each_replay(converge_sandbox):
+    shop = Shop()
+
+    @shop.app.workflow
+    async def stop() -> str:
+        try:
+            shop.ship.handle(key="tea").cancel()
+        except UnknownTask:
+            await asyncio.sleep(3600)
+            return "unknown"
+        return "cancelled"
+
+    async with shop.app:
+        stopping = stop.submit()
+        await asyncio.sleep(600)
+        later = shop.ship.options(key="tea", delay=7200).submit("tea")
+        assert await stopping == "unknown"
+        assert later.status().value == "pending"
+
+
+@pytest.mark.parametrize("in_workflow", [False, True])
+async def test_a_cancel_by_key_does_not_overtake_the_submission(tmp_path, in_workflow):
+    app = App(f"sqlite:{tmp_path}/shop.db")
+
+    @app.task
+    async def ship() -> None: ...
+
+    async def regret() -> str:
+        submitted = ship.options(key="tea", delay=3600).submit()
+        ship.handle(key="tea").cancel()
+        with pytest.raises(TaskFailed) as failure:
+            await submitted
+        return failure.value.state.value
+
+    call = app.workflow(regret).submit if in_workflow else regret
+    async with app.workers():
+        assert await call() == "cancelled"

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from converge.app import AnswerFailed, Member, TaskFailed, Worker
+from converge.app import AnswerFailed, App, Member, TaskFailed, Worker
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import PoolBallots, recount
 from converge.coordination.bidding import AuctionType, BiddingProtocol

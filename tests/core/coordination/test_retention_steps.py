@@ -305,7 +305,7 @@ def test_a_budget_stays_for_as_long_as_its_task_is_stored(store, clock, has_fail
     assert store.list("budget:") == []
 
 
-def test_the_log_names_a_cleanup_that_expires_without_having_completed(store, clock, caplog):
+def test_a_failed_cleanup_stays_until_it_is_retried_or_forgotten(store, clock):
     tasks = TaskManager(store, clock=clock)
     for task_id in ("owed", "retried", "failed twice"):
         begin(tasks, task_id)
@@ -318,6 +318,10 @@ def test_the_log_names_a_cleanup_that_expires_without_having_completed(store, cl
     sweeper = Sweeper(store, clock=clock)
     for days in (8, 23):
         steps_after(days * DAY, sweeper, store, clock)
+    assert sorted(tasks.find_ids("")) == ["failed twice~cleanup", second_try, "owed~cleanup"]
+
+    finish_durable(tasks, tasks.requeue("owed~cleanup"))
+    tasks.forget_work([second_try])
+    for days in (8, 23):
+        steps_after(days * DAY, sweeper, store, clock)
     assert tasks.find_ids("") == []
-    named = [record.args[0] for record in caplog.records if "never completed" in record.message]
-    assert sorted(named) == [second_try, "owed~cleanup"]

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
 
 import click
+from attrs import evolve
 
 from converge.cli._options import chosen_store, completer, open_store
 from converge.cli._output import EXIT_INTERRUPTED, counted, fail, join_names, printable, table
@@ -153,6 +154,19 @@ def warn_of_defaults(view: StoreView, selector: Selector) -> None:
         click.echo(printable(text), err=True)
 
 
+def _unchecked_by_cancel(view: StoreView, selector: Selector) -> str | None:
+    """Return an error text if open tasks lack a field of `--where`. Its default may be the value that was meant."""
+    open_tasks = evolve(selector, statuses=selector.statuses or ["running", "waiting"])
+    lacking = view.without_input(open_tasks) if selector.where else {}
+    if not lacking:
+        return None
+    tasks = counted(sum(lacking.values()), "open task")
+    return (
+        f"left {tasks} of {join_names([*lacking])} without a value for {' or '.join(selector.where)}, whose default "
+        "may match; list them with `converge tasks --name FUNCTION`, and cancel by id"
+    )
+
+
 def warn_of_unknown(view: StoreView, selector: Selector) -> None:
     """Warn of each name in `selector` that no running worker has, nor, for functions and inputs, a stored task."""
     for text in _unknown_name_hints(view, selector):
@@ -220,8 +234,12 @@ def act_on_matches(
         operator, view = Operator(opened), StoreView(opened, open_limit=100)
         try:
             warn_of_scan(view.scanned(selector), selector)
-            warn_of_defaults(view, selector)
+            unchecked = _unchecked_by_cancel(view, selector) if action == "cancel" else None
+            if action != "cancel":
+                warn_of_defaults(view, selector)
             if not yes and not _is_confirmed(action, selector, operator, view, options):
+                if unchecked:
+                    fail(unchecked)
                 return
             erased_user = whole_user(selector) if action == "forget" else None
             fact_count = len(view.facts_about(erased_user)) if erased_user else 0
@@ -243,6 +261,8 @@ def act_on_matches(
     elif outcome.histories:
         click.echo("Erased the history of the conversation.")
     print_left(outcome.left, outcome.left_count)
+    if unchecked:
+        fail(unchecked)
     is_erasure = whole_session(selector) or whole_user(selector)
     if outcome.left_count and (action != "forget" or is_erasure):
         raise SystemExit(1)

@@ -241,10 +241,9 @@ def test_nicknames_are_their_expressions():
         assert Schedule(name).following(NOON) == datetime(*first, tzinfo=UTC).timestamp()
 
 
-def test_a_time_zone_with_an_interval_is_refused_by_a_warning():
-    with pytest.warns(UserWarning, match="timezone='Europe/Berlin' is not applied") as caught:
+def test_a_time_zone_with_an_interval_is_refused():
+    with pytest.raises(ValueError, match="takes no timezone='Europe/Berlin'; remove that"):
         App().every(86400, timezone="Europe/Berlin")
-    assert caught[0].filename == __file__
 
 
 CLOCK_CHANGES = {  # by an hour, half an hour, two hours, at midnight, and by a whole day

@@ -1,13 +1,14 @@
 """A schedule of either kind that a task holds up: it skips times, logs that, and becomes a need. In virtual time."""
 
 import asyncio
+import re
 import time
 
 import pytest
 
 from converge.app import App, receive
 from converge.extensions.storage.memory import MemoryStore
-from converge.inspection import StoreView
+from converge.inspection import StoreView, TaskSubmitter
 from converge.ops import Operator
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
@@ -43,6 +44,10 @@ class Shop:
 async def minutes(count=1):
     """Sleep until 20 s after a full minute."""
     await asyncio.sleep(count * MINUTE - time.time() % MINUTE + 20)
+
+
+def missed(app):
+    return [need for need in StoreView(app.tasks.store).needs() if need.id.startswith("missed ")]
 
 
 def skips(caplog):
@@ -148,8 +153,8 @@ async def test_a_time_is_skipped_while_the_last_run_waits_for_a_retry(is_stored)
         assert len(app.tasks.list_tasks()) == 1
 
 
-@pytest.mark.parametrize(("is_stored", "runs", "warnings"), [(False, 1, 1), (True, 3, 0)])
-async def test_a_workflow_that_waits_for_an_event_holds_up_only_a_schedule_in_code(is_stored, runs, warnings, caplog):
+@pytest.mark.parametrize(("is_stored", "runs", "needs"), [(False, 1, 1), (True, 3, 0)])
+async def test_a_workflow_that_waits_for_an_event_holds_up_only_a_schedule_in_code(is_stored, runs, needs):
     app = App()
 
     async def ask() -> None:
@@ -162,4 +167,70 @@ async def test_a_workflow_that_waits_for_an_event_holds_up_only_a_schedule_in_co
         app.every(MINUTE, durable=True)(ask)
     async with app:
         await minutes(3)
-        assert (len(app.tasks.list_tasks()), len(skips(caplog))) == (runs, warnings)
+        assert (len(app.tasks.list_tasks()), len(missed(app))) == (runs, needs)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_a_time_that_was_skipped_for_a_parked_workflow_is_a_need_until_it_is_dismissed(is_stored):
+    app = App()
+
+    async def ask() -> None:
+        await receive("reply")
+
+    await minutes()
+    if is_stored:
+        app.workflow(ask).options(session="s", if_busy="join").schedule(NAME).set(MINUTE)
+    else:
+        app.every(MINUTE, durable=True)(ask)
+    async with app:
+        await minutes(2)
+        [task] = app.tasks.list_tasks()
+        view = StoreView(app.tasks.store)
+        assert "converge schedules dismiss ask" in view.sentence(view.task(task.id))
+        app.tasks.cancel_task(task.id)
+        await minutes()
+        [need] = missed(app)
+        assert "`converge schedules dismiss ask`" in need.text
+        assert NAME not in repr(need)
+        assert Operator(app.tasks.store).dismiss_missed_times("ask")
+        assert missed(app) == []
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize(
+    ("when", "hours", "needs"), [(HOUR, 1, 0), (HOUR, 2, 1), ("@hourly", 3, 1), ("*/30 * * * *", 3, 0), (MINUTE, 3, 0)]
+)
+async def test_the_times_that_a_rare_schedule_misses_in_an_outage_are_a_need(is_stored, when, hours, needs):
+    shop = Shop()
+    shop.may_end.set()
+    await asyncio.sleep(HOUR - time.time() % HOUR + 10)
+    if is_stored:
+        shop.app.task(shop.function).schedule(NAME).set(when)
+    else:
+        shop.app.every(when)(shop.function)
+    for pause in (hours * HOUR, 0):
+        async with shop.app:
+            await asyncio.sleep(5)
+        await asyncio.sleep(pause)
+    assert len(missed(shop.app)) == needs
+
+
+async def test_the_need_for_missed_times_ends_when_each_has_a_task():
+    shop = Shop()
+    shop.may_end.set()
+    await asyncio.sleep(HOUR - time.time() % HOUR + 10)
+    shop.app.every("@hourly", timezone="Asia/Tokyo")(shop.function)
+    for pause in (4 * HOUR, 0):
+        async with shop.app:
+            await asyncio.sleep(5)
+        await asyncio.sleep(pause)
+
+    def named_times():
+        [need] = missed(shop.app)
+        return re.search(r"`converge submit --at (\S+) sync`", need.text)[1]
+
+    async with shop.app:
+        submitter = TaskSubmitter(shop.app.tasks)
+        assert [*submitter.submit_at("sync", named_times().partition("..")[0]).values()] == [True]
+        assert [*submitter.submit_at("sync", named_times()).values()] == [True, True]
+        assert missed(shop.app) == []

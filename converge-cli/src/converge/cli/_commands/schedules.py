@@ -118,6 +118,17 @@ def _backfill(function: str, name: str, times: str, store: str | None) -> None:
     click.echo(f"Submitted {counted(len(task_ids), 'task')}; a time that had a task was left alone.", err=True)
 
 
+@schedules.command("dismiss")
+@_function
+@store_option
+def _dismiss(function: str, store: str | None) -> None:
+    """End the need for the times that a function's schedules did not run, without running them."""
+    with _open_schedule_store(store) as opened:
+        if not Operator(opened).dismiss_missed_times(function):
+            fail(f"{function} has no missed times; `converge alerts` lists the functions that have")
+    click.echo(printable(f"Dismissed the missed times of {function}."))
+
+
 @contextmanager
 def _open_schedule_store(store: str | None, *, read_only: bool = False) -> Iterator[Store]:
     with open_store(chosen_store(store), read_only=read_only) as opened:

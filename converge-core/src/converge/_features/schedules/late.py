@@ -1,4 +1,4 @@
-"""The need for a schedule that has missed three of its times, because no worker runs it or a task holds it up.
+"""The needs for times that were `missed`, and for a schedule that no worker runs or a task holds up for three times.
 
 A store may have a stored schedule for each of many users. So only those are read that may be late: those that are
 overdue, and those that an open task may hold up.
@@ -10,6 +10,7 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from converge._features.schedules.missed import describe_missed, read_missed
 from converge._features.schedules.overlap import holds_up
 from converge._features.schedules.reader import read_stored, schedules_in_code, stored_pages
 from converge._features.schedules.record import ScheduleRecord, schedule_key_of
@@ -42,13 +43,18 @@ class _SessionKey(NamedTuple):
 
 
 def late_schedules(view: StoreView) -> Iterator[Need]:
-    """Yield a need for each late `@app.every`, and one for each function with late stored schedules."""
+    """Yield a need for each late `@app.every`, and for each function with late stored schedules or missed times."""
     schedules = schedules_in_code(view.store)
     view.tasks_by_id([schedule.last_task for schedule in schedules if schedule.last_task])  # in one read
     for schedule in schedules:
         with suppress(*UNREADABLE):  # `store check` reports it
             yield from _late_in_code(view, schedule)
     yield from _late_stored(view)
+    for function, missed in read_missed(view.store):
+        with suppress(*UNREADABLE):  # as above
+            text = describe_missed(safe_name(function), missed)
+            link = page("start", function=function)
+            yield Need(kind="schedule", id=f"missed {function}", text=text, link=link, since=missed["spans"][0][0])
 
 
 def _late_since(view: StoreView, times: Schedule, next_at: float, holder: TaskSummary | None) -> float | None:

@@ -42,16 +42,21 @@ def holds_up(last: TaskRecord, overlap: Overlap) -> bool:
         case Overlap.RUNNING:
             return last.is_pending
         case Overlap.RUNNING_OR_PARKED:
-            waits_for_retry = last.failures > 0 and last.waits_for is None
-            return last.is_pending and (waits_for_retry or not attempts_begun(last))
+            return last.is_pending and not is_parked(last)
         case Overlap.ANY:
             return False
         case _:
             assert_never(overlap)
 
 
+def is_parked(task: TaskRecord) -> bool:
+    """Return whether a task has begun, and waits in its own code."""
+    waits_for_retry = task.failures > 0 and task.waits_for is None
+    return task.is_pending and bool(attempts_begun(task)) and not waits_for_retry
+
+
 class SkipLog:
-    """Warns of skipped times, at most once an hour for each function, however many schedules that function has."""
+    """Warns of the skipped times that are no need, at most once an hour for each function."""
 
     def __init__(self) -> None:
         self._warned_at: dict[str, float] = {}  # by function

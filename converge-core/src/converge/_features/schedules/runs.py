@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from attrs import evolve
 
-from converge._features.schedules.overlap import SkipLog, holds_up
+from converge._features.schedules.missed import note_missed
+from converge._features.schedules.overlap import SkipLog, holds_up, is_parked
 from converge._features.schedules.record import Found
 from converge.coordination._grants import endings_of
 from converge.coordination._tasks.rules import IF_BUSY
@@ -29,7 +30,7 @@ from converge.core._store.updates import read_some
 from converge.core.errors import ForeignRecord
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from converge._features.schedules.record import ScheduleRecord
     from converge._features.schedules.times import Schedule
@@ -54,7 +55,7 @@ class _DueTask(NamedTuple):
 
 
 class _Skip(NamedTuple):
-    """A time that a schedule has skipped for the task `task_id`."""
+    """A time that a schedule has skipped for the task `task_id`. `schedule` is as it was before that time."""
 
     schedule: ScheduleRecord
     task_id: str
@@ -158,11 +159,42 @@ class DueSchedules:
                 due_tasks.append(_DueTask(found, evolve(record, next_at=following), record.task_at(latest)))
         moves, joins = self._submit(due_tasks)
         writes += moves
+        # Before the schedules move on, so that no crash hides a time.
+        self._note_late([due.found.record for due in due_tasks], now)
+        others = self._note_skips(skips + joins, now)
         if writes:
             versions = self._store.compare_and_set_many(writes)
             # Of the processes that have seen a skipped time, only one has stored it.
             stored = {write.key for write, version in zip(writes, versions, strict=True) if version is not None}
-            self._log_skips([skip for skip in skips + joins if skip.schedule.key in stored], now)
+            self._log_skips([skip for skip in others if skip.schedule.key in stored], now)
+
+    def _note_late(self, schedules: list[ScheduleRecord], now: float) -> None:
+        """Make a need of the times that rare schedules have missed before their latest."""
+        late = [record for record in schedules if record.next_at < _times_around(record.times, now)[0]]
+        rare = [record for record in late if _is_rare(record.times, record.next_at)]
+        self._note_missed(rare, lambda times: times.preceding(_times_around(times, now)[0]))
+
+    def _note_skips(self, skips: list[_Skip], now: float) -> list[_Skip]:
+        """Make a need of the skips of rare schedules, and of those for a parked workflow. Return the others."""
+        holders = self._read_tasks([skip.task_id for skip in skips]) if skips else {}
+        parked_ids = {task.id for task in holders.values() if is_parked(task)}
+        needed = []
+        others = []
+        for skip in skips:
+            if skip.task_id in parked_ids or _is_rare(skip.schedule.times, skip.schedule.next_at):
+                needed.append(skip.schedule)
+            else:
+                others.append(skip)
+        self._note_missed(needed, lambda times: _times_around(times, now)[0])
+        return others
+
+    def _note_missed(self, schedules: list[ScheduleRecord], last_missed: Callable[[Schedule], float]) -> None:
+        """Record the times from the `next_at` of each schedule on, with one write for each function."""
+        for function in {record.function for record in schedules}:
+            own = [record for record in schedules if record.function == function]
+            first = min(record.next_at for record in own)
+            last = max(map(last_missed, {record.times for record in own}))
+            note_missed(self._store, function, first, last, None)
 
     def _log_skips(self, skips: list[_Skip], now: float) -> None:
         for schedule, task_id in skips:
@@ -182,7 +214,7 @@ class DueSchedules:
                 writes.append(due.found.write(evolve(due.schedule, last_task=due.task.id)))
             elif isinstance(result, str):
                 writes.append(due.found.write(due.schedule))
-                joins.append(_Skip(due.schedule, result))
+                joins.append(_Skip(due.found.record, result))
             elif not isinstance(result, ValueError | TypeError):  # the store is down, and all are tried again
                 raise result
             else:
@@ -204,3 +236,8 @@ class DueSchedules:
 @lru_cache(BATCH_SIZE)  # the schedules of a batch often have the same times
 def _times_around(times: Schedule, now: float) -> tuple[float, float]:
     return times.latest(now), times.following(now)
+
+
+@lru_cache(BATCH_SIZE)  # as above
+def _is_rare(times: Schedule, at: float) -> bool:
+    return times.is_rare(at)

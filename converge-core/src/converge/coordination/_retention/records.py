@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from converge.coordination._note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
+from converge.core._migrations.old_forms import is_state_of_function
 from converge.core._store.key_search import KeyPages
 from converge.core._store.task_layout import SESSION
 from converge.core._store.updates import batches_by_size, read_some
@@ -38,6 +39,7 @@ KERNEL_RECORDS: Final = (
 )
 """The kinds of records that expire and belong to no feature."""
 _FACTS: Final = RecordKind(SESSION, ended_at=FACTS_USED_AT, retention="facts_sec")  # they share the prefix of histories
+_STATES: Final = RecordKind(SESSION, ended_at="used_at", retention="session_states_sec")  # likewise
 _UNITS_OF_PAGE: Final = 3  # the statements that its records share
 _log = logging.getLogger("converge.coordination.retention")  # the public name that users configure
 
@@ -110,9 +112,10 @@ class ExpiredRecords:
         """Leave out the histories and notes whose rank shows that they are not due. They may hold files."""
         now = self._clock.time()
         due_at = self._due_at[kind.prefix]
+        shortest_sec = min(self._kept_sec[kind.retention], self._kept_sec[_STATES.retention])
         for key, used_at_ms in self._store._ranks_of(keys).items():
             if used_at_ms:  # facts have their own time, and the rank may be missing
-                due_at[key] = used_at_ms / 1000 + self._kept_sec[kind.retention]
+                due_at[key] = used_at_ms / 1000 + shortest_sec
         return [key for key in keys if due_at.get(key, now) <= now]
 
     def _delete_if_expired(self, kind: RecordKind, keys: list[str]) -> list[str]:
@@ -148,7 +151,7 @@ class ExpiredRecords:
         for key, record, version in read_some(self._store, keys):
             if not isinstance(record, dict):
                 continue
-            own_kind = _FACTS if kind.prefix == SESSION and FACTS_USED_AT in record else kind
+            own_kind = exact_kind(kind, record)
             ended_at = self._note_end(own_kind, key, record)
             is_old = self._kept_until < ended_at <= self._clock.time() - self._kept_sec[own_kind.retention]
             if is_old and not self._is_needed(kind, record):
@@ -183,6 +186,15 @@ class ExpiredRecords:
         stored_tasks = self._tasks.versions(key.removeprefix(_BUDGET) for key in expired)
         unused = [key for key in expired if key.removeprefix(_BUDGET) not in stored_tasks]
         return {key: expired[key] for key in unused if not self._grants.has_schedule(key)}
+
+
+def exact_kind(kind: RecordKind, record: dict[Any, Any]) -> RecordKind:
+    """Return the kind of a record with the prefix of `kind`. Facts and the states of functions share one."""
+    if kind.prefix != SESSION:
+        return kind
+    if FACTS_USED_AT in record:
+        return _FACTS
+    return _STATES if is_state_of_function(record) else kind
 
 
 def end_of(kind: RecordKind, record: dict[Any, Any]) -> tuple[object, bool]:

@@ -7,7 +7,6 @@ job moves the front on as further tasks expire. Another *reviews* the tasks that
 
 from __future__ import annotations
 
-import logging
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import LaneEntry
 
-_log = logging.getLogger("converge.coordination.retention")  # the public name that users configure
 _Position: TypeAlias = tuple[int, int]  # the rank and the version of an entry
 
 _STATES: Final = (TaskState.COMPLETED.value, TaskState.CANCELLED.value, TaskState.FAILED.value)
@@ -159,30 +157,19 @@ class ExpiredTasks:
 
         forgetting = self._manager._forgetting
         forgetting.note_unfinished_turns(record for record, _ in going.values())
-        owed = forgetting.owed_cleanups(record for record, _ in going.values())
         if count := forgetting.delete([*going.values()]):
-            self._warn_of_deleted(owed)
             self._deleted[_option_of(state)] += count
             self._has_deleted_failure |= any(record.has_failed for record, _ in going.values())
         kept = sum(id_of(entry) not in going for entry in handled)
         is_last = len(old) < limit and not is_cut_short
         return _Page(_position_of(handled[-1]), kept, is_last)
 
-    def _warn_of_deleted(self, owed: Iterable[TaskRecord]) -> None:
-        """Log the cleanups that nobody can retry any more. Each may stand for a refund that was never paid."""
-        for cleanup in owed:
-            _log.warning(
-                "retention has deleted the cleanup %s of %s, which never completed; undo that task's steps by hand",
-                cleanup.id,
-                ", ".join(cleanup.required_capabilities),
-            )
-
     def _choose(self, entries: list[LaneEntry]) -> tuple[list[LaneEntry], dict[str, tuple[TaskRecord, int]]]:
         """Return the first entries that the allowance pays for, and by id the tasks to delete, with their versions."""
         task_ids = [*map(id_of, entries)]
         self._manager._dependents.settle(task_ids)
         found = [record for record, _ in self._tasks.read_without_outcomes(task_ids)]
-        needed = still_needed(self._tasks, found)
+        needed = still_needed(self._tasks, found) | self._owed_cleanups(found)
         free = {record.id: record for record in found if record.id not in needed}
         with_executions = self._ids_with_executions(free.values())
         long = self._ids_of_long_tasks(free.values())
@@ -205,6 +192,11 @@ class ExpiredTasks:
 
         self._group_executions(going, with_executions)
         return handled, going
+
+    def _owed_cleanups(self, ended: list[TaskRecord]) -> set[str]:
+        """Return the ids of the failed cleanups without a retry. Each may stand for a refund that was never paid."""
+        failed = [record for record in ended if record.state == TaskState.FAILED.value]
+        return {cleanup.id for cleanup in self._manager._forgetting.owed_cleanups(failed)}
 
     def _ids_with_executions(self, records: Collection[TaskRecord]) -> set[str]:
         """Return the ids of the tasks whose work may have other executions, such as a retry."""

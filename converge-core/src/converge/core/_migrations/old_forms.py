@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -40,3 +41,37 @@ def present_limit_entry(entry: dict[str, Any], limit: str, meter_keys: Iterable[
     if entry.get("limit") == limit:
         present["counts"] = dict(zip(meter_keys, entry["meters"], strict=True))
     return present
+
+
+def present_retention_times(stored: Any) -> Any:  # noqa: ANN401  # as stored
+    """Return the stored retention times with `session_states_sec`.
+
+    0.9 stored its default of `sessions_sec` too, so only another value shows that somebody has written one.
+    """
+    match stored:
+        case {"sessions_sec": 2_592_000}:
+            return {"session_states_sec": math.inf, **stored}
+    return stored
+
+
+def is_state_of_function(session: dict[str, Any]) -> bool:
+    """Return whether the record of a session has a function's state, rather than an agent's history.
+
+    Up to 0.9 the record did not say that. Then each state counts as a function's, unless it has the form of a history.
+    """
+    match session:
+        case {"of_function": bool(of_function)}:
+            return of_function
+        case {"state": {"langgraph": list()} | {"a2a_context": _} | {"handed": dict(), "memory": _}}:
+            return False
+        case {"by": _, "state": [_, *_] as items}:
+            return not all(map(_is_exchange, items))
+    return "by" in session
+
+
+def _is_exchange(item: object) -> bool:
+    """Return whether `item` is a question and its answer, with what an adapter may have stored after those."""
+    match item:
+        case [str(), str(), *extras]:
+            return not any(type(extra) in (int, float) for extra in extras)
+    return False

@@ -19,6 +19,7 @@ from typing import Final
 
 SCHEDULE: Final = "task-schedule:"
 SCHEDULE_LINK: Final = "task-schedule-link:"
+MISSED: Final = "schedule-missed:"  # and a function, with schedules of either kind
 NEXT_RUNS: Final = "schedules/next"
 PAUSED: Final = "schedules/paused"
 BY_NAME: Final = "schedules/name/"

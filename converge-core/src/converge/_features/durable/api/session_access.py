@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from converge.coordination._sessions import load_session, load_state, notes_of, save_state
@@ -90,7 +91,8 @@ class StoredSession:
 
     async def save(self, state: Plain) -> None:
         ledger = None if self._taker is None else self._taker.ledger_after(state)
-        await self._writer.on_store(save_state, self._writer.tasks, self._task, state, ledger)
+        save = partial(save_state, of_function=self._writer.attempt.agent.journal_kind == "function")
+        await self._writer.on_store(save, self._writer.tasks, self._task, state, ledger)
 
     async def save_note(self, name: str, value: Plain) -> None:
         if await self._writer.holds_task():  # after the attempt, the session may be erased

@@ -313,7 +313,7 @@ class Admission:
         held = [entry for entries in heads.first(heads.held()).values() for entry, _ in entries]
         for record in self._tasks.records(held):
             is_running = record.is_assigned and name in record.required_capabilities
-            if is_running and not record.is_award_only:  # awarded tasks bypass all limits
+            if is_running and not record.is_award_only:  # an award gets no permit
                 permit = ledger.permits.get(record.id)
                 if permit is None or (permit.attempt, permit.submitted_at) != (record.attempt, record.submitted_at):
                     permit = Permit(record.attempt, record.submitted_at, "", has_started=True)

@@ -126,7 +126,7 @@ class Controls:
         required = record.required_capabilities
         if not self.allows_function(required):
             return False
-        # Under a changed limit, a task needs a permit from `Admission`. Awarded tasks bypass limits.
+        # Under a changed limit, a task needs a permit from `Admission`. An award gets none.
         needs_permit = not record.is_award_only and not self._admitted.isdisjoint(required)
         if needs_permit and not record.is_admitted:
             return False
