@@ -4,7 +4,6 @@ import pytest
 
 from converge.app import App, Limit, TaskFailed
 from converge.core.task import Task
-from converge.inspection import StoreView
 
 
 async def test_a_task_with_a_limit_is_not_awarded(converge_sandbox):
@@ -23,13 +22,13 @@ async def test_a_task_with_a_limit_is_not_awarded(converge_sandbox):
     async with app:
         usual = charge.submit()
         await usual
+        completed = app.tasks.get_task(usual.id)
         with pytest.raises(ValueError, match="a Limit cannot be awarded; submit it without award_only"):
-            app.tasks.submit(task_with(app.tasks.get_task(usual.id).constraints))
+            app.tasks.submit(task_with(completed.constraints))
 
         # Only the worker knows that this one has a limit.
         task_id = app.tasks.submit(task_with({}))
-        agents = [agent for node in StoreView(app.tasks.store).nodes() for agent in node.agents]
-        app.tasks.award(task_id, next(agent.id for agent in agents if "charge" in agent.capabilities))
+        app.tasks.award(task_id, completed.assigned_to)
         with pytest.raises(TaskFailed, match="a Limit cannot be awarded"):
             await charge.handle(task_id)
     assert charged == [1]

@@ -240,7 +240,7 @@ async def test_a_history_that_holds_a_file_is_not_read_while_it_is_young(store, 
 
     async with app.workers():
         await turn.options(session="ann").submit()
-    sweeper = Sweeper(store, clock=clock)
+    sweeper = Sweeper(store, Retention(sessions_sec=30 * DAY), clock=clock)
 
     assert most(steps_after(29 * DAY, sweeper, store, clock), "files") == 0
     assert len(store.list("agent-session:")) == 1

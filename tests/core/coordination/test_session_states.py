@@ -1,11 +1,11 @@
-"""Retention keeps what a function has saved in a session, unless somebody has written a limit. In virtual time."""
+"""Retention keeps what is not over: the state of a function's session, and a failed cleanup. In virtual time."""
 
 import asyncio
 import math
 
 import pytest
 
-from converge.app import App, current_journal
+from converge.app import App, GiveUp, current_journal, receive
 from converge.coordination.retention import Retention, Sweeper
 
 DAY = 86_400.0
@@ -34,3 +34,33 @@ async def test_a_state_outlasts_a_quiet_month(converge_sandbox, written, is_kept
         await add.options(session="ann").submit("tea")
         await asyncio.sleep(32 * DAY)
         assert await add.options(session="ann").submit("jam") == 1 + is_kept
+
+
+async def test_a_failed_cleanup_still_refunds_after_two_months(converge_sandbox):
+    app = App()
+    is_bank_down = True
+    refunded = []
+
+    @app.step
+    async def refund(euros: int) -> None:
+        if is_bank_down:
+            raise GiveUp("the bank is down")
+        refunded.append(euros)
+
+    @app.step(compensate=refund)
+    async def charge(euros: int) -> None: ...
+
+    @app.workflow
+    async def buy() -> None:
+        await charge(5)
+        await receive("delivered")
+
+    async with app:
+        order = buy.submit()
+        await asyncio.sleep(60)
+        order.cancel()
+        await asyncio.sleep(60 * DAY)
+        is_bank_down = False
+        app.tasks.requeue(f"{order.id}~cleanup")
+        await asyncio.sleep(60)
+    assert refunded == [5]
