@@ -778,11 +778,11 @@ async def test_other_subscribers_get_each_event_on_each_machine_even_across_a_re
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
-@pytest.mark.parametrize("each", [None, "deployment"])
+@pytest.mark.parametrize("each", ["machine", "deployment"])
 @on_machines
 async def test_the_replacement_of_a_subscriber_inherits_its_backlog(cluster, caplog, ending, each):
     seen = []
-    await getattr(await cluster.start(shop(seen, None)), ending)()
+    await getattr(await cluster.start(shop(seen, "machine")), ending)()
     caplog.clear()
     async with cluster.client(publisher) as orders:
         await orders.publish(1)
@@ -824,7 +824,7 @@ async def test_a_rotated_subscriber_gets_the_events_that_its_machine_has_missed(
 
 @on_machines
 async def test_events_that_expire_or_find_no_mailbox_are_reported(cluster, caplog):
-    await (await cluster.start(shop([], None))).stop()
+    await (await cluster.start(shop([], "machine"))).stop()
     async with cluster.client(publisher) as orders:
         await orders.publish(1)
         await asyncio.sleep(5_500)

@@ -8,7 +8,7 @@ import pytest
 
 from converge.app import App, receive
 from converge.extensions.storage.memory import MemoryStore
-from converge.inspection import StoreView, TaskSubmitter
+from converge.inspection import StoredSchedules, StoreView, TaskSubmitter
 from converge.ops import Operator
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
@@ -192,7 +192,7 @@ async def test_a_time_that_was_skipped_for_a_parked_workflow_is_a_need_until_it_
         [need] = missed(app)
         assert "`converge schedules dismiss ask`" in need.text
         assert NAME not in repr(need)
-        assert Operator(app.tasks.store).dismiss_missed_times("ask")
+        assert StoredSchedules(app.tasks).dismiss_missed("ask")
         assert missed(app) == []
 
 

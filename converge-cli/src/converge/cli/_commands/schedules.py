@@ -124,8 +124,9 @@ def _backfill(function: str, name: str, times: str, store: str | None) -> None:
 def _dismiss(function: str, store: str | None) -> None:
     """End the need for the times that a function's schedules did not run, without running them."""
     with _open_schedule_store(store) as opened:
-        if not Operator(opened).dismiss_missed_times(function):
+        if not StoredSchedules(TaskManager(opened)).dismiss_missed(function):
             fail(f"{function} has no missed times; `converge alerts` lists the functions that have")
+        audit(opened, "schedules dismiss", function)
     click.echo(printable(f"Dismissed the missed times of {function}."))
 
 

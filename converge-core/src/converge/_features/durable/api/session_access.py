@@ -91,7 +91,8 @@ class StoredSession:
 
     async def save(self, state: Plain) -> None:
         ledger = None if self._taker is None else self._taker.ledger_after(state)
-        save = partial(save_state, of_function=self._writer.attempt.agent.journal_kind == "function")
+        of_function = getattr(self._writer.attempt.agent, "journal_kind", None) == "function"
+        save = partial(save_state, of_function=of_function)
         await self._writer.on_store(save, self._writer.tasks, self._task, state, ledger)
 
     async def save_note(self, name: str, value: Plain) -> None:
