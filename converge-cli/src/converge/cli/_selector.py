@@ -154,7 +154,7 @@ def warn_of_defaults(view: StoreView, selector: Selector) -> None:
         click.echo(printable(text), err=True)
 
 
-def _unchecked_by_cancel(view: StoreView, selector: Selector) -> str | None:
+def _describe_unchecked_tasks(view: StoreView, selector: Selector) -> str | None:
     """Return an error text if open tasks lack a field of `--where`. Its default may be the value that was meant."""
     open_tasks = evolve(selector, statuses=selector.statuses or ["running", "waiting"])
     lacking = view.without_input(open_tasks) if selector.where else {}
@@ -234,7 +234,7 @@ def act_on_matches(
         operator, view = Operator(opened), StoreView(opened, open_limit=100)
         try:
             warn_of_scan(view.scanned(selector), selector)
-            unchecked = _unchecked_by_cancel(view, selector) if action == "cancel" else None
+            unchecked = _describe_unchecked_tasks(view, selector) if action == "cancel" else None
             if action != "cancel":
                 warn_of_defaults(view, selector)
             if not yes and not _is_confirmed(action, selector, operator, view, options):

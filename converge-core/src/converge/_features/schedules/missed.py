@@ -44,8 +44,9 @@ def note_missed(store: VersionedStore, function: str, first: float, last: float,
     def noted(stored: Plain) -> Plain:
         missed = cast("Missed | None", stored) or Missed(spans=[], when=when)
         spans = sorted([*missed["spans"], [first, last]])
-        if times is not None and missed["when"] == when and len(spans) <= _MAX_SPANS:
-            return _record(_joined(spans, times), when)
+        is_exact = missed["when"] == when and len(spans) <= _MAX_SPANS
+        if times is not None and is_exact:
+            return _record(_join_spans(spans, times), when)
         return _record([[spans[0][0], max(end for _, end in spans)]], None)
 
     with suppress(
@@ -95,7 +96,7 @@ def describe_missed(function: str, missed: Missed) -> str:
     return f"The schedule of {function} did not run at {span}{later}; run that with `{submit}`, or else `{dismiss}`."
 
 
-def _joined(spans: list[list[float]], times: Schedule) -> list[list[float]]:
+def _join_spans(spans: list[list[float]], times: Schedule) -> list[list[float]]:
     """Join the sorted spans that have no scheduled time between them."""
     joined = [spans[0]]
     for start, end in spans[1:]:
