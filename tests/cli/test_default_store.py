@@ -66,15 +66,14 @@ def test_an_empty_argument_does_not_stand_for_the_default_store(converge, argume
     assert converge("why", "sum").code == 0
 
 
-@pytest.mark.parametrize(
-    ("name", "path", "cure"),
-    [
-        ("sqlite:///shop.db", "/shop.db", "write sqlite:shop.db"),
-        ("sqlite:///./data/shop.db", "/data/shop.db", "write sqlite:./data/shop.db"),
-        ("sqlite:///srv/shop.db", "/srv/shop.db", None),
-        ("sqlite:////shop.db", "/shop.db", None),
-    ],
-)
-def test_three_slashes_keep_their_meaning_and_warn_if_they_look_relative(name, path, cure, caplog):
-    assert named_store(name).path == Path(path)
-    assert [message.rpartition(", ")[2] for message in caplog.messages] == ([cure] if cure else [])
+@pytest.mark.parametrize("path", ["shop.db", "./data/shop.db"])
+def test_three_slashes_that_look_relative_are_refused(converge, path):
+    assert f"write sqlite:{path} for the present folder" in converge("tasks", "--store", f"sqlite:///{path}").err
+
+
+def test_three_slashes_keep_their_meaning_if_it_is_clear_or_the_file_exists(tmp_path):
+    assert named_store("sqlite:///srv/shop.db").path == Path("/srv/shop.db")
+    assert named_store("sqlite:////shop.db").path == Path("/shop.db")
+    (tmp_path / "shop.db").touch()
+    from_root = (tmp_path / "shop.db").relative_to(tmp_path.anchor).as_posix()
+    assert named_store(f"sqlite:///./{from_root}").path == Path("/", from_root)

@@ -104,3 +104,12 @@ def test_every_configuration_is_valid(block: Block, tmp_path: Path, monkeypatch:
     if tables.keys() - {*kinds, "project"}:  # [project] belongs to a pyproject.toml
         (tmp_path / "converge.toml").write_text(block.text)
         plugins.check_options("executor", load_config(tmp_path / "converge.toml", environment={}).run.executor)
+
+
+def test_the_examples_of_the_readme_run_one_after_the_other_in_one_shell(tmp_path: Path) -> None:
+    """The first exports `CONVERGE_STORE`, and the chat names its own store. A script stands in for its browser."""
+    blocks = BLOCKS["README.md"]
+    (chat,) = [number for number, block in enumerate(blocks) if block.text.startswith("# shop.py")]
+    script = "import asyncio, shop; shop.app.run(asyncio.sleep(0))"
+    start_chat = Block("README.md", "", "console", f"$ python -c '{script}'\n$ ls shop.db\nshop.db\n")
+    follow([*blocks[: chat + 1], start_chat, *blocks[chat + 1 :]], tmp_path)

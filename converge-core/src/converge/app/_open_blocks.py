@@ -7,11 +7,12 @@ the blocks of one loop share an `_AppRun`: the first block starts its agents, an
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.app._client import block_agent
 from converge.application._store_wait import open_when_ready
+from converge.core._stop_witness import witnessing_stops
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -177,7 +178,10 @@ class Opening:
     ) -> AsyncIterator[Agent]:
         """Start the agents of a run, and yield the app's own, which sends what the program asks."""
         client = self._client
-        with client.starting(works=works):
+        # Without a shared store, no later worker could take a task that a stop puts back.
+        has_witness = works and client.app_store.is_shared
+        is_signalled = None if request is None else request.is_signalled
+        with client.starting(works=works), witnessing_stops(is_signalled) if has_witness else nullcontext():
             from converge.application._embedded import embedded  # what only submits tasks needs none of it
 
             agents = embedded(

@@ -46,6 +46,11 @@ def shut_down(*, waits_for_threads: bool) -> None:
     if multiprocessing_util is not None:  # or its semaphores and temporary folders stay
         _run_step(multiprocessing_util._run_finalizers, deadline - time.monotonic())
 
+    write_open_files()
+
+
+def write_open_files() -> None:
+    """Write what the open files have buffered, as the last step before `os._exit`."""
     _close_files(_flush_files())
 
 

@@ -9,7 +9,7 @@ import threading
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from converge.app._store import reopener
+from converge.app._store import UnchosenStore, reopener
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.core._store.memory import MemoryStore
 from converge.core._user_code import call_in_thread
@@ -106,7 +106,11 @@ class AppStore:
                 # are left. In a test's sandbox (`run_until_ended`), no workers are needed.
                 is_private = isinstance(store, MemoryStore) and not store.shared
                 if is_private and self.run_until_ended is None:
-                    self.stranded = StrandedTasks(tasks, has_workers=lambda: bool(self._runs.with_workers))
+                    self.stranded = StrandedTasks(
+                        tasks,
+                        has_workers=lambda: bool(self._runs.with_workers),
+                        is_store_chosen=not isinstance(store, UnchosenStore),
+                    )
                 self.tasks_if_open = tasks
             return self.tasks_if_open
 

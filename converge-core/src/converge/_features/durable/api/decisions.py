@@ -126,7 +126,7 @@ async def execute(
         raise tool.error or ToolFailed(outcome.error or "the executor gives no reason")
     # A failed outcome is a result of the step, which a model would be told after the restart. `Journal` stores no
     # error that is raised in such a stop.
-    if outcome.status == "failed" and may_stop_cause_failures():
+    if outcome.status == "failed" and may_stop_cause_failures(replay.attempt.began_at):
         raise ToolFailed(outcome.error or "the executor gives no reason")
     try:
         value = as_plain(outcome.value, "its result")
