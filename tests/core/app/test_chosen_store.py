@@ -9,7 +9,7 @@ import pytest
 JOBS = """
 import asyncio, atexit, time
 atexit.register(print, "handler")
-from converge.app import App, NotOpen, _stranded
+from converge.app import App
 
 app = App({store})
 
@@ -51,6 +51,7 @@ def test_a_program_that_has_chosen_memory_or_loses_nothing_succeeds(python, stor
 
 STRANDS = """
 from jobs import *
+from converge.app import NotOpen, _stranded
 _stranded._GRACE_SEC = 0
 first = add.submit(1, 2)
 while not app._client.app_store.stranded.refuses_tasks:

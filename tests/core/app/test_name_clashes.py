@@ -1,5 +1,6 @@
 """A name belongs to one function: a run is refused while another program offers a different one under that name."""
 
+import asyncio
 import subprocess
 import sys
 
@@ -67,7 +68,7 @@ app.run(main())
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there, the heartbeat has to run out")
 async def test_a_run_that_has_died_on_this_machine_holds_no_name(program, tmp_path):
-    subprocess.run([sys.executable, "-c", KILLED], cwd=tmp_path, check=True, timeout=50)
+    await asyncio.to_thread(subprocess.run, [sys.executable, "-c", KILLED], cwd=tmp_path, check=True, timeout=50)
     sms = program("sms", PLAIN)
     async with sms.workers():
         assert await sms._registered["send"].submit() is None

@@ -69,7 +69,7 @@ class SigtermGuard:
         self.is_stopping = True
         self._postponed.append(wrapper)
         loop = running_loop()
-        if loop is not None and self._unfinished() and _is_in_converge(frame):
+        if loop is not None and self._open_writes() and _is_in_converge(frame):
             loop.call_soon_threadsafe(self.pass_on, frame)
         else:
             self.pass_on(frame)
@@ -91,13 +91,13 @@ class SigtermGuard:
         self._checked = None
         self._postponed = []
 
-    def _unfinished(self) -> list[Write]:
+    def _open_writes(self) -> list[Write]:
         alive = filter(None, [watched() for watched in self._watched])
         return [write for writes in alive for write in writes.in_background()]
 
     def _wait_for_writes(self) -> None:
         """Block until the writes have ended, or until one of them has taken as long as an exit allows."""
-        writes = self._unfinished()
+        writes = self._open_writes()
         for write in writes:
             deadline = time.monotonic() + _CLOSE_TIMEOUT_SEC
             while not write.has_ended and time.monotonic() < deadline:

@@ -6,16 +6,15 @@ not cost the later ones. The guard is a new interpreter, so a worker inherits no
 
 from __future__ import annotations
 
-import _io
 import atexit
-import gc
-import io
 import signal
 import sys
 import threading
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NoReturn
+
+from converge.core._open_files import close_files, flush_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,7 +33,7 @@ class _ExitTimeout(BaseException):
 def shut_down(*, waits_for_threads: bool) -> None:
     """Wait for the threads that are no daemons, run the `atexit` handlers, and close the files."""
     deadline = time.monotonic() + _THREADS_AND_HANDLERS_SEC
-    _flush_files()  # already now, as a handler that hangs outside of Python cannot be interrupted
+    flush_files()  # already now, as a handler that hangs outside of Python cannot be interrupted
     if waits_for_threads:
         _run_step(threading._shutdown, _THREADS_SEC)  # type: ignore[attr-defined]  # there is no public way
 
@@ -46,12 +45,7 @@ def shut_down(*, waits_for_threads: bool) -> None:
     if multiprocessing_util is not None:  # or its semaphores and temporary folders stay
         _run_step(multiprocessing_util._run_finalizers, deadline - time.monotonic())
 
-    write_open_files()
-
-
-def write_open_files() -> None:
-    """Write what the open files have buffered, as the last step before `os._exit`."""
-    _close_files(_flush_files())
+    close_files(flush_files())
 
 
 def _run_step(step: Callable[[], object], seconds: float) -> None:
@@ -67,29 +61,3 @@ def _run_step(step: Callable[[], object], seconds: float) -> None:
 
 def _raise_timeout(*_: object) -> NoReturn:
     raise _ExitTimeout("the process of a task or tool timed out at its exit")
-
-
-def _flush_files() -> list[io.IOBase]:
-    """Flush the files that are open for writing, and return them, without the standard streams."""
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(AttributeError, OSError, ValueError):  # None, or closed
-            stream.flush()
-
-    files = []
-    for found in gc.get_objects():
-        # `isinstance` would make a lazy proxy, such as Django's settings, load its object.
-        if issubclass(type(found), _io._IOBase):
-            with suppress(Exception):  # it is closed, or of a class that does not support this
-                if found.writable():
-                    found.flush()
-                    files.append(found)
-    return files
-
-
-def _close_files(files: list[io.IOBase]) -> None:
-    """Close the binary files. Those of `gzip` and the like come first, as they write their end to a plain one."""
-    plain_files = [file for file in files if isinstance(file, io.BufferedWriter | io.BufferedRandom)]
-    compressed_files = [file for file in files if isinstance(file, io.BufferedIOBase) and file not in plain_files]
-    for file in compressed_files + plain_files:
-        with suppress(Exception):  # as Python does at its exit
-            file.close()
