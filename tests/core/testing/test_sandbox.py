@@ -201,7 +201,8 @@ def test_after():
 
 
 @pytest.mark.parametrize("plugins", [["-p", "no:asyncio"], pytest.param([], marks=pytest.mark.soak)])
-def test_only_the_tests_that_ask_for_it_change_their_store(tmp_path, plugins):
+def test_only_the_tests_that_ask_for_it_change_their_store(tmp_path, plugins, monkeypatch):
+    monkeypatch.setenv("CONVERGE_STORE", "converge.toml")
     for name, text in PROJECT.items():
         (tmp_path / name).write_text(text)
     unused = [f"-pno:{name}" for name in ("anyio", "hypothesispytest", "langsmith_plugin", "xdist", "cacheprovider")]
