@@ -271,7 +271,7 @@ def test_an_evaluator_judges_a_changed_answer_within_the_budget(shop, evaluator,
         ("--live desk", "desk runs anyway"),
         ("--budget 5", "a budget limits requests, tokens or money"),
         ("--evaluator shop:note", "must be a function of (question, before, after)"),
-        ("nothing", "no task has an id that starts like this"),
+        ("nothing", "no task has this id"),
         ("nothing --name desk", "not both"),
     ],
 )

@@ -205,7 +205,7 @@ def test_a_retry_that_fails_again_can_redo_the_same_step(desk):
     desk.begin("first = await quote('a')\nawait quote('b')\nawait check(await pay(first))\nreturn 1")
     desk.redo("quote:1")
     assert desk.settle() == "quote:a pay:5 check:6"
-    assert "already retried without success; run `converge retry A7~2 --redo quote:1`" in desk.refusal("quote:1")
+    assert "already retried without success; run `converge retry --redo quote:1 A7~2`" in desk.refusal("quote:1")
     assert desk.repair("quote:1", task_id="A7~2") == "quote:a pay:8 check:9"
     assert len(desk.world.keys_of("quote:a")) == 3
 

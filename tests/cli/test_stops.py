@@ -69,7 +69,7 @@ async def test_why_shows_the_calls_side_by_side_and_the_alerts_lead_there_withou
                     in out
                 )
                 assert "  earlier 2: charge(order='<b>A', invoice=1) in task" in out
-                assert f"converge retry {stopped_id[:8]} --same\n" in out
+                assert f"converge retry --same {stopped_id[:8]}\n" in out
         explained = json.loads(converge("why", stopped_id, "--json").out)
         assert (explained["why_code"], explained["stops"][0]["task_id"]) == ("stopped", stopped_id)
 

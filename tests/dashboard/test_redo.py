@@ -21,7 +21,7 @@ async def test_only_a_failed_workflow_that_was_not_retried_shows_the_command(tmp
                 browser.see(other.id, "[data-key=request]")
                 assert "--redo" not in browser.evaluate("document.body.innerText")
             browser.open(f"{url}#/task?id={failed.id}")
-            browser.see(f"converge retry {failed.id} --redo STEP", "[data-key=redo]")
+            browser.see(f"converge retry --redo STEP {failed.id}", "[data-key=redo]")
             assert browser.exceptions == []
 
     with SQLiteStore(tmp_path / "run.db", "process") as store:

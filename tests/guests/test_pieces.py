@@ -93,7 +93,7 @@ async def test_a_refusal_names_the_flag_and_a_renewal_helps_the_running_guest(ho
     async with host.visit(farm(), host.invite("farm", rate=10_000)):
         assert await ask("echo", value=b"x", times=300_000) == b"x" * 300_000  # it fits in a token
         for value, times in ((b"x", MB), ([0], 60_000)):
-            with pytest.raises(TaskFailed, match="converge guests renew farm --max-bytes"):
+            with pytest.raises(TaskFailed, match="converge guests renew --max-bytes SIZE farm"):
                 await ask("echo", value=value, times=times)
 
         _invitations.renew(host.store, "farm", max_bytes=MB)

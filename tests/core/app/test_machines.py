@@ -696,7 +696,7 @@ async def test_a_new_token_is_applied_by_a_member_and_refused_from_a_stranger(cl
     first = await cluster.start(define)
     await first.stop()
     monkeypatch.setenv("BOARD_TOKEN", "second")
-    with pytest.raises(ConfigError, match=r"does not admit a.*`converge pools set board --admission"):
+    with pytest.raises(ConfigError, match=r"does not admit a.*`converge pools set --admission … board"):
         await cluster.start(define)
     await cluster.start(define, disk=first.disk)
     assert [cluster.pools.join_pool(each, "board", token=each) for each in ("first", "second")] == [False, True]

@@ -9,7 +9,7 @@ import click
 from converge.cli._output import printable, shell_quoted
 from converge.cli._selector import ask_to_go_ahead
 from converge.coordination.errors import InvalidTransition
-from converge.core.text import shorten_ids
+from converge.core.text import command_text, shorten_ids
 from converge.inspection import StoreView
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def confirm_redo(manager: TaskManager, task_id: str, steps: tuple[str, ...], *, 
     view = StoreView(manager.store)
     latest = view.latest_retry(task_id)
     if latest is not None and latest.state in ("failed", "cancelled"):
-        command = f"converge retry {shell_quoted(latest.id)} {redo_options(steps)}"
+        command = command_text(f"retry {redo_options(steps)}", latest.id)
         raise InvalidTransition(f"task {task_id} was already retried without success; run `{command}`", task_id)
 
     later_effects = manager.plan_redo(task_id, steps)

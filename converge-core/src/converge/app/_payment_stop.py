@@ -14,6 +14,7 @@ from converge.coordination._payments.questions import ask
 from converge.coordination._payments.unrepeated import function_in
 from converge.coordination._tasks.record import STOP_SEC, WAITS_FOR_ANSWER
 from converge.core._user_code import undo_cancel
+from converge.core.text import command_text
 
 if TYPE_CHECKING:
     from converge.core._doubts import Doubt
@@ -41,8 +42,8 @@ async def wait_for_answer(attempt: Attempt, key: str, doubt: Doubt) -> NoReturn:
         raise Parked(0.0, "its next attempt")
 
     function = function_in(doubt.call)
-    text = "task %s has stopped, because %s may repeat an earlier payment. See `converge why %s`"
-    _log.warning(text, attempt.task_id, function, attempt.task_id)
+    text = "task %s has stopped, because %s may repeat an earlier payment. See `%s`"
+    _log.warning(text, attempt.task_id, function, command_text("why", attempt.task_id))
     parked = Parked(0.0, WAITS_FOR_ANSWER + function)
     parked.after = STOP_SEC
     raise parked

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from converge.coordination._journal import WARNING, is_done
 from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._migrations.undos import unnoted_refunds
+from converge.core.text import command_text, shell_quoted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -60,11 +61,11 @@ def names_in(refunds: Sequence[PossibleRefund], log: JournalLog) -> tuple[list[s
 def question_about(refunds: Sequence[PossibleRefund], log: JournalLog, task_id: str) -> str:
     """Return what to ask a person about the `refunds` in the journal of a task, and how to answer."""
     steps, payments = names_in(refunds, log)
-    redo = " ".join(f"--redo {name}" for name in payments)
+    redo = " ".join(f"--redo {shell_quoted(name)}" for name in payments)
     return (
         f"{' and '.join(steps)} ran after a failure, and may have taken back {' and '.join(payments)}. If so, use "
-        f"`converge retry {task_id} {redo}`, and write compensate= on that step. If not, use "
-        f"`converge retry {task_id} --same`"
+        f"`{command_text(f'retry {redo}', task_id)}`, and write compensate= on that step. If not, use "
+        f"`{command_text('retry --same', task_id)}`"
     )
 
 

@@ -6,7 +6,6 @@ import asyncio
 import io
 import json
 import re
-import shlex
 import signal
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -17,7 +16,7 @@ from urllib.parse import urlsplit
 import click
 
 from converge.application import NamedStore, find_config, named_store
-from converge.core.text import printable, read_text
+from converge.core.text import command_text, printable, read_text
 from converge.observability.http import Address
 from converge.observability.logging import configure_logging
 from converge.ops import Operator, parse_duration
@@ -237,7 +236,7 @@ def revoke(name: str, reason: str | None, store: str | None) -> None:
         _invitations.revoke(opened, name, reason)
         click.echo(f"Revoked {name}.")
         for pool in _invitations.pools_of(opened, name):
-            command = shlex.join(["converge", "pools", "remove", pool, name])
+            command = command_text("pools remove", pool, name)
             click.echo(printable(f"It keeps its seat, where its vote counts as failed, until you run `{command}`."))
 
 

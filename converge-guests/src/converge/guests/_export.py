@@ -12,6 +12,7 @@ from converge.coordination.task_io import attachment_key
 from converge.coordination.task_manager import TaskManager
 from converge.core.plain import same
 from converge.core.task import Task, TaskState
+from converge.core.text import command_text, ids_named_by
 from converge.guests._keys import current_signer, host_of
 from converge.guests._messages import (
     Answer,
@@ -36,20 +37,20 @@ if TYPE_CHECKING:
     from converge.core.store import Store
 
 
-def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
-    """Return the file for the task, ballot or auction whose id is `start`, or begins with it. Raises `GuestError`."""
+def export(store: Store, key_file: Path, given: str) -> ReceiptFile:
+    """Return the file for the task, ballot or auction that `given` names. Raises `GuestError`."""
     records = Records(store)
     tasks = TaskManager(store)
     host = host_of(records)
     signer = current_signer(host, key_file)
     polls = {poll["id"]: poll for poll in StoreView(store).describe_polls(limit=sys.maxsize // 2)}
-    ids = [*tasks.find_ids(start), *(poll_id for poll_id in polls if poll_id.startswith(start))]
-    if start not in ids and len(ids) != 1:
-        problem = (
-            f"{len(ids):,} ids begin with {start!r}" if ids else f"no task, ballot or auction has the id {start!r}"
-        )
-        raise GuestError(f"{problem}; `converge tasks` and `converge pools show` list them")
-    about = start if start in ids else ids[0]
+    ids = ids_named_by(given, lambda start: [*tasks.find_ids(start), *polls])
+    if not ids:
+        advice = "`converge tasks` and `converge pools show` list them"
+        raise GuestError(f"no task, ballot or auction has the id {given!r}; {advice}")
+    if len(ids) > 1:
+        raise GuestError(f"{given!r} is short for {len(ids):,} ids; write one of {', '.join(ids[:5])}")
+    about = ids[0]
     task = None if about in polls else tasks.get_task(about)
     if not (polls[about]["closed_at"] if task is None else task.state.is_final):
         raise GuestError(f"{about} has not ended yet")
@@ -57,7 +58,7 @@ def export(store: Store, key_file: Path, start: str) -> ReceiptFile:
     stored = [Receipt(*each.tokens) for each in records.under(prefix, StoredReceipt).values() if each.tokens]
     receipts = [receipt for receipt in stored if open_token(receipt.answer, "answer", Answer).said.about == about]
     if not receipts:
-        hint = f" Its subtasks, ballots and auctions have their own; `converge task {about}` lists their ids."
+        hint = f" Its subtasks, ballots and auctions have their own; `{command_text('task', about)}` lists their ids."
         raise GuestError(f"no guest has answered under the id {about}, so it has no receipt.{hint if task else ''}")
     if any(open_token(receipt.guest_pass, "pass", Pass).key not in host.keys for receipt in receipts):
         return ReceiptFile(receipts, host.rotations, None)  # their key is lost, so they verify only under its id

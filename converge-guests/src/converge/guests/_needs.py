@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
+from converge.core.text import command_text
 from converge.guests._records import GUEST, Guest, Records
 from converge.guests._scope import last_day
 from converge.inspection import Need
@@ -26,6 +27,6 @@ def ending_invitations(store: Store) -> Iterator[Need]:
         if now < since or never_came or guest.revoked_at is not None:
             continue
         verb = "expires" if now < guest.until else "expired"
-        remedy = f"run `converge guests renew {guest.name}`, or revoke it"
+        remedy = f"run `{command_text('guests renew', guest.name)}`, or revoke it"
         text = f"The invitation of the guest {guest.name} {verb} on {last_day(guest)}; {remedy}."
         yield Need(kind="guest", id=guest.name, text=text, link="#/agents", since=max(since, guest.invited_at))

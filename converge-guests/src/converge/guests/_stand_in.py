@@ -17,6 +17,7 @@ from converge.app import GiveUp, Member, Retry, current_call, current_poll, emit
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.bidding import BiddingProtocol
 from converge.coordination.task_io import plain_inputs
+from converge.core.text import command_text
 from converge.guests._asks import Asks
 from converge.guests._keys import host_of
 from converge.guests._messages import Answer, Ask
@@ -450,7 +451,7 @@ class StandIn(Member):
         guest = self._watch.guests.get(self._guest)
         presence = self._watch.presences.get(self._guest)
         if guest is None:
-            return f"no guest is named {self._guest}; run `converge guests invite {self._guest}`"
+            return f"no guest is named {self._guest}; run `{command_text('guests invite', self._guest)}`"
         if (ended := guest.why_ended()) is not None:
             by = "" if guest.revoked_by is None else f" by {guest.revoked_by}"
             return f"{ended}{by}; cancel its tasks, or invite it again"

@@ -190,7 +190,7 @@ async def test_the_retry_of_a_plain_parent_stops_at_its_subtask_until_that_is_an
         retry_id = shop.app.tasks.requeue(await shop.failed(shop.sell_plainly.submit("A-7")))
         with pytest.raises(TaskFailed, match="--redo charge") as stopped:
             await shop.sell_plainly.handle(retry_id)
-        subtask_id = re.search(r"converge retry (\S+) --redo", str(stopped.value))[1]
+        subtask_id = re.search(r"converge retry --redo \S+ ([^\s`]+)", str(stopped.value))[1]
         assert await shop.retry(subtask_id, redo=["charge"]) == "receipt 2"
         assert await shop.sell_plainly.handle(shop.app.tasks.requeue(retry_id)) == "receipt 2"
 

@@ -6,6 +6,7 @@ import click
 
 from converge.cli._options import chosen_store, open_store, store_option
 from converge.cli._output import counted, fail, printable, shell_quoted
+from converge.core.text import command_text
 from converge.ops import Operator
 
 
@@ -28,6 +29,7 @@ def revoke(user: str, reason: str | None, store: str | None) -> None:
             fail(str(error))
     click.echo(printable(f"Revoked the grants for {user}, who has {counted(count, 'open task')}."))
     if count:
-        click.echo(printable(f"To cancel open tasks too: converge cancel --user {shell_quoted(user)}"), err=True)
+        command = command_text(f"cancel --user {shell_quoted(user)}")
+        click.echo(printable(f"To cancel open tasks too: {command}"), err=True)
     else:
         click.echo("If you expected open tasks, check the id: it must match exactly.", err=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import evolve
 
-from converge.core._lineage import first_id, parent_of
+from converge.core._lineage import parent_of
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from converge.inspection import Selector, Status, StoreView, TaskSummary
 
 _ENDED: Final[tuple[Status, ...]] = ("done", "failed", "declined")
-_MAX_MATCHES: Final = 100
+_MAX_MATCHES: Final = 5
 
 
 class Chosen(NamedTuple):
@@ -29,16 +29,15 @@ class Chosen(NamedTuple):
     session: str | None
 
 
-def by_ids(view: StoreView, starts: Sequence[str]) -> list[Chosen]:
-    """Return the tasks whose ids start like this, or their latest retries. Raises `ConfigError` for an unclear id."""
+def by_ids(view: StoreView, given_ids: Sequence[str]) -> list[Chosen]:
+    """Return the tasks that these ids name, or their latest retries. Raises `ConfigError` for an unclear id."""
     chosen = {}
-    for start in starts:
-        exact = view.task(start)
-        found = view.find(start, limit=_MAX_MATCHES) if exact is None else [exact]
+    for given in given_ids:
+        found = view.named_by(given, limit=_MAX_MATCHES)
         if not found:
-            raise ConfigError(start, "no task has an id that starts like this; `converge tasks` lists them")
-        if len({first_id(task.id) for task in found}) > 1:
-            raise ConfigError(start, "several tasks have an id that starts like this; give more of it")
+            raise ConfigError(given, "no task has this id; `converge tasks` lists them")
+        if len(found) > 1:
+            raise ConfigError(given, f"it names several tasks; write one of {', '.join(task.id for task in found)}")
         task = view.latest_retry(found[0].id) or found[0]
         chosen[task.id] = _to_chosen(task)
     return sorted(chosen.values())

@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, assert_never
 
 from converge.coordination._tasks.starts.session_queue import attempts_begun
+from converge.core.text import command_text
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -67,9 +68,9 @@ class SkipLog:
         unlogged = self._unlogged.pop(function, 0)
         # The name of a stored schedule is often that of a user, so it stays out of the log.
         _log.warning(
-            "a schedule of %s skips %s, because an earlier task has not ended; see `converge why %s`%s",
+            "a schedule of %s skips %s, because an earlier task has not ended; see `%s`%s",
             function,
             at.isoformat(),
-            task_id,
+            command_text("why", task_id),
             f" ({unlogged:,} more skipped since the last warning)" if unlogged else "",
         )

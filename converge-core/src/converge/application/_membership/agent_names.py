@@ -14,6 +14,7 @@ from converge.coordination._membership.names import BID, OWN, SILENT_SEC, VOTE, 
 from converge.coordination._tasks.known import terms
 from converge.core._names import RETIRED, REVOKED, read_key, read_keys
 from converge.core._store.records import Follower
+from converge.core.text import command_text
 from converge.network.nodes import _NEWS, NodeDirectory, _send_news
 from converge.runtime.dead_letters import _hand_over_dead_letters
 from converge.runtime.errors import ConfigError
@@ -116,8 +117,8 @@ class Naming:
             if self._pools.join_pool(key, pool, token=self._token_of(pool)):
                 continue
             if (who := read_key(self._store, key).who) in self._pools._records.get(pool).removed:
-                text = "%s was removed from pool %r, and stays out; `converge pools add %s %s` lets it in again"
-                self._warn_once(text, member.name, pool, pool, who)
+                text = "%s was removed from pool %r, and stays out; `%s` lets it in again"
+                self._warn_once(text, member.name, pool, command_text("pools add", pool, who))
                 continue
             text = f"pool {pool!r} does not admit {member.name}, whose id is {key}"
             raise ConfigError(f"{member.config.place} pools", text)

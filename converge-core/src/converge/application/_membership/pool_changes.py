@@ -18,7 +18,7 @@ from converge.core._names import Key, is_fingerprint, read_keys
 from converge.core._store.records import Follower
 from converge.core.plain import same
 from converge.core.store import DELETED
-from converge.core.text import did_you_mean, shorten_ids
+from converge.core.text import command_text, did_you_mean, shorten_ids
 from converge.policy._scrypt import verifies
 from converge.policy.admission import WhitelistAdmission
 from converge.runtime.errors import ConfigError
@@ -166,7 +166,8 @@ class PoolChanges:
         if not (changes := _differences(wanted, stored.settings, token)):
             return None
         options = [_OPTIONS.get(name, name) for name in changes]
-        command = f"`converge pools set {pool} {' '.join(f'--{option} …' for option in options)}`"
+        flags = " ".join(f"--{option} …" for option in options)
+        command = f"`{command_text(f'pools set {flags}', pool)}`"
         what = ", ".join(option.replace("-", "_") for option in options)
         is_earlier = any(not _differences(wanted, each, token) for each in stored.earlier)
         if is_earlier and (stored.changed_on is None or self._is_running(stored)):

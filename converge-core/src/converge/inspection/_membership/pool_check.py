@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._membership.names import VOTE
 from converge.coordination._membership.seats import named_in
 from converge.core._names import is_fingerprint
-from converge.core.text import shorten_ids
+from converge.core.text import command_text, shorten_ids
 from converge.policy.governance import BicameralGovernance, QuorumGovernance, UnrestoredGovernance, _exact_fraction
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def problems(
         yield from _unnamed_absentee_problems(pool, members)
     if model is None or pool.governance is None:
         return
-    change = f"`converge pools set {pool.id} --governance …`"
+    change = f"`{command_text('pools set --governance …', pool.id)}`"
     if isinstance(model, UnrestoredGovernance):
         is_certain = "use" in pool.governance and not is_up  # a process that runs may have the class
         text = f"its governance {model.name!r} cannot be restored here: {model.reason}"
@@ -65,9 +65,8 @@ def problems(
         if (seat := seats.find(text)) is None:
             fix = f"start that agent as a member, or run {change}"
             if removed := {text, text.removesuffix("-1")}.intersection(pool.removed):
-                fix = (
-                    f"it was removed; run `converge pools add {pool.id} {max(removed)}` and restart it, or run {change}"
-                )
+                add = command_text("pools add", pool.id, max(removed))
+                fix = f"it was removed; run `{add}` and restart it, or run {change}"
             yield _problem(f"its governance names {shorten_ids(text)}, who is no member", fix, is_blocking=True)
         elif (found := _named_member_problem(by_id[seat.id], change, is_up=is_up, is_needed=text in alone)) is not None:
             yield found
@@ -80,7 +79,7 @@ def _unnamed_absentee_problems(pool: PoolRecord, members: Sequence[_Member]) -> 
     if ghosts and (pool.governance is not None or any(each["is_named"] for each in members)):
         ids = _join_names([shorten_ids(each["id"]) for each in ghosts])
         text = f"votes and auctions wait for members that have no name and run nowhere: {ids}"
-        fix = f"if their keys are gone, run `converge pools remove {pool.id} ID` for each"
+        fix = f"if their keys are gone, run `{command_text('pools remove', pool.id, 'ID')}` for each"
         yield _problem(text, fix, is_blocking=False)
 
 
@@ -117,7 +116,8 @@ def _quorum_problems(
     ids = {each["id"] for each in counted}
     others = _join_names([each["name"] for each in members if each["id"] not in ids])
     text = f"its quorum is {needed} of {len(members)} members, and {len(counted)} {verb}; it lacks {others}"
-    yield _problem(text, f"{advice}, or run `converge pools remove {pool.id} MEMBER`", is_blocking=True)
+    remove = command_text("pools remove", pool.id, "MEMBER")
+    yield _problem(text, f"{advice}, or run `{remove}`", is_blocking=True)
 
 
 def _is_absent(member: _Member) -> bool:

@@ -6,7 +6,6 @@ data, because the features that own them are in a higher layer. `core/_user_note
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.core._grants.chain import GRANTS, user_of
@@ -16,6 +15,7 @@ from converge.core._store.task_layout import EVENTS, TASK
 from converge.core._store.updates import batches_by_size, read_some
 from converge.core._user_notes import USERS, mark_of, marks_in
 from converge.core.store import update
+from converge.core.text import command_text, shell_quoted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -36,8 +36,8 @@ _POLL_IS_OPEN: Final = "this record of an open vote or auction names the user; r
 _POLL_IS_NEEDED: Final = "the open task {} may still need the result of this vote or auction"
 _APPROVAL_IS_OPEN: Final = "this request for approval is open; answer it, and repeat"
 _IS_UNREAD: Final = "an agent has yet to read this message of the user's tasks; repeat this when it has"
-_HAS_RECEIVED: Final = "a task of the user has sent it an event; when it has ended, run `converge forget {}`"
-_IS_SCHEDULED: Final = "it was set for an event of the user; to delete it, run `converge schedules delete {}`"
+_HAS_RECEIVED: Final = "a task of the user has sent it an event; when it has ended, run `{}`"
+_IS_SCHEDULED: Final = "it was set for an event of the user; to delete it, run `{}`"
 
 
 class NotedRecords:
@@ -122,7 +122,7 @@ class NotedRecords:
         members = members_of({*events.values()})
         for executions in members.values():
             for task, _ in executions:
-                self.left[task.id] = _HAS_RECEIVED.format(pasteable(task.id))
+                self.left[task.id] = _HAS_RECEIVED.format(command_text("forget", task.id))
         self._store.delete_many([key for key, receiver in events.items() if not members[receiver]])
 
     def list_schedules(self) -> None:
@@ -131,7 +131,7 @@ class NotedRecords:
             match schedule:
                 case {"function": str(function), "name": str(name), "template": {"constraints": dict(constraints)}}:
                     if self._mark in marks_in(constraints.get(NOTED_USERS)):
-                        self.left[key] = _IS_SCHEDULED.format(pasteable(function, name))
+                        self.left[key] = _IS_SCHEDULED.format(command_text("schedules delete", function, name))
 
     def _has_user(self, record: dict[str, Any]) -> bool:
         return self._mark in marks_in(record.get(USERS))
@@ -160,10 +160,5 @@ def read_all(store: VersionedStore, prefix: str) -> Iterator[tuple[str, object, 
 
 def how_to_delete(why: str, key: str) -> str:
     """Return the reason why a record stays, with the command that deletes it."""
-    return f"{why}; to delete it, run `converge forget --record {shlex.quote(key)}`"
-
-
-def pasteable(*arguments: str) -> str:
-    """Return the last arguments of a command, so that neither a shell nor the command takes them for anything else."""
-    looks_like_option = any(argument.startswith("-") for argument in arguments)
-    return shlex.join(["--", *arguments] if looks_like_option else arguments)
+    command = command_text(f"forget --record {shell_quoted(key)}")
+    return f"{why}; to delete it, run `{command}`"

@@ -10,13 +10,12 @@ What may hold the user's words, but cannot be erased or may be another user's, i
 from __future__ import annotations
 
 import re
-import shlex
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._note_layout import facts_key
 from converge.coordination._tasks.ends.graph_erasure import ITEM, THREAD, erase_from_graphs
-from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords, pasteable
+from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords
 from converge.coordination._user_sessions import noted_sessions_prefix, sessions_prefix
 from converge.core._lineage import first_id, parent_of
 from converge.core._store.schedule_layout import by_user, schedule_of
@@ -24,6 +23,7 @@ from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_
 from converge.core._store.updates import read_some
 from converge.core._user_notes import mark_of, users_of_task
 from converge.core.errors import StoreError
+from converge.core.text import command_text, shell_quoted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -40,12 +40,11 @@ _SCHEDULES_AT_ONCE: Final = 100
 _IS_OPEN: Final = "it is open, so the user's totals stay too; wait for its end or cancel it, and repeat"
 _IS_NEEDED: Final = "it belongs to the work of {}, which stays"
 _TURN_IS_OPEN: Final = "this turn is open, so the history of the session {!r} stays; repeat this when it has ended"
-_IS_CALLER: Final = "it works for no user, but may hold what it has asked for this one; run `converge forget {}`"
-_NOTED_IS_OPEN: Final = "it is open, and came of a task of the user; wait or run `converge cancel {}`, and repeat"
-_IS_OF_ANOTHER: Final = "it came of a task of this user, but works for another; run `converge forget {}`"
+_IS_CALLER: Final = "it works for no user, but may hold what it has asked for this one; run `{}`"
+_NOTED_IS_OPEN: Final = "it is open, and came of a task of the user; wait or run `{}`, and repeat"
+_IS_OF_ANOTHER: Final = "it came of a task of this user, but works for another; run `{}`"
 _SESSION_IS_SHARED: Final = (
-    "a subscriber or a voter has added to a session that is not the user's; to erase all of that session, run "
-    "`converge forget {}`"
+    "a subscriber or a voter has added to a session that is not the user's; to erase all of that session, run `{}`"
 )
 
 
@@ -103,9 +102,9 @@ class UserErasure:
         if task.is_open and task.user == self._user:
             return _IS_OPEN
         if task.is_open:
-            return _NOTED_IS_OPEN.format(pasteable(task.id))
+            return _NOTED_IS_OPEN.format(command_text("cancel", task.id))
         if self._is_of_another(task):
-            return _IS_OF_ANOTHER.format(pasteable(task.id))
+            return _IS_OF_ANOTHER.format(command_text("forget", task.id))
         holder = holders.get(first_id(task.id))
         return "it began meanwhile; repeat this" if holder is None else _IS_NEEDED.format(holder)
 
@@ -154,7 +153,7 @@ class UserErasure:
                 if task.is_open or self._is_of_another(task):  # anybody can choose an id like that of a retry
                     holders[first] = task.id
                 if first not in own_ids and task.user is None:
-                    self._left[task.id] = _IS_CALLER.format(pasteable(task.id))
+                    self._left[task.id] = _IS_CALLER.format(command_text("forget", task.id))
 
         parents = {subtask: parent for parent, below in subtasks.items() for subtask in below}
         for task in own:
@@ -196,7 +195,8 @@ class UserErasure:
         for key, record in self._forgetting.values(self._tasks.store.list(noted_sessions_prefix(self._mark))):
             session = str(record.get("session"))
             if self._forgetting.listed(SESSION, history_lane(session)):
-                self._left[key] = _SESSION_IS_SHARED.format(shlex.quote(f"--session={session}"))
+                command = command_text(f"forget --session={shell_quoted(session)}")
+                self._left[key] = _SESSION_IS_SHARED.format(command)
             else:
                 self._tasks.store.delete(key)
 
