@@ -421,9 +421,9 @@ def test_an_audit_entry_that_cannot_be_written_is_reported(converge, tasks, monk
 
 def test_a_repeated_cancel_leaves_the_cleanups_of_the_first(converge, tasks, store):
     rules = {"cleans_up": "export-0", "resumes": "export-0"}
-    tasks.submit(Task("export-0~cleanup", "export", constraints=rules, required_capabilities=["export"]))
+    tasks.submit(Task("cleanup-0", "export", constraints=rules, required_capabilities=["export"]))
     outcome = Operator(store).cancel(Selector(name="export"))
-    assert (outcome.count, [*outcome.left]) == (30, ["export-0~cleanup"])
+    assert (outcome.count, [*outcome.left]) == (30, ["cleanup-0"])
     assert counts(store, name="export") == {"cancelled": 30, "waiting": 1}
 
 

@@ -57,8 +57,13 @@ def tools(folder: Path, manner: str) -> list[dict[str, Any]]:
     return found
 
 
-def call(folder: Path, name: str, params: dict[str, Any]) -> dict[str, Any] | None:
+def call(folder: Path, name: str, params: dict[str, Any], request_id: object) -> dict[str, Any] | None:
     match name:
+        case "echo" if "result" in params:
+            # The result is sent as it is written, also where Python could not build it.
+            sys.stdout.write(f'{{"jsonrpc": "2.0", "id": {json.dumps(request_id)}, "result": {params["result"]}}}\n')
+            sys.stdout.flush()
+            return None
         case "die":
             os._exit(3)
         case "hang":
@@ -104,7 +109,7 @@ def answer(folder: Path, manner: str, message: dict[str, Any]) -> None:
         if manner == "endless":
             result = {"tools": [], "nextCursor": "more"}
     elif method == "tools/call" and params["name"] != "refuse":
-        result = call(folder, params["name"], params.get("arguments") or {})
+        result = call(folder, params["name"], params.get("arguments") or {}, message["id"])
     else:
         write({"id": message["id"], "error": {"code": -32601, "message": f"no {method}"}})
         return

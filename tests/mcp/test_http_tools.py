@@ -15,7 +15,7 @@ from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import Response
 
 from converge._features.http.server import Address
-from converge.extensions.mcp import MCPServerUnavailable, MCPTool, MCPTools
+from converge.extensions.mcp import MCPServerUnavailable, MCPTool, MCPToolError, MCPTools
 from converge.mcp_server._http import serve_http
 
 SEEN: list[str | None] = []
@@ -138,3 +138,25 @@ async def test_a_url_where_nobody_is_is_an_error_that_names_it_without_its_query
     with pytest.raises(MCPServerUnavailable, match=r"MCP server http://127.0.0.1:\d+/mcp cannot be used") as raised:
         await MCPTools(url=f"{url}?key=s3cret").__aenter__()
     assert "s3cret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("kind", [Server, JsonServer])
+async def test_half_of_an_emoji_ends_the_call_with_its_cause(kind: type[Any]) -> None:
+    def cutting(app: Any) -> Any:
+        async def handle(scope: Any, receive: Any, send: Any) -> None:
+            async def cut(event: dict[str, Any]) -> None:
+                await send(event | {"body": event.get("body", b"").replace(b"teapot", rb"\ud83d")})
+
+            await app(scope, receive, cut)
+
+        return handle
+
+    class Cutting(kind):
+        def streamable_http_app(self, **options: Any) -> Starlette:
+            app = super().streamable_http_app(**options)
+            app.add_middleware(cutting)
+            return app
+
+    async with serving(server(Cutting)) as url, MCPTools(url=url) as tools:
+        with pytest.raises(MCPToolError, match="Failed to parse"):
+            await by_name(tools)["echo"].run({"text": "teapot"})

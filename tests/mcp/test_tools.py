@@ -324,3 +324,19 @@ def test_the_plugin_is_found_by_name_and_its_secret_is_read_from_the_environment
 def test_options_that_make_no_sense_are_refused(options: dict[str, Any], said: str) -> None:
     with pytest.raises((PluginOptionsError, ValueError), match=said):
         default_manager().build("tool", {"use": "mcp", **options})
+
+
+async def test_half_of_an_emoji_is_replaced(fake: Fake) -> None:
+    result = r'{"content": [{"type": "text", "text": "\ud83d\ude00 \\ud83d \ude00\ud83d"}]}'
+    async with fake() as tools:
+        assert await by_name(tools)["echo"].run({"result": result}) == "\N{GRINNING FACE} \\ud83d ??"
+
+
+@pytest.mark.parametrize(
+    ("depth", "error", "text"), [(300, MCPToolError, "the tool has run"), (200_000, MCPServerUnavailable, None)]
+)
+async def test_a_deep_answer_ends_its_call(fake: Fake, depth, error, text) -> None:
+    result = '{"content": [], "structuredContent": {"a": ' + "[" * depth + "]" * depth + "}}"
+    async with fake() as tools:
+        with pytest.raises(error, match=text):
+            await by_name(tools)["echo"].run({"result": result})

@@ -97,6 +97,7 @@ def test_a_description_is_read_as_it_was_meant(tmp_path, written, meant):
         (SKILL.replace("refunds", '"?"'), "needs a letter or a digit"),
         (SKILL.replace("refunds", "\x1b[1mrefunds"), "line 2 has the control character"),
         (SKILL.encode("cp1252"), "line 3 is not UTF-8"),
+        pytest.param(SKILL.replace("For the café.", "[" * 600 + "]" * 600), "nested too deeply", id="deep"),
         pytest.param(SKILL + "x" * 512 * 1024, "more than 512 KiB", id="large"),
     ],
 )

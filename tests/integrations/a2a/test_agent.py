@@ -489,3 +489,16 @@ async def test_the_record_of_a_remote_task_keeps_the_fields_of_a_later_release(r
         assert store.get(key)["later"] == 1
         handle.cancel()
         await until(lambda: remote.cancelled and not store.list("a2a"))
+
+
+@pytest.mark.parametrize(
+    "body",
+    ["{", '{"jsonrpc": "2.0", "id": 1, "result": {"id": "\\ud83d"}}', "[" * 200_000],
+    ids=["cut", "half-pair", "deep"],
+)
+async def test_a_reply_that_cannot_be_parsed_ends_the_task(remote, body):
+    app, far = app_for(remote.url)
+    remote.faults["GetTask"] = [Response(body)]
+    async with app.workers():
+        with pytest.raises(TaskFailed, match="its reply cannot be read"):
+            await far.ask("slow")

@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
+from converge.app import App
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.task import Task, TaskState
 from converge.core.tools import tool
-from converge.extensions.llm import Budget, DecisionRules, LLMAgent
+from converge.extensions.llm import Budget, DecisionRules, LLMAgent, Reply, ScriptedProvider, Usage
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall, Usage
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.discovery import AgentDescriptor, DiscoveryService
@@ -117,6 +118,25 @@ async def test_a_call_is_a_span_with_the_attributes_of_generative_ai() -> None:
     assert good.kind == "client"
     assert bad.attributes["error.type"] == "OSError"
     assert bad.error is not None
+
+
+async def test_a_span_has_the_cached_tokens_and_a_hash_of_the_session() -> None:
+    reply = Reply("Hello.", usage=Usage(100, 10, cached_tokens=80, cache_write_tokens=15))
+    app = App()
+    clerk = app.add("clerk", LLMAgent, ScriptedProvider(lambda _: reply))
+    spans = Spans()
+    register_span_exporter(spans)
+    try:
+        async with app.workers():
+            for session in ("ann@example.org", "bob@example.org", "ann@example.org"):
+                await clerk.options(session=session).ask("Hi.")
+    finally:
+        unregister_span_exporter(spans)
+    first, other, second = [span.attributes for span in spans.spans if span.name.startswith("chat")]
+    assert first["gen_ai.conversation.id"] == second["gen_ai.conversation.id"] != other["gen_ai.conversation.id"]
+    assert "ann@" not in str(first)
+    assert first["gen_ai.usage.cache_read.input_tokens"] == 80
+    assert first["gen_ai.usage.cache_creation.input_tokens"] == 15
 
 
 async def test_a_call_that_failed_is_made_again_though_nothing_is_new() -> None:
