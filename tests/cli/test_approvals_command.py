@@ -54,6 +54,11 @@ def test_what_waits_is_listed_shown_and_approved(converge: Converge, asked: str)
     assert (record["state"], record["decided_by"], record["decision"]["type"]) == ("approved", "carol", "InvokeTool")
 
 
+def test_fewer_than_eight_characters_answer_nothing(converge: Converge, asked: str) -> None:
+    assert "give 8 or more characters" in converge("approvals", "approve", asked[:7], *STORE).err
+    assert converge("approvals", "deny", asked[:8], *STORE).code == 0
+
+
 def test_who_answers_late_or_about_nothing_is_told_in_one_line(converge: Converge, asked: str) -> None:
     assert converge("approvals", "deny", asked, "--by", "carol", *STORE).code == 0
     late = converge("approvals", "approve", asked, "--by", "dave", *STORE)

@@ -63,7 +63,7 @@ def test_tasks_are_filtered_by_status_and_pool(converge: Converge, tasks: TaskMa
     assert ids(converge, "--pool", "p") == ["waiting"]
     assert converge("tasks", "--done", "--pool", "p").err == "no done tasks in the pool 'p'\n"
     assert converge("tasks", "--limit", "3").err == "there are more than these 3; raise --limit to see them\n"
-    assert "\nresult: 0\n" in converge("task", "do").out
+    assert "\nresult: 0\n" in converge("task", "done").out
 
 
 def test_agents_and_pools_are_listed(converge: Converge, tasks: TaskManager) -> None:
@@ -79,10 +79,10 @@ def test_looking_writes_nothing_and_hostile_text_stays_text(converge: Converge, 
     NodeDirectory(store).write(NodeRecord("other", HOSTILE, 8, 0.0, HOSTILE, (agent,)))
     PoolManager(store).join_pool("b", "p")
     before = store.get_many(store.list())
-    for command in ("tasks", "task x", "why x", "top", "agents", "pools", "doctor"):
-        shown = converge(*command.split()).out
+    for command in (["tasks"], ["task", HOSTILE], ["why", HOSTILE], ["top"], ["agents"], ["pools"], ["doctor"]):
+        shown = converge(*command).out
         assert (r"x\x1b[2J" in shown, shown.replace("\n", "").isprintable()) == (True, True), command
-        assert data(converge, *command.split())
+        assert data(converge, *command)
     assert store.get_many(store.list()) == before
 
 

@@ -15,7 +15,7 @@ from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.task import Task, TaskState
 from converge.core.tools import tool
-from converge.extensions.llm import Budget, DecisionRules, LLMAgent, Reply, ScriptedProvider, Usage
+from converge.extensions.llm import Budget, DecisionRules, LLMAgent, ScriptedProvider
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall, Usage
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.discovery import AgentDescriptor, DiscoveryService
