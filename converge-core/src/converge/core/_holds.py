@@ -1,4 +1,4 @@
-"""Why a workflow is *held*: going on would undo or miss something, so it waits for other code, or for a person."""
+"""Why a workflow is held: going on would undo or miss something, so it waits for other code, or for a person."""
 
 from __future__ import annotations
 

@@ -8,7 +8,8 @@
 - `unreceived` finds the events that a task has left.
 - `repeats` keeps a parent that runs again from sending its events twice.
 - `questions` are events with a reply, and `state` is what a workflow shows beside them.
-- `page_events` names the events by which the page of a chat answers the calls of its tools.
+- `page_events` names the events by which the page of a chat answers the calls of its tools, and
+  `question_events` those of questions.
 - `checks` reads these records for `store check`.
 
 The task store deletes these records with their task. Hooks: records.

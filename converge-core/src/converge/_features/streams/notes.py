@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from converge._features.streams.events import _create, _get, check_event, store_event
 from converge._features.streams.page_events import page_tool_in
-from converge._features.streams.questions import question_in
+from converge._features.streams.question_events import question_in
 from converge.coordination._journal import read_calls
 from converge.core._digits import split_digits
 from converge.core._exact_form import refuse_exact

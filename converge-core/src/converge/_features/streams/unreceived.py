@@ -8,7 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from converge._features.streams.page_events import page_tool_in
-from converge._features.streams.questions import question_in
+from converge._features.streams.question_events import question_in
 from converge.coordination._journal import JournalLog
 from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout

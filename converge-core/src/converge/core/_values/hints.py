@@ -114,10 +114,12 @@ def applied_fields(hint: Hint) -> dict[str, Field]:
     arguments = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(hint), strict=False))
     if not arguments:
         return fields_of(kind)
-    return {name: field._replace(hint=_applied(field.hint, arguments)) for name, field in fields_of(kind).items()}
+    return {
+        name: field._replace(hint=_apply_arguments(field.hint, arguments)) for name, field in fields_of(kind).items()
+    }
 
 
-def _applied(hint: Hint, arguments: Mapping[Hint, Hint]) -> Hint:
+def _apply_arguments(hint: Hint, arguments: Mapping[Hint, Hint]) -> Hint:
     if isinstance(hint, typing.TypeVar):
         return arguments.get(hint, hint)
     variables = getattr(hint, "__parameters__", ()) if typing.get_args(hint) else ()
@@ -206,7 +208,7 @@ def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
 
 def _parts_with_hints(value: Any, hint: Hint) -> list[tuple[object, Hint]]:  # noqa: ANN401  # any value
     """Return the keys and the items of a container that has the class of `hint`, each with its own hint."""
-    kind = class_of(hint) or NoneType
+    kind: Any = class_of(hint) or NoneType
     args = typing.get_args(hint)
     if is_typed_dict(kind):
         return [(value[name], field.hint) for name, field in applied_fields(hint).items() if name in value]
@@ -215,7 +217,8 @@ def _parts_with_hints(value: Any, hint: Hint) -> list[tuple[object, Hint]]:  # n
     if not args:
         return []
     if has_fields(kind):
-        applied = [field for name, field in applied_fields(hint).items() if field.hint != fields_of(kind)[name].hint]
+        declared = fields_of(kind)
+        applied = [field for name, field in applied_fields(hint).items() if field.hint != declared[name].hint]
         parts = [(getattr(value, field.name, field.default), field) for field in applied]
         return [(part, field.hint) for part, field in parts if not field.is_default(part)]
     if isinstance(value, Mapping):

@@ -55,7 +55,8 @@ class Stamp(NamedTuple):
     @classmethod
     def of_stored(cls, stored: Node) -> Stamp | None:
         """Return the stamp that stands in the place of an exact form, if it is one."""
-        return cls(*stored[1:]) if type(stored) is list and stored[0] == STAMP else None
+        is_stamp = type(stored) is list and stored[0] == STAMP
+        return cls(*stored[1:]) if is_stamp else None
 
     def to_stored(self) -> Node:
         """Return what is stored in the place of an exact form."""
@@ -75,13 +76,14 @@ class Stamp(NamedTuple):
 def stamp_of(hint: Hint) -> Stamp | None:
     """Return the stamp for the values of `hint`, or None if their plain form says all."""
     parts = [*hints_within(hint)]
-    classes = [*dict.fromkeys(kind for kind in map(_class_at_top, parts) if kind is not None)]
-    orders = {kind.__qualname__: order for kind in classes if (order := _order_of(kind))}
+    classes = [kind for kind in dict.fromkeys(map(_class_at_top, parts)) if kind is not None]
+    orders = {kind.__qualname__: _order_of(kind) for kind in classes if _order_of(kind)}
     if not orders and not any(map(has_fields, classes)):
         return None
 
     members = {kind.__qualname__: 0 for part in parts for kind in _choice_in(options_of(part))}
-    digest = sha256(repr([[*map(_outline, parts)], orders]).encode()).digest()[:_DIGEST_BYTES]
+    outline = repr([[*map(_outline, parts)], orders])
+    digest = sha256(outline.encode()).digest()[:_DIGEST_BYTES]
     return Stamp(digest, [name_of(kind) for kind in classes if kind not in _PLAIN], members, orders)
 
 

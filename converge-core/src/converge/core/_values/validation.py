@@ -152,7 +152,8 @@ def _first_repeat_in_object(once: object, twice: object) -> str | None:
 
 def _have_same_plain_form(once: object, twice: object) -> bool:
     with suppress(TypeError):
-        first, second = encode(once), encode(twice)
+        first = encode(once)
+        second = encode(twice)
         # 3 equals 3.0, and NaN is the same as NaN.
         return first == second or same(first, second)
     return True  # it is no data, such as a lock
