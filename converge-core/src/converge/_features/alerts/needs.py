@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from converge._features.alerts.leader_lease import LEASE_PREFIX, LeaseRecord
+from converge.coordination._usage.reader import money_last_hour
 from converge.core._store.updates import scan
 from converge.inspection._costs import costliest_open_task
 from converge.inspection._need import Need, page, safe_name
-from converge.observability._spending import money_last_hour
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from converge.coordination._note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
+from converge.coordination._usage.records import ERASED
 from converge.core._migrations.old_forms import is_state_of_function
 from converge.core._store.key_search import KeyPages
 from converge.core._store.task_layout import SESSION
@@ -36,6 +37,7 @@ KERNEL_RECORDS: Final = (
     RecordKind("grant-session:", ended_at="used_at", retention="sessions_sec"),
     RecordKind("grant-total:", ended_at="counts_until", retention=_OF_GRANTS),
     RecordKind("question-ticket:", ended_at="since", retention="dead_letters_sec"),  # of an asker that crashed
+    RecordKind(ERASED, ended_at="at", retention="budgets_sec"),
 )
 """The kinds of records that expire and belong to no feature."""
 _FACTS: Final = RecordKind(SESSION, ended_at=FACTS_USED_AT, retention="facts_sec")  # they share the prefix of histories

@@ -21,6 +21,7 @@ from attrs import Factory, define
 
 from converge.coordination._tasks.starts.limits import queues_of
 from converge.coordination._tasks.store import PAGE, TaskStore
+from converge.coordination._usage.reader import read_spending
 from converge.coordination.controls import Control, read_controls
 from converge.core._shapes import DECLARES
 from converge.core._store.format import LANES_FORMAT, format_of
@@ -32,7 +33,6 @@ from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.errors import VersionConflict
 from converge.core.plain import MAX_INT
 from converge.network.nodes import NodeDirectory
-from converge.observability._spending import read_spending
 from converge.observability.metrics import Sample
 
 if TYPE_CHECKING:

@@ -1,0 +1,8 @@
+"""The usage ledger: what model calls have cost. No call has a record of its own; each adds to three books.
+
+- `records` has the keys and the form of those books.
+- `writer` adds the charges of one process, in commits that the process makes anyway.
+- `reader` sums them up for bills, for agents and for tasks.
+- `folding` merges old records, so that restarts do not slow a read.
+- `erasure` takes a user's name off them.
+"""

@@ -1,0 +1,52 @@
+"""Taking a user's name off the ledger. Her amounts stay with her tenant."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._usage.records import ERASED, USERS, is_record
+from converge.core._lineage import digest
+from converge.core._store.updates import read_some
+from converge.core.store import update
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.coordination._usage.records import Charge
+    from converge.core.store import VersionedStore
+
+
+def erase_name(store: VersionedStore, user: str, now: float) -> None:
+    """Take the name off all records of `user`, and have writers take it off the charges that are still under way."""
+    # First, so that a writer sees this, or else the search below sees the writer's record.
+    store.put(ERASED + digest(user), {"at": now})
+    owner = f":{digest(user)}:"
+    erased: set[str] = set()
+    # A fold may have copied the name to a new record meanwhile.
+    while keys := {key for key in store.list(USERS) if owner in key} - erased:
+        for key in sorted(keys):
+            erase_record(store, key)
+        erased |= keys
+
+
+def erase_record(store: VersionedStore, key: str) -> None:
+    """Take the name off one record of the users' book, if that exists."""
+    if store.versions_of([key]):
+        update(store, key, _without_name)
+
+
+def _without_name(stored: Any) -> Any:  # noqa: ANN401  # a `Record`
+    if not is_record(stored):
+        return stored
+    lines = [[[day, None, *others], amounts] for (day, _user, *others), amounts in stored["lines"]]
+    return stored | {"lines": lines, "is_erased": True}
+
+
+def erase_if_late(store: VersionedStore, first_charges: Mapping[str, Charge]) -> None:
+    """Take the name off those new records, given by key, whose user was erased after her task had got its grant."""
+    notes = {ERASED + digest(charge.user) for charge in first_charges.values()}
+    erased_at = {key: note["at"] for key, note, _ in read_some(store, [*notes]) if isinstance(note, dict)}
+    for key, charge in first_charges.items():
+        at = erased_at.get(ERASED + digest(charge.user))
+        if at is not None and charge.granted_at <= at:
+            erase_record(store, key)

@@ -1,0 +1,151 @@
+"""Merging the old records of each owner into one. Any process may do so at any time, and may be killed.
+
+1. A record is closed by `folds_into`, so that its writer adds no more.
+2. Its target gets its lines, and its id under `includes`, so that readers skip it.
+3. A later pass deletes it. By then no reader is left that has seen the target without it.
+
+The records of an erased user go to the owner `erased`, so that her digest leaves the keys.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
+
+from converge.coordination._usage.erasure import erase_record
+from converge.coordination._usage.records import (
+    AGENTS,
+    DAY_SEC,
+    ERASED,
+    FOLDED,
+    HOUR_SEC,
+    USERS,
+    hour_text,
+    is_record,
+    merged_lines,
+)
+from converge.core._store.key_search import KeyPages
+from converge.core._store.updates import read_some
+from converge.core.store import Write
+
+if TYPE_CHECKING:
+    from converge.coordination._retention.allowance import Allowance, Job
+    from converge.coordination._usage.records import Line, Record
+    from converge.core.clock import Clock
+    from converge.core.store import VersionedStore
+
+_FOLD_AFTER_SEC: Final = {USERS: 2 * DAY_SEC, AGENTS: 2 * HOUR_SEC}
+_READERS_GONE_SEC: Final = 600
+_FORGET_IDS_SEC: Final = 3 * DAY_SEC
+_UNITS_OF_OWNER: Final = 10  # of an `Allowance`, for its statements
+
+
+def fold_old_records(store: VersionedStore, clock: Clock, allowance: Allowance) -> Job:
+    """The job of a sweep. It lists the keys of both books, and reads only the owners that have something to fold."""
+    yield 1
+    erased = {key.removeprefix(ERASED) for key in store.list(ERASED)}
+    for book in (AGENTS, USERS):
+        pages = KeyPages(store, book)
+        while not pages.is_at_end:
+            if allowance.left <= 0:
+                yield 1
+            now = clock.time()
+            keys = allowance.list_keys(pages)
+            due = [key for key in keys if _is_old(key, now) or _owner_prefix(key).split(":")[-2] in erased]
+            for prefix in dict.fromkeys(map(_owner_prefix, due)):
+                yield _UNITS_OF_OWNER
+                allowance.spend(_UNITS_OF_OWNER)
+                fold_owner(store, prefix, now)
+
+
+def _owner_prefix(key: str) -> str:
+    """Return a key up to its owner."""
+    parts = key.split(":")
+    return ":".join(parts[: 4 if key.startswith(USERS) else 3]) + ":"
+
+
+def _is_old(key: str, now: float) -> bool:
+    """Return whether the day or the hour in a key is long past."""
+    period = key.removeprefix(_owner_prefix(key)).partition(":")[0]
+    book = USERS if key.startswith(USERS) else AGENTS
+    return period != FOLDED and period < hour_text(now - _FOLD_AFTER_SEC[book])[: len(period)]
+
+
+def fold_owner(store: VersionedStore, prefix: str, now: float) -> None:
+    """Take the records of one owner through the steps that are due. After a conflict, a later pass goes on."""
+    records = _read_records(store, store.list(prefix))
+    closings = []
+    for key, (record, version) in records.items():
+        target = None if "folds_into" in record else _choose_target(key, records, now)
+        if target is not None:
+            closings.append(Write(key, {**record, "folds_into": target}, version))  # type: ignore[dict-item]  # plain
+    if closings:
+        store.compare_and_set_many(closings)
+        records = _read_records(store, [*records])
+
+    closed = {key: (record, version) for key, (record, version) in records.items() if "folds_into" in record}
+    for target in {record["folds_into"] for record, _ in closed.values()}:
+        sources = {key: found for key, found in closed.items() if found[0]["folds_into"] == target}
+        _merge(store, target, sources, now)
+
+
+def _read_records(store: VersionedStore, keys: list[str]) -> dict[str, tuple[Record, int]]:
+    """Return the records with their versions. A damaged one stays as it is, and `store check` reports it."""
+    return {key: (value, version) for key, value, version in read_some(store, keys) if is_record(value)}
+
+
+def _choose_target(key: str, of_owner: dict[str, tuple[Record, int]], now: float) -> str | None:
+    """Return the key into which a record that is still open should fold now, if any."""
+    record, _ = of_owner[key]
+    prefix = _owner_prefix(key)
+    if not record.get("is_erased"):
+        return prefix + FOLDED if _is_old(key, now) else None
+    # Only this record tells readers to skip the ones that it includes.
+    if any(other["id"] in record.get("includes", {}) for other, _ in of_owner.values()):
+        return None
+    month = prefix.rsplit(":", 2)[0]
+    return f"{month}:erased:{FOLDED}"
+
+
+def _merge(store: VersionedStore, key: str, sources: dict[str, tuple[Record, int]], now: float) -> None:
+    """Add the closed `sources` to the record at `key`, and delete those that it has had for a while."""
+    new_target: Record = {"id": uuid4().hex[:16], "lines": []}
+    target, version = _read_records(store, [key]).get(key, (new_target, 0))
+    includes = target.get("includes", {})
+    merged_long_ago = [
+        source_key
+        for source_key, (record, _) in sources.items()
+        if includes.get(record["id"], now) < now - _READERS_GONE_SEC
+    ]
+    if merged_long_ago:
+        store.delete_many(merged_long_ago)
+
+    new = {source_key: found for source_key, found in sources.items() if found[0]["id"] not in includes}
+    # A user may have come back after her erasure. Her new records wait until the erased one has left this key.
+    if not new or "folds_into" in target or target.get("is_erased"):
+        return
+    source_ids = {record["id"] for record, _ in sources.values()}
+    kept = {old: at for old, at in includes.items() if old in source_ids or at > now - _FORGET_IDS_SEC}
+    lines = [*target["lines"], *(line for record, _ in new.values() for line in record["lines"])]
+    merged: dict[str, Any] = {"id": target["id"]}
+    merged["lines"] = merged_lines(_coarser(lines, now) if key.startswith(AGENTS) else lines)
+    merged["includes"] = kept | {record["id"]: now for record, _ in new.values()}
+    store.compare_and_set_many([Write(key, merged, version)])
+
+    # A closed record changes only by an erasure, which may have missed the target.
+    was_erased = store.versions_of(new) != {source_key: version for source_key, (_, version) in new.items()}
+    is_of_erased_user = not version and all(record.get("is_erased") for record, _ in new.values())
+    is_own_target = key == _owner_prefix(next(iter(new))) + FOLDED
+    if key.startswith(USERS) and is_own_target and (was_erased or is_of_erased_user):
+        erase_record(store, key)
+
+
+def _coarser(lines: list[Line], now: float) -> list[Line]:
+    """Return an agent's lines by the hour. Those beyond the charts move to its first time, which says since when."""
+    first = min(at for (at, _), _ in lines)
+    coarser = []
+    for (at, agent), amounts in lines:
+        is_in_charts = at > now - 2 * DAY_SEC
+        start = max(at // HOUR_SEC * HOUR_SEC, first) if is_in_charts else first
+        coarser.append(([start, agent], amounts))
+    return coarser

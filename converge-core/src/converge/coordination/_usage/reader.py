@@ -1,0 +1,187 @@
+"""Reading the ledger. `spending:<name>` is an opening balance: what an agent had spent before there was a ledger."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.coordination._usage.records import (
+    AGENTS,
+    DAY_SEC,
+    HOUR_SEC,
+    MINUTE_SEC,
+    NANO,
+    USER_LABELS,
+    Amounts,
+    is_record,
+    month_prefix,
+    sum_lines,
+    task_prefix,
+)
+from converge.core._lineage import digest
+from converge.core._store.key_search import keys_under
+from converge.core._store.updates import UNREADABLE, read_some, scan
+from converge.core.errors import StoreCorruption
+from converge.core.text import did_you_mean
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from converge.coordination._usage.records import Line
+    from converge.core.store import VersionedStore
+
+OPENING_BALANCE: Final = "spending:"
+GROUPS: Final = ("user", "tenant", "agent", "model", "day", "month")
+_READ_AT_ONCE: Final = 500
+
+
+def read_usage(
+    store: VersionedStore,
+    now: float,
+    by: str | Sequence[str],
+    since: date | None,
+    until: date | None,
+    only: Mapping[str, str | None],
+) -> list[dict[str, Any]]:
+    """See `App.usage`. `only` has the wanted value of a label, or None for any."""
+    groups = _check_groups(by)
+    wanted = {label: value for label, value in only.items() if value is not None}
+    for label, value in wanted.items():
+        if not isinstance(value, str):
+            raise TypeError(f"usage: {label} must be a text, not {value!r:.60}")
+    today = datetime.fromtimestamp(now, UTC).date()
+    first, end = _check_days(since or today.replace(day=1), until or date.max)
+    owner = f"{digest(wanted['user'])}:" if "user" in wanted else ""
+
+    selected = []
+    for month in _months(first, min(end, today)):
+        for labels, amounts in _read_lines(store, month_prefix(month) + owner, is_strict=True):
+            line = dict(zip(USER_LABELS, labels, strict=True), month=month)
+            is_in_time = first.isoformat() <= line["day"] < end.isoformat()
+            if is_in_time and wanted.items() <= line.items():
+                selected.append(([line[group] for group in groups], amounts))
+
+    totals = sum_lines(selected)
+    in_order = sorted(totals, key=lambda labels: [(label is None, label or "") for label in labels])
+    return [dict(zip(groups, labels, strict=True)) | _as_row(totals[labels]) for labels in in_order]
+
+
+def _check_groups(by: str | Sequence[str]) -> list[str]:
+    groups = [by] if isinstance(by, str) else [*dict.fromkeys(by)]
+    for group in groups:
+        if group not in GROUPS:
+            advice = did_you_mean(str(group), GROUPS) or f" There are {', '.join(GROUPS)}."
+            raise ValueError(f"usage cannot be grouped by {group!r:.60}.{advice}")
+    return groups
+
+
+def _check_days(first: date, end: date) -> tuple[date, date]:
+    for day in (first, end):
+        if isinstance(day, datetime) or not isinstance(day, date):
+            raise TypeError(f"usage is kept by the day in UTC, so since and until must be dates, not {day!r:.60}")
+    if end <= first:
+        raise ValueError(f"usage: until ({end}) is not included, so it must be after since ({first})")
+    return first, end
+
+
+def _months(first: date, last: date) -> Iterator[str]:
+    """Yield the months from that of `first` to that of `last`, as "2027-01". A clock shows no time before 1970."""
+    first = max(first, date(1970, 1, 1))
+    start = first.year * 12 + first.month - 1
+    for number in range(start, last.year * 12 + last.month):
+        yield f"{number // 12:04}-{number % 12 + 1:02}"
+
+
+def _as_row(amounts: Amounts) -> dict[str, Any]:
+    row: dict[str, Any] = amounts._asdict()
+    row["money"] = row.pop("nano_money") / NANO
+    return row
+
+
+def _read_lines(store: VersionedStore, prefix: str, *, is_strict: bool = False) -> Iterator[Line]:
+    """Yield each line under `prefix` once, also during a fold. If it `is_strict`, a damaged record raises."""
+    records = []
+    for key, stored in _read_all(store, store.list(prefix)):
+        if is_record(stored):
+            records.append(stored)
+        elif is_strict:
+            raise StoreCorruption(key, "the usage ledger", "the sums would be too low without it")
+    included = {record_id for record in records for record_id in record.get("includes", ())}
+    for record in records:
+        if record["id"] not in included:
+            yield from record["lines"]
+
+
+def _read_all(store: VersionedStore, keys: list[str]) -> Iterator[tuple[str, Any]]:
+    for start in range(0, len(keys), _READ_AT_ONCE):
+        yield from ((key, value) for key, value, _ in read_some(store, keys[start : start + _READ_AT_ONCE]))
+
+
+# -- tasks
+
+
+def read_task_costs(store: VersionedStore, task_ids: Iterable[str]) -> dict[str, float | None]:
+    """Return the money of each task with its retries, by id. It is None if none of the task's calls has a price."""
+    prefixes = {task_id: task_prefix(task_id) for task_id in task_ids}
+    keys = keys_under(store, {*prefixes.values()})
+    lines = []
+    for key, stored in _read_all(store, [key for key in keys if not key.endswith(":0")]):
+        prefix = key.rpartition(":")[0] + ":"
+        lines += [([prefix], amounts) for _, amounts in stored["lines"]] if is_record(stored) else []
+    totals = sum_lines(lines)
+    return {task_id: totals.get((prefix,), Amounts()).known_money for task_id, prefix in prefixes.items()}
+
+
+# -- agents
+
+
+def read_opening_balance(key: str, stored: Any) -> tuple[list[Any], Amounts]:  # noqa: ANN401  # a record
+    """Return such a record as a line of the agents' book. Raises one of `UNREADABLE` if it is damaged."""
+    counts = [int(stored[name]) for name in ("requests", "input_tokens", "output_tokens", "unpriced")]
+    amounts = Amounts(*counts)._replace(nano_money=round(float(stored["money"]) * NANO))
+    return [float(stored["since"]), key.removeprefix(OPENING_BALANCE)], amounts
+
+
+def read_spending(store: VersionedStore) -> list[dict[str, Any]]:
+    """Return the rows of `StoreView.spending`."""
+    lines: list[tuple[list[Any], Sequence[int]]] = [*_read_lines(store, AGENTS)]
+    for key, stored in scan(store, OPENING_BALANCE):
+        with suppress(*UNREADABLE):  # `store check` reports it
+            lines.append(read_opening_balance(key, stored))
+
+    since: dict[str, float] = {}
+    for (at, name), _ in lines:
+        since[name] = min(at, since.get(name, at))
+    totals = sum_lines(([name], amounts) for (_, name), amounts in lines)
+    rows = []
+    for (name,), amounts in sorted(totals.items()):
+        rows.append({"name": name, **_as_row(amounts), "money": amounts.known_money, "since": float(since[name])})
+    return rows
+
+
+def read_beginning(store: VersionedStore) -> float | None:
+    """Return a Unix time by which the ledger had its first charge, or None if it has none."""
+    first = min((at for (at, _), _ in _read_lines(store, AGENTS)), default=None)
+    return None if first is None else first + MINUTE_SEC
+
+
+def money_last_hour(store: VersionedStore, now: float) -> dict[str, float]:
+    """Return the money of each agent that has spent any in the hour before `now`, the largest amount first."""
+    spent = Counter[str]()
+    for (at, name), amounts in _read_lines(store, AGENTS):
+        if at >= now - HOUR_SEC:
+            spent[name] += Amounts(*amounts).nano_money
+    return {name: money / NANO for name, money in spent.most_common() if money}
+
+
+def money_rates(store: VersionedStore, now: float, *, last_hour: bool) -> dict[int, float]:
+    """Return the money per hour in each hour of the last day, or minute of the last hour, by its start."""
+    period = MINUTE_SEC if last_hour else HOUR_SEC
+    span = HOUR_SEC if last_hour else DAY_SEC
+    end = int(now - now % period) + period
+    spent = Counter[int]()
+    for (at, _), amounts in _read_lines(store, AGENTS):
+        spent[at - at % period] += Amounts(*amounts).nano_money
+    return {start: spent[start] / NANO * HOUR_SEC / period for start in range(end - span, end, period)}
