@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 USERS: Final = "usage:user:"
 AGENTS: Final = "usage:agent:"
-ERASED: Final = "usage:erased:"
+ERASED: Final = "usage-erased:"
 """With the digest of a user, the key of the time `at` which she was last erased."""
 FOLDED: Final = "all"
 USER_LABELS: Final = ("day", "user", "tenant", "agent", "model")
