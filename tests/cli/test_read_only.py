@@ -51,7 +51,14 @@ OTHERS = {
     "check",  # it only reads too, but needs a program; see test_check.py
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
-    *("schedules pause", "schedules resume", "schedules delete", "schedules backfill", "schedules dismiss"),
+    *(
+        "alerts dismiss",
+        "schedules pause",
+        "schedules resume",
+        "schedules delete",
+        "schedules backfill",
+        "schedules dismiss",
+    ),
     *("guests serve", "guests invite", "guests renew", "guests revoke", "guests rotate", "guests join"),
     *("guests receipt", "guests verify"),  # they only read too, but need receipts; see tests/guests
 }

@@ -28,6 +28,11 @@ def test_a_task_shows_the_events_that_it_has_not_received(converge, tasks):
     assert "events not received:" in converge("task", "trip").out
     assert json.loads(converge("task", "trip", "--json").out)["unreceived_events"] == {"paid": 1}
 
+    assert "See `converge why trip`" in converge("alerts").out
+    assert "run `converge alerts dismiss trip`" in converge("why", "trip").out
+    converge("alerts", "dismiss", "trip")
+    assert "event" not in converge("alerts").out + converge("why", "trip").out
+
 
 @pytest.mark.parametrize("flags", [(), ("--changed",), ("--fresh",)])
 def test_a_retry_warns_if_it_resumes(converge, tasks, flags):

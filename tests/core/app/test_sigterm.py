@@ -80,6 +80,31 @@ client = socket.create_connection(listener.getsockname())
 client.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
 uvicorn.Server(uvicorn.Config(web, lifespan="off")).run([listener])
 """
+WORKERS_IN_A_LIFESPAN = """
+import socket, uvicorn
+
+@app.task
+async def capture() -> None:
+    stop()
+    await asyncio.sleep(0.5)
+    print("captured", flush=True)
+
+async def web(scope, receive, send):
+    await receive()
+    async with app.workers():
+        capture.submit()
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+    await send({"type": "lifespan.shutdown.complete"})
+
+uvicorn.Server(uvicorn.Config(web, lifespan="on")).run([socket.create_server(("127.0.0.1", 0))])
+"""
+
+
+def test_the_tasks_of_a_web_server_get_the_grace_period_of_its_sigterm(tmp_path):
+    command = [sys.executable, "-c", HEAD + WORKERS_IN_A_LIFESPAN]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=50)
+    assert ran.stdout == "captured\n", ran.stderr
 
 
 @pytest.mark.parametrize(

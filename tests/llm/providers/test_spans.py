@@ -55,7 +55,8 @@ async def test_a_call_is_a_span_by_the_conventions(
         await provider.aclose()
     (span,) = kept.spans
     assert (span.name, span.kind, span.error) == ("chat a-model", "client", None)
-    assert span.attributes == {
+    cached = {"gen_ai.usage.cache_read.input_tokens": 2} if name == "anthropic" else {}  # as its mock always says
+    assert span.attributes == cached | {
         "gen_ai.operation.name": "chat",
         "gen_ai.provider.name": system,
         "gen_ai.request.model": "a-model",

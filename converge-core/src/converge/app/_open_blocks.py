@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.app._client import block_agent
+from converge.app._sigterm import sigterm_guard
 from converge.application._store_wait import open_when_ready
 from converge.core._stop_witness import witnessing_stops
 
@@ -180,6 +181,8 @@ class Opening:
         client = self._client
         # Without a shared store, no later worker could take a task that a stop puts back.
         has_witness = works and client.app_store.is_shared
+        # A web server owns the signals. By this, its running tasks get the grace period of a SIGTERM.
+        sigterm_guard.wrap_handler(also_default=False)
         is_signalled = None if request is None else request.is_signalled
         with client.starting(works=works), witnessing_stops(is_signalled) if has_witness else nullcontext():
             from converge.application._embedded import embedded  # what only submits tasks needs none of it
@@ -191,7 +194,7 @@ class Opening:
                 works=works,
                 ended=ended,
                 request=request,
-                is_interrupted=lambda: client.keeps_tasks,
+                is_interrupted=lambda: client.keeps_tasks or sigterm_guard.is_stopping,
             )
             async with agents as agent, client.using(agent):
                 yield agent

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from converge.app import App
+from converge.coordination.task_io import dismiss_unreceived
 from converge.core.tools import ToolCall
 from converge.inspection import StoreView
 from tests.core.features.durable import workflow_shop
@@ -90,6 +91,17 @@ async def test_a_skipped_event_is_a_need_although_a_good_one_followed(shop):
     await shop.handle.send("paid", 10)
     await shop.work()
     assert (result(shop), [kind for kind, _ in needs(shop)]) == (10, ["event"])
+    assert [dismiss_unreceived(shop.tasks, shop.task_id) for _ in range(2)] == [True, False]
+    assert (result(shop), needs(shop)) == (10, [])
+
+
+@virtual
+async def test_workflows_that_are_held_for_one_cause_are_one_group(shop):
+    shop.start(booking("await book('a')\nchrage()"))
+    shop.module.job.submit()
+    async with shop.module.app.workers():
+        await asyncio.sleep(100)
+        assert [count for _, count in StoreView(shop.store).groups()] == [2]
 
 
 @virtual

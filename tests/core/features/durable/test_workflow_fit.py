@@ -63,7 +63,7 @@ async def test_a_misfit_runs_nothing_says_why_and_ends_after_a_rollback(shop, te
         await asyncio.sleep(100)
         assert shop.why().startswith("Waits for code that fits it: this code ") or "stored result" in reason
         assert reason in shop.why()
-        assert "`changed()`, or accept it with `converge retry --changed` or `--fresh`" in shop.why()
+        assert "`changed()`, or run each changed call anew with `converge retry --changed` or `--fresh`" in shop.why()
     assert (shop.world.effects, shop.state) == (effects, "pending")
     assert [each.event for each in shop.tasks.history(shop.task_id)].count("claimed") == 2, "it is not tried again"
     shop.deploy(old)

@@ -36,9 +36,8 @@ def test_the_end_of_a_task_names_the_events_that_it_has_left(manager, open_manag
     assert caplog.messages == []
     manager.report("w", "a", None)
     manager.release_expired_claims()
-    left = (
-        "It has not received these events: 2 of 'stop', 2 of 'used'. Deal with them, and then run `converge forget a`."
-    )
+    left = "It has not received these events: 2 of 'stop', 2 of 'used'. "
+    left += "Deal with them, and then run `converge alerts dismiss a`."
     assert caplog.messages == [f"task a is completed. {left}"]
 
 
@@ -52,6 +51,7 @@ def test_a_retry_receives_or_reports_them_again(manager, caplog):
     manager.cancel_task(copy)
     assert caplog.messages == [
         f"task {task_id} is {state}. It has not received these events: 1 of 'paid'. "
+        f"Deal with them, and then run `converge alerts dismiss {task_id}`. "
         f"`{command_text('retry', task_id)}` can still receive them."
         for task_id, state in (("a", "failed"), ("a~2", "cancelled"))
     ]

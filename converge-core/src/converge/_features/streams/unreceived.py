@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from converge._features.streams.page_events import page_tool_in
 from converge._features.streams.question_events import question_in
@@ -18,12 +18,19 @@ from converge.core.text import command_text
 
 if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
     from converge.core.store import VersionedStore
 
 _LANE: Final = "unreceived"
 _MAX_TASKS: Final = 1_000  # that one look at the needs reads
 _NUMBERED = re.compile(r"([0-9a-f]{32}):([0-9]+)")  # the end of an event's key; notes and keys have other forms
 _log = logging.getLogger(__name__)
+
+
+class _HasTaskStore(Protocol):
+    """A `TaskManager`, which imports this module."""
+
+    _tasks: TaskStore
 
 
 def unreceived(store: VersionedStore, record: TaskRecord) -> dict[str, int]:
@@ -60,25 +67,50 @@ def _count_taken(store: VersionedStore, journal: str) -> Counter[str]:
 
 
 def report_unreceived(store: VersionedStore, record: TaskRecord) -> None:
-    """Note for `unreceived_needs` whether a task that has ended has left events. The note is deleted with the task."""
-    key = layout.owned(layout.EVENTS, journal_id(record.id, record.constraints)) + _LANE
-    if (text := describe_unreceived(store, record)) is None:
-        store.delete(key)  # a retry has received them
+    """Note whether a task that has ended has left events. The note is deleted with the task."""
+    if (text := _describe(store, record)) is None:
+        store.delete(_note_key(record))  # a retry has received them
         return
-    store.put(key, {"task": record.id, LANE: [_LANE, 0]})
+    store.put(_note_key(record), {"task": record.id, LANE: [_LANE, 0]})
     _log.warning("task %s is %s. %s", record.id, record.state, text)
 
 
 def describe_unreceived(store: VersionedStore, record: TaskRecord) -> str | None:
-    """Return two sentences on the events that an ended task has left, or None if it has left none."""
+    """Return two sentences on the events that an ended task has left, or None if those are no need."""
+    return _describe(store, record) if _is_need(store, record) else None
+
+
+def dismiss_unreceived(tasks: _HasTaskStore, task_id: str) -> bool:
+    """End the need for the events that an ended task has not received. Return False if there is none.
+
+    `tasks` is a `TaskManager`. Raises `UnknownTask`.
+    """
+    store = tasks._tasks.store
+    record, _ = tasks._tasks.read_existing(task_id)
+    is_need = _is_need(store, record)
+    if is_need:
+        store.delete(_note_key(record))
+    return is_need
+
+
+def _note_key(record: TaskRecord) -> str:
+    return layout.owned(layout.EVENTS, journal_id(record.id, record.constraints)) + _LANE
+
+
+def _is_need(store: VersionedStore, record: TaskRecord) -> bool:
+    note = store.get(_note_key(record))
+    return isinstance(note, dict) and note.get("task") == record.id and not record.retried
+
+
+def _describe(store: VersionedStore, record: TaskRecord) -> str | None:
     # The asker of a question gets an error, and a page may answer a call that nobody waits for any more.
     left = {name: count for name, count in unreceived(store, record).items() if _is_ordinary(name)}
     if not left:
         return None
     events = ", ".join(f"{count} of {name!r}" for name, count in left.items())
-    cure = f"Deal with them, and then run `{command_text('forget', record.id)}`."
+    cure = f"Deal with them, and then run `{command_text('alerts dismiss', record.id)}`."
     if record.has_failed:
-        cure = f"`{command_text('retry', record.id)}` can still receive them."
+        cure += f" `{command_text('retry', record.id)}` can still receive them."
     return f"It has not received these events: {events}. {cure}"
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 KeepDefault: TypeAlias = Callable[[bytes, str, object], object]
 """Takes an object as it is stored, the name of a new field and its value. Returns the value that it got at first."""
 
-WITHOUT_EXACT_FORM = "Its validators ran again, as it has no exact form: it is large, has other attributes, or is old"
+WITHOUT_EXACT_FORM = "Its validators ran again, since it was stored as plain data; let them accept it"
 """Follows the refusal of a value that was valid."""
 
 _MAX_NAMES = 5
@@ -38,7 +38,7 @@ def rename_error(kind: type, gone: Iterable[str], new: Iterable[str]) -> Unfit:
     """Return the error for an object that has a field which is `gone`, and lacks a `new` one."""
     return Unfit(
         f"{kind.__qualname__}.{min(gone):.60} is gone and {min(new)} is new, so it may have been renamed; "
-        "give the new field an alias, or keep both fields until no stored value has the old one"
+        "keep both fields until no stored value has the old one, or in a class of pydantic give the new one an alias"
     )
 
 

@@ -252,7 +252,8 @@ class _Change:
         if not orders or any(_first_shifted(order, kind) is None for order in orders):
             return
         field = f"{kind.__qualname__}.{_first_shifted(orders[0], kind)}"
-        raise Unfit(f"{field}: the fields were stored in the order {', '.join(orders[0])}; add new ones at the end")
+        cure = "keep those names in that order, and add new ones at the end"
+        raise Unfit(f"{field}: the fields were stored in the order {', '.join(orders[0])}; {cure}")
 
 
 def _first_shifted(order: list[str], kind: type) -> str | None:

@@ -4,4 +4,5 @@
 - `check`: does so for all open tasks, for `converge check`.
 - `change_markers`: the answers of `changed`.
 - `stored_values`: gives the body the same values in each replay, also if their classes have changed.
+- `set_order`: gives their sets one order.
 """
