@@ -17,8 +17,8 @@ MANUAL = Path(__file__).parents[2] / "docs/reference/retention.md"
 KEPT_IN_30_DAYS = {
     "event:": 10,  # of the workflow that never ends, which gets one every third day
     "stream:": 10,  # and emits one item for it
-    "agent-session:": 10,  # the facts of ten users, which stay for a year
-    "grant-session:": 10,  # and lead `forget --user` to those
+    "agent-session:": 20,  # the facts of ten users, which stay for a year, and the states that a function has saved
+    "grant-session:": 20,  # and lead `forget --user` to those
     "conversation:": 4,  # two agents without a name, in two processes
     "agent-key:": 2,  # the member of the pool has a new key in each of those
 }

@@ -59,7 +59,7 @@ def test_the_retry_of_a_cleanup_is_not_taken_for_that_of_its_task(converge, task
     tasks._dependents.add("clean", [("trip", "trip")])
     tasks.cancel_task("trip")
     tasks.fail_task("trip~cleanup", "no")
-    assert converge("retry", "tr~cleanup").out == "trip~cleanup~2\n"
+    assert converge("retry", "trip~cleanup").out == "trip~cleanup~2\n"
     assert "there is no task trip~2" in converge("why", "trip~2").err
 
 
