@@ -28,6 +28,11 @@ def test_a_task_shows_the_events_that_it_has_not_received(converge, tasks):
     assert "events not received:" in converge("task", "trip").out
     assert json.loads(converge("task", "trip", "--json").out)["unreceived_events"] == {"paid": 1}
 
+    assert "See `converge why trip`" in converge("alerts").out
+    assert "run `converge alerts dismiss trip`" in converge("why", "trip").out
+    converge("alerts", "dismiss", "trip")
+    assert "event" not in converge("alerts").out + converge("why", "trip").out
+
 
 @pytest.mark.parametrize("flags", [(), ("--changed",), ("--fresh",)])
 def test_a_retry_warns_if_it_resumes(converge, tasks, flags):
@@ -54,7 +59,7 @@ def test_the_retry_of_a_cleanup_is_not_taken_for_that_of_its_task(converge, task
     tasks._dependents.add("clean", [("trip", "trip")])
     tasks.cancel_task("trip")
     tasks.fail_task("trip~cleanup", "no")
-    assert converge("retry", "tr~cleanup").out == "trip~cleanup~2\n"
+    assert converge("retry", "trip~cleanup").out == "trip~cleanup~2\n"
     assert "there is no task trip~2" in converge("why", "trip~2").err
 
 
