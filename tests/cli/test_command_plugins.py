@@ -76,7 +76,7 @@ def test_a_plugin_cannot_replace_a_command_of_ours(converge: Converge, site: Sit
     assert "List and check the plugins" in converge("--help").out
 
 
-@pytest.mark.parametrize("name", ["keys", "audit", "limit", "pause", "resume"])
+@pytest.mark.parametrize("name", ["keys", "audit", "limit", "pause", "resume", "usage"])
 def test_a_plugin_keeps_a_name_that_a_later_command_of_ours_has_too(converge: Converge, site: Site, name: str) -> None:
     install(site, name, GREET.replace("greet", name), f"acme-{name}")
     assert converge(name, "you").out == "hello you\n"

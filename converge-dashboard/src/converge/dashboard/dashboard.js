@@ -277,8 +277,8 @@ function onKey(event) {
     (row.querySelector("[data-open]") ?? row.querySelector("a"))?.click();
   } else if (key in SHORTCUTS) {
     row?.querySelector(`button[name=${SHORTCUTS[key]}]`)?.click();
-  } else if (/^[1-9]$/.test(key)) {
-    $$("nav a")[key - 1]?.click();
+  } else if (/^[0-9]$/.test(key)) {
+    $$("nav a")[key === "0" ? 9 : key - 1]?.click();
   } else if (key === "/") {
     focusSearch();
   } else {

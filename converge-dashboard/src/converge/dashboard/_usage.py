@@ -1,0 +1,95 @@
+"""What the Usage page shows: the model calls of one month, by day and by tenant, user, agent or model."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict
+from datetime import date, timedelta
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from converge.coordination._usage.reader import read_usage
+from converge.dashboard._charts import round_up
+from converge.ops._text import parse_month
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from converge.core.store import VersionedStore
+
+_GROUPS: Final = ("tenant", "user", "agent", "model")
+_AMOUNTS: Final = ("requests", "input_tokens", "output_tokens", "unpriced", "money")
+_FRESH_SEC: Final = 10
+_REST_FACTOR: Final = 20  # an open page reads for at most a twentieth of the time
+_Row = dict[str, Any]
+
+
+class UsageReading(NamedTuple):
+    """The arguments of the macro `usage`, and the monotonic time until which all browsers share them."""
+
+    context: dict[str, Any]
+    fresh_until: float
+
+
+class UsageReadings:
+    """Reads a month only for a browser that shows it, and not again at each change of the store. Thread-safe."""
+
+    def __init__(self, store: VersionedStore) -> None:
+        self._store = store
+        self._readings: dict[tuple[str, str, str | None], UsageReading] = {}
+        self._lock = threading.Lock()
+
+    def get(self, query: Mapping[str, str]) -> UsageReading | ValueError:
+        """Return the reading that the query of a page asks for, or what is wrong with the query."""
+        this_month = time.strftime("%Y-%m", time.gmtime(time.time()))
+        month = query.get("month") or this_month
+        group = query.get("by") or _GROUPS[0]
+        tenant = query.get("tenant") or None
+        if group not in _GROUPS:
+            return ValueError(f"group by one of {', '.join(_GROUPS)}, not {group!r}")
+        try:
+            first, end = parse_month(month)
+        except ValueError as error:
+            return error
+
+        with self._lock:
+            began = time.monotonic()
+            self._readings = {key: kept for key, kept in self._readings.items() if kept.fresh_until > began}
+            if (month, group, tenant) not in self._readings:
+                rows = read_usage(self._store, time.time(), ["day", group], first, end, {"tenant": tenant})
+                context = {"month": month, "by": group, "tenant": tenant, "groups": _GROUPS, "first": first}
+                context |= {"earlier": f"{first - timedelta(days=1):%Y-%m}"}
+                context |= {"later": f"{end:%Y-%m}" if month < this_month else None}
+                context |= _summarize(rows, group, first, end)
+                ended = time.monotonic()
+                rest_sec = max(_FRESH_SEC, _REST_FACTOR * (ended - began))
+                self._readings[month, group, tenant] = UsageReading(context, ended + rest_sec)
+            return self._readings[month, group, tenant]
+
+
+def _summarize(rows: Sequence[_Row], group: str, first: date, end: date) -> dict[str, Any]:
+    """Return the total, the rows of the table with the costliest first, and the chart."""
+    total = _add_up(rows)
+    by_name = _add_up_by(rows, group)
+    by_day = _add_up_by(rows, "day")
+    dates = [first + timedelta(days=number) for number in range((end - first).days)]
+    # Without any price, a chart of money would say that the month was free.
+    measure = "money" if total["money"] else "requests"
+    return {
+        "total": total,
+        "rows": sorted(by_name.items(), key=lambda named: (-named[1]["money"], -named[1]["requests"])),
+        "days": [(day, by_day.get(day.isoformat())) for day in dates],
+        "measure": measure,
+        "top": round_up(max((amounts[measure] for amounts in by_day.values()), default=0)),
+    }
+
+
+def _add_up_by(rows: Sequence[_Row], label: str) -> dict[str | None, _Row]:
+    grouped = defaultdict(list)
+    for row in rows:
+        grouped[row[label]].append(row)
+    return {value: _add_up(group) for value, group in grouped.items()}
+
+
+def _add_up(rows: Sequence[_Row]) -> _Row:
+    return {name: sum(row[name] for row in rows) for name in _AMOUNTS}
