@@ -243,6 +243,11 @@ MAIN_PATHS = {
         "llm/providers/test_model_names.py::test_the_program_of_the_guide_answers",
         "llm/providers/test_fallback.py::test_the_next_is_asked_when_one_cannot_answer",
     ],
+    "billing": [
+        "cli/test_usage_command.py::test_the_table_shows_no_paid_or_unpriced_call_as_free",
+        "cli/test_usage_command.py::test_a_name_in_csv_stays_text",
+        "dashboard/test_usage_page.py::test_a_month_has_a_bar_for_each_day_and_a_row_for_each_tenant",
+    ],
     "spending": [
         "llm/agent/test_task_budget.py::test_it_follows_the_work_through_functions_workers_and_tools",
         "llm/agent/test_user_budget.py::test_it_counts_for_one_user_over_all_sessions_and_agents_until_the_period_ends",

@@ -24,9 +24,9 @@ def store(tmp_path):
 def test_a_month_has_a_bar_for_each_day_and_a_row_for_each_tenant(store):
     html = Pages(store).render("usage", {"month": "2024-01"})
     text = text_of(html.replace("<td", " <td"))
-    assert "Total cost: 1.7500 and 2 without a price (5 calls)" in text
-    assert "acme 3 3,000 600 1.7500 and 1 without a price" in text
-    assert "bolt 1 1,000 200 no price" in text
+    assert "Total cost: 1.7500 (5 calls) That leaves out 2 calls without a price" in text
+    assert "acme 3 3,000 600 1.7500 1 " in text
+    assert "bolt 1 1,000 200 no price 1" in text
     assert "No tenant 1 1,000 200 &lt; 0.0001" in text
     assert 'title="2024-01-01: 1.5000 (1 call)"' in html
     assert (html.count("<li title"), html.count("<rect"), html.count('class="unpriced"')) == (31, 3, 2)
@@ -38,7 +38,8 @@ def test_a_month_has_a_bar_for_each_day_and_a_row_for_each_tenant(store):
         ({"month": "2024-01", "by": "model"}, "large"),
         ({"month": "2024-01", "by": "agent"}, "scout"),
         ({"month": "2024-01", "by": "user"}, "No user, or an erased one"),
-        ({"month": "2024-01", "tenant": "bolt"}, "Total cost: no price (1 call) Calls per day"),
+        ({"month": "2024-01", "tenant": "bolt"}, "Total cost: no price (1 call)"),
+        ({"month": "2024-01", "tenant": "bolt"}, "Calls per day"),
         ({"month": "2024-02"}, "Total cost: 4.0000"),
         ({}, "No model calls were recorded"),
         ({"month": "9999-12"}, "such as 2030-01"),

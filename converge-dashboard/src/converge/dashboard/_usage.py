@@ -6,16 +6,17 @@ import threading
 import time
 from collections import defaultdict
 from datetime import date, timedelta
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from converge.coordination._usage.reader import read_usage
+from converge.core.text import parse_month
 from converge.dashboard._charts import round_up
-from converge.ops._text import parse_month
+from converge.inspection import StoreView
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from converge.core.store import VersionedStore
+    from converge.core.store import Store
 
 _GROUPS: Final = ("tenant", "user", "agent", "model")
 _AMOUNTS: Final = ("requests", "input_tokens", "output_tokens", "unpriced", "money")
@@ -34,14 +35,14 @@ class UsageReading(NamedTuple):
 class UsageReadings:
     """Reads a month only for a browser that shows it, and not again at each change of the store. Thread-safe."""
 
-    def __init__(self, store: VersionedStore) -> None:
+    def __init__(self, store: Store) -> None:
         self._store = store
         self._readings: dict[tuple[str, str, str | None], UsageReading] = {}
         self._lock = threading.Lock()
 
     def get(self, query: Mapping[str, str]) -> UsageReading | ValueError:
         """Return the reading that the query of a page asks for, or what is wrong with the query."""
-        this_month = time.strftime("%Y-%m", time.gmtime(time.time()))
+        this_month = time.strftime("%Y-%m", time.gmtime())
         month = query.get("month") or this_month
         group = query.get("by") or _GROUPS[0]
         tenant = query.get("tenant") or None
@@ -56,7 +57,7 @@ class UsageReadings:
             began = time.monotonic()
             self._readings = {key: kept for key, kept in self._readings.items() if kept.fresh_until > began}
             if (month, group, tenant) not in self._readings:
-                rows = read_usage(self._store, time.time(), ["day", group], first, end, {"tenant": tenant})
+                rows = StoreView(self._store).usage(by=["day", group], since=first, until=end, tenant=tenant)
                 context = {"month": month, "by": group, "tenant": tenant, "groups": _GROUPS, "first": first}
                 context |= {"earlier": f"{first - timedelta(days=1):%Y-%m}"}
                 context |= {"later": f"{end:%Y-%m}" if month < this_month else None}
@@ -92,4 +93,4 @@ def _add_up_by(rows: Sequence[_Row], label: str) -> dict[str | None, _Row]:
 
 
 def _add_up(rows: Sequence[_Row]) -> _Row:
-    return {name: sum(row[name] for row in rows) for name in _AMOUNTS}
+    return {name: sum(map(itemgetter(name), rows)) for name in _AMOUNTS}
