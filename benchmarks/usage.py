@@ -21,7 +21,7 @@ from pathlib import Path
 
 from _figures import compare, header, report, summary
 
-from converge.coordination._usage.folding import fold_owner
+from converge.coordination._usage.old_records import fold_owner
 from converge.coordination._usage.records import DAY_SEC, HOUR_SEC, Amounts, Charge, month_prefix
 from converge.coordination._usage.writer import ChargeWriter
 from converge.extensions.storage.sqlite import SQLiteStore

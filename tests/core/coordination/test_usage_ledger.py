@@ -10,7 +10,7 @@ import pytest
 from converge.app import App, report_spending
 from converge.coordination._retention.allowance import Allowance
 from converge.coordination._usage.erasure import erase_name
-from converge.coordination._usage.folding import fold_old_records
+from converge.coordination._usage.old_records import fold_old_records
 from converge.coordination._usage.reader import money_rates, read_spending, read_usage
 from converge.coordination._usage.records import Amounts, Charge
 from converge.coordination._usage.writer import ChargeWriter

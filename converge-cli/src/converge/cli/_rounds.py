@@ -31,8 +31,6 @@ def show_round_and_cost(work: dict[str, Any], *, is_open: bool) -> None:
     line = f"{'cost so far' if is_open else 'cost'}: {cost} for {counted(usage['calls'], 'model call')}, {tokens}"
     if 0 < usage["unpriced"] < usage["calls"]:
         line += f"; no price for {counted(usage['unpriced'], 'call')}"
-    if usage["is_partial"]:
-        line += "; of its subtasks, only the first are counted"
     click.echo(line)
 
 

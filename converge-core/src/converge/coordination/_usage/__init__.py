@@ -3,6 +3,6 @@
 - `records` has the keys and the form of those books.
 - `writer` adds the charges of one process, in commits that the process makes anyway.
 - `reader` sums them up for bills, for agents and for tasks.
-- `folding` merges old records, so that restarts do not slow a read.
+- `old_records` folds old records, so that restarts do not slow a read.
 - `erasure` takes a user's name off them.
 """

@@ -96,6 +96,7 @@ def _months(first: date, last: date) -> Iterator[str]:
 
 def _as_row(amounts: Amounts) -> dict[str, Any]:
     row: dict[str, Any] = amounts._asdict()
+    del row["cached_tokens"]
     row["money"] = row.pop("nano_money") / NANO
     return row
 
@@ -122,16 +123,17 @@ def _read_all(store: VersionedStore, keys: list[str]) -> Iterator[tuple[str, Any
 # -- tasks
 
 
-def read_task_costs(store: VersionedStore, task_ids: Iterable[str]) -> dict[str, float | None]:
-    """Return the money of each task with its retries, by id. It is None if none of the task's calls has a price."""
+def read_task_amounts(store: VersionedStore, task_ids: Iterable[str]) -> dict[str, Amounts]:
+    """Return what each task has used, with its retries, by id."""
     prefixes = {task_id: task_prefix(task_id) for task_id in task_ids}
     keys = keys_under(store, {*prefixes.values()})
     lines = []
     for key, stored in _read_all(store, [key for key in keys if not key.endswith(":0")]):
-        prefix = key.rpartition(":")[0] + ":"
-        lines += [([prefix], amounts) for _, amounts in stored["lines"]] if is_record(stored) else []
+        if is_record(stored):
+            prefix = key.rpartition(":")[0] + ":"
+            lines += [([prefix], amounts) for _, amounts in stored["lines"]]
     totals = sum_lines(lines)
-    return {task_id: totals.get((prefix,), Amounts()).known_money for task_id, prefix in prefixes.items()}
+    return {task_id: totals.get((prefix,), Amounts()) for task_id, prefix in prefixes.items()}
 
 
 # -- agents
@@ -159,6 +161,11 @@ def read_spending(store: VersionedStore) -> list[dict[str, Any]]:
     for (name,), amounts in sorted(totals.items()):
         rows.append({"name": name, **_as_row(amounts), "money": amounts.known_money, "since": float(since[name])})
     return rows
+
+
+def has_opening_balance(store: VersionedStore) -> bool:
+    """Return whether models were called before there was a ledger."""
+    return bool(store.list(OPENING_BALANCE))
 
 
 def read_beginning(store: VersionedStore) -> float | None:

@@ -34,7 +34,7 @@ HOUR_SEC: Final = 3_600
 DAY_SEC: Final = 86_400
 
 Labels: TypeAlias = tuple[Any, ...]
-Line: TypeAlias = tuple[list[Any], tuple[int, int, int, int, int]]
+Line: TypeAlias = tuple[list[Any], tuple[int, int, int, int, int, int]]
 """Labels and their `Amounts`, as they are stored."""
 
 
@@ -47,6 +47,8 @@ class Amounts(NamedTuple):
     unpriced: int = 0
     """How many of the requests have no known price."""
     nano_money: int = 0
+    cached_tokens: int = 0
+    """How many of the input tokens the vendor had cached."""
 
     @property
     def known_money(self) -> float | None:
@@ -118,7 +120,12 @@ def sum_lines(lines: Iterable[tuple[Sequence[Any], Sequence[int]]]) -> dict[Labe
     grouped: dict[Labels, list[Sequence[int]]] = {}
     for labels, amounts in lines:
         grouped.setdefault(tuple(labels), []).append(amounts)
-    return {labels: Amounts(*map(sum, zip(*group, strict=True))) for labels, group in grouped.items()}
+    return {labels: total_of(group) for labels, group in grouped.items()}
+
+
+def total_of(amounts: Iterable[Sequence[int]]) -> Amounts:
+    """Return the sum of some `Amounts`."""
+    return Amounts(*map(sum, zip(*amounts, strict=True)))
 
 
 def merged_lines(lines: Iterable[tuple[Sequence[Any], Sequence[int]]]) -> list[Any]:

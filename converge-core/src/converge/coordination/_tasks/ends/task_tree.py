@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._tasks.ends.executions import RECENT, call_of
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import cleanup_id, journal_id, parent_of
+from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
 
 if TYPE_CHECKING:
@@ -33,15 +34,18 @@ class TaskTree:
 
     def children(self, record: TaskRecord) -> list[str]:
         """Return the ids of the subtasks of a task and of the tasks that it resumes, oldest first."""
-        # Begin at the task that started the journal or, for a cleanup, at the first cleanup of the same task.
-        cleaned = record.constraints.get("cleans_up")
-        first = journal_id(record.id, record.constraints) if cleaned is None else cleanup_id(str(cleaned))
-        retries = [first]
-        while retries[-1] != record.id and len(retries) < _MAX_RETRIES:
-            retries.append(retry_id(retries[-1]))
-        return self._linked_subtask_ids(
-            [key for task_id in retries for key in self._tasks.store.list(owned(CHILDREN, task_id))]
-        )
+        prefixes = [owned(CHILDREN, task_id) for task_id in _ids_up_to(record)]
+        return self._linked_subtask_ids([key for prefix in prefixes for key in self._tasks.store.list(prefix)])
+
+    def descendants(self, record: TaskRecord) -> list[str]:
+        """Like `children`, for the whole tree. It reads the links of a level at once, and no task."""
+        found: dict[str, None] = {}
+        level = _ids_up_to(record)
+        while level:
+            keys = keys_under(self._tasks.store, [owned(CHILDREN, task_id) for task_id in level])
+            level = [task_id for task_id in self._linked_subtask_ids(keys) if task_id not in found]
+            found |= dict.fromkeys(level)
+        return [*found]
 
     def replaced_by(self, new: Iterable[TaskRecord]) -> list[str]:
         """Return the open subtasks that earlier attempts of their parents submitted for the same calls as `new`."""
@@ -81,3 +85,14 @@ class TaskTree:
         links: dict[str, Any] = self._tasks.store.get_many(keys) if keys else {}
         by_version = sorted(links.values(), key=itemgetter(1))
         return list(dict.fromkeys(link["task"] for link, _version in by_version))
+
+
+def _ids_up_to(record: TaskRecord) -> list[str]:
+    """Return the ids of the tasks that a task resumes, and its own."""
+    # Begin at the task that started the journal or, for a cleanup, at the first cleanup of the same task.
+    cleaned = record.constraints.get("cleans_up")
+    first = journal_id(record.id, record.constraints) if cleaned is None else cleanup_id(str(cleaned))
+    retries = [first]
+    while retries[-1] != record.id and len(retries) < _MAX_RETRIES:
+        retries.append(retry_id(retries[-1]))
+    return retries
