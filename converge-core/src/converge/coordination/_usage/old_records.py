@@ -51,7 +51,7 @@ def fold_old_records(store: VersionedStore, clock: Clock, allowance: Allowance) 
                 yield 1
             now = clock.time()
             keys = allowance.list_keys(pages)
-            due = [key for key in keys if _is_old(key, now) or _owner_prefix(key).split(":")[-2] in erased]
+            due = [key for key in keys if _is_old(key, now) or _owner_of(key) in erased]
             for prefix in dict.fromkeys(map(_owner_prefix, due)):
                 yield _UNITS_OF_OWNER
                 allowance.spend(_UNITS_OF_OWNER)
@@ -64,11 +64,16 @@ def _owner_prefix(key: str) -> str:
     return ":".join(parts[: 4 if key.startswith(USERS) else 3]) + ":"
 
 
+def _owner_of(key: str) -> str:
+    return _owner_prefix(key).split(":")[-2]
+
+
 def _is_old(key: str, now: float) -> bool:
     """Return whether the day or the hour in a key is long past."""
     period = key.removeprefix(_owner_prefix(key)).partition(":")[0]
     book = USERS if key.startswith(USERS) else AGENTS
-    return period != FOLDED and period < hour_text(now - _FOLD_AFTER_SEC[book])[: len(period)]
+    first_open_hour = hour_text(now - _FOLD_AFTER_SEC[book])
+    return period != FOLDED and period < first_open_hour[: len(period)]
 
 
 def fold_owner(store: VersionedStore, prefix: str, now: float) -> None:

@@ -117,7 +117,8 @@ def _read_lines(store: VersionedStore, prefix: str, *, is_strict: bool = False) 
 
 def _read_all(store: VersionedStore, keys: list[str]) -> Iterator[tuple[str, Any]]:
     for start in range(0, len(keys), _READ_AT_ONCE):
-        yield from ((key, value) for key, value, _ in read_some(store, keys[start : start + _READ_AT_ONCE]))
+        for key, value, _ in read_some(store, keys[start : start + _READ_AT_ONCE]):
+            yield key, value
 
 
 # -- tasks
@@ -128,7 +129,7 @@ def read_task_amounts(store: VersionedStore, task_ids: Iterable[str]) -> dict[st
     prefixes = {task_id: task_prefix(task_id) for task_id in task_ids}
     keys = keys_under(store, {*prefixes.values()})
     lines = []
-    for key, stored in _read_all(store, [key for key in keys if not key.endswith(":0")]):
+    for key, stored in _read_all(store, keys):
         if is_record(stored):
             prefix = key.rpartition(":")[0] + ":"
             lines += [([prefix], amounts) for _, amounts in stored["lines"]]

@@ -135,4 +135,7 @@ def merged_lines(lines: Iterable[tuple[Sequence[Any], Sequence[int]]]) -> list[A
 
 def is_record(stored: object) -> bool:
     """Return whether a stored value looks like a `Record`. `store check` tests each line."""
-    return isinstance(stored, dict) and isinstance(stored.get("id"), str) and isinstance(stored.get("lines"), list)
+    match stored:
+        case {"id": str(), "lines": list()}:
+            return True
+    return False

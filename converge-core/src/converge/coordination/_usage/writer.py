@@ -86,7 +86,8 @@ class ChargeWriter:
     def has_work(self, up_to: int) -> bool:
         """Return whether one of the first `up_to` charges still needs a `flush`."""
         with self._lock:
-            return bool(self._unchecked) or any(record.unsaved[0].number <= up_to for record in self._unsaved.values())
+            oldest = [record.unsaved[0].number for record in self._unsaved.values()]
+        return bool(self._unchecked) or any(number <= up_to for number in oldest)
 
     def flush(self) -> None:
         """Store what no commit has taken along, as after a Stop or during a long tool. Store errors propagate."""
