@@ -278,7 +278,9 @@ def _is_confirmed(
     """Print the preview and ask. Returns False if there is nothing to do, and exits if the answer is no."""
     now = options.get("now", False)
     if (options.get("fresh") or options.get("changed")) and "waiting" in selector.statuses and not now:
-        found = (task for task in view.select(selector) if not task.is_open or task._record.misfit is not None)
+        found = (
+            task for task in view.select(selector) if not task.is_open or view.why(task).code in ("misfit", "held")
+        )
         examples = [*islice(found, 3)]
         preview = Preview(len(examples) + sum(1 for _ in found), examples, {})
     else:

@@ -42,7 +42,10 @@ async def held_checkout(shop):
     shop.start(CHECKOUT)
     await shop.handle.send("paid", 25.5)
     why, kinds = await why_while_working(shop, 10)
-    assert (f"Send one that fits with `converge event {shop.task_id[:8]} paid VALUE`" in why, kinds) == (True, ["stuck"])
+    assert (f"Send one that fits with `converge event {shop.task_id[:8]} paid VALUE`" in why, kinds) == (
+        True,
+        ["stuck"],
+    )
     why, kinds = await why_while_working(shop, 100)
     assert why.startswith("Is held, as its time is up, and an event that came in time does not fit: 'paid': Expected")
     assert (f"converge retry {shop.task_id[:8]}" in why, kinds) == (True, ["stuck"])
