@@ -43,7 +43,7 @@ async def test_a_task_over_its_users_budget_is_declined(contract, limit, tool, t
         async with scene.app:
             failed = await scene.failure(agent.ask(script.prompt))
             view = StoreView(scene.app.tasks.store)
-            assert failed.reason == "You have reached your limit for now. Please try again later."
+            assert failed.reason.startswith("You have reached your limit for now. Please try again later. Your budget")
             assert failed.raised(Blocked)
             assert (view.status(view.task(failed.task_id)), view.needs()) == ("declined", [])
     assert script.log == [(0, "whole")]

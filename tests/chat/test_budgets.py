@@ -12,7 +12,6 @@ from tests.chat.pages import events_in, question, shown
 from tests.chat.shop import Shop
 from tests.llm.agent.chatting import calls
 
-LIMIT_REACHED = "You have reached your limit for now. Please try again later."
 COMPLETION = {"messages": [{"role": "user", "content": "Hello."}]}
 
 
@@ -31,15 +30,31 @@ def customer(request):
     return ChatUser(request.headers["x-user"], budget={"requests": 1, "per": 30 * 86_400})
 
 
+def is_limit_reached(answer):
+    return shown(answer)[0].startswith("You have reached your limit for now.")
+
+
+def test_the_users_of_a_tenant_share_its_budget(mount):
+    budget = [{"requests": 9, "per": "month"}, {"requests": 1, "per": "month", "of": "tenant"}]
+    page = mount(user=lambda request: ChatUser(request.headers["x-user"], tenant="acme", budget=budget))
+    assert not is_limit_reached(page.as_user("al").say("Hello."))
+    assert "Your organization's budget starts afresh on" in shown(page.as_user("amy").say("Hello."))[0]
+    with pytest.raises(ValueError, match="needs a tenant"):
+        ChatUser("al", budget=budget)
+
+
 def test_a_users_budget_counts_over_all_threads_and_protocols(mount):
-    assert shown(mount(user=customer).say("Hello.")) != [LIMIT_REACHED]
+    assert not is_limit_reached(mount(user=customer).say("Hello."))
     page = mount(user=customer)
     answer = page.say("Hello.")
-    assert (shown(answer), answer["metadata"]) == ([LIMIT_REACHED], {"status": "blocked"})
-    assert ag_ui.text_of(ag_ui.run(page, "Hello?")) == LIMIT_REACHED
+    [reason] = shown(answer)
+    assert is_limit_reached(answer)
+    assert "Your budget starts afresh on" in reason
+    assert answer["metadata"] == {"status": "blocked"}
+    assert ag_ui.text_of(ag_ui.run(page, "Hello?")) == reason
     completion = page.request("POST", "/v1/chat/completions", json={"model": "desk", **COMPLETION}).json()
-    assert completion["choices"][0]["message"]["content"] == LIMIT_REACHED
-    assert shown(page.as_user("bob").say("Hello.")) != [LIMIT_REACHED]
+    assert completion["choices"][0]["message"]["content"] == reason
+    assert not is_limit_reached(page.as_user("bob").say("Hello."))
 
 
 def test_a_customer_who_waits_for_the_budget_of_an_agent_is_told_so(mount, shop, monkeypatch):

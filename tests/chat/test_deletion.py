@@ -256,7 +256,8 @@ def test_totals_budgets_and_facts_stay(shop, mount, words):
         page.say(text)
         assert delete(page).status_code == 204
     assert shop.effects == ["paid"]
-    assert shown(page.say("Hello.")) == [LIMIT_REACHED]
+    [reason] = shown(page.say("Hello."))
+    assert reason.startswith(LIMIT_REACHED)
     assert len(shop.keys_with(words)) == 1
 
 

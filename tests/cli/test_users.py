@@ -91,11 +91,13 @@ def chat(lines):
 def test_submit_gives_each_task_the_grant(converge, tasks, tmp_path, arguments):
     (tmp_path / "rows.jsonl").write_text('{"a": 1}\n{"a": 2}\n')
     (tmp_path / "rows.csv").write_text("a,b\nx,y\nz,w\n")
-    done = converge("submit", "desk", *arguments, "--user", "123", "--may", '["orders"]', "--expires", "2h")
+    done = converge(
+        "submit", "desk", *arguments, "--user", "123", "--tenant", "7", "--may", '["orders"]', "--expires", "2h"
+    )
     assert done.code == 0
     for task_id in done.out.split():
         [grant] = tasks.get_task(task_id)._chain.chain
-        assert (grant.to, grant.user, grant.may) == ("desk", "123", {"orders": {}})
+        assert (grant.to, grant.user, grant.tenant, grant.may) == ("desk", "123", "7", {"orders": {}})
         assert grant.until == grant.at + 7_200
 
 

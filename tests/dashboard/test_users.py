@@ -25,6 +25,8 @@ REFUSED = {
     "user=": "the user is empty",
     "user=ann&user=bob": "user is given twice",
     "user=m%FCller": "encode the id as UTF-8",
+    "tenant=": "the tenant is empty",
+    "tenant=a&tenant=b": "tenant is given twice",
     "may=[]&may=[]": "may is given twice",
     "may=null": "leave it out",
     "may=": "write a list or an object",
@@ -35,7 +37,7 @@ REFUSED = {
     "expires=nan": "above 0",
     "expires=null": "expires",
     "expires=1h": "expires",
-    "grants=[]": "user, may, expires",
+    "grants=[]": "user, tenant, may, expires",
 }
 
 

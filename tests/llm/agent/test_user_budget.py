@@ -32,9 +32,14 @@ async def next_period():
     await asyncio.sleep(PERIOD - time.time() % PERIOD + 1)
 
 
+def limit_reached(per=PERIOD):
+    end = time.gmtime((time.time() // per + 1) * per)
+    return f"{LIMIT_REACHED} Your budget starts afresh on {time.strftime('%Y-%m-%d at %H:%M', end)} UTC."
+
+
 async def assert_declined(app, asking):
     failed = await outcome(asking)
-    assert (failed.reason, failed.raised(Blocked)) == (LIMIT_REACHED, True)
+    assert (failed.reason, failed.raised(Blocked)) == (limit_reached(), True)
     view = StoreView(app.tasks.store)
     assert view.status(view.task(failed.task_id)) == "declined"
     assert view.why(view.task(failed.task_id)).text(view.now) == "Declined, because its user's budget is used up."
@@ -72,7 +77,7 @@ def test_it_holds_beside_the_budget_of_a_task_and_that_of_another_period():
     async def main():
         failed = await outcome(ann.ask("Look."))
         assert (failed.raised(Blocked), len(model.asked)) == (False, 2)
-        assert (await outcome(ann.ask("Look."))).reason == LIMIT_REACHED
+        assert (await outcome(ann.ask("Look."))).reason == limit_reached()
         assert len(model.asked) == 3
 
     run(app, main)
@@ -169,7 +174,7 @@ def test_a_retry_counts_with_the_users_other_tasks_and_refills_no_budget_of_an_a
 
         await next_period()
         assert await desk.handle(app.tasks.requeue(declined.task_id)) == "Hello."
-        assert (await outcome(ann.ask("Hi."))).reason == LIMIT_REACHED
+        assert (await outcome(ann.ask("Hi."))).reason == limit_reached()
         assert "is used up (requests = 1)" in (await outcome(desk.handle(app.tasks.requeue(subtask.id)))).reason
 
     run(app, main)
@@ -204,7 +209,7 @@ def test_a_subtask_can_lower_the_budget_but_neither_raise_nor_leave_it():
     async def main():
         assert "is used up (requests = 2)" in (await outcome(greedy.submit())).reason
         assert len(model.asked) == 2, "the budget of the task holds"
-        assert (await outcome(for_user(front, requests=4).ask("Go."))).reason == LIMIT_REACHED
+        assert (await outcome(for_user(front, requests=4).ask("Go."))).reason == limit_reached()
         assert len(model.asked) == 3
 
     run(app, main)
@@ -288,17 +293,23 @@ def test_a_schedule_that_a_tool_sets_spends_from_the_period_of_each_run():
     assert len(reminders.asked) == 2
 
 
-def test_a_period_that_retention_would_cut_short_is_refused():
+def test_retention_counts_from_the_end_of_the_period():
     app, desk, _ = shop()
+    ann = for_user(desk, requests=1)
 
     async def main():
-        with pytest.raises(ValueError, match=r"per = 2678400, .* only 2592000 s; .* \[retention\] budgets_sec"):
-            await for_user(desk, per=timedelta(days=31)).ask("Hi.")
-        Sweeper(app.tasks.store, Retention(budgets_sec=PERIOD)).save()
-        with pytest.raises(ValueError, match="only 600 s"):
-            await for_user(desk, per=2 * PERIOD).ask("Hi.")
-        Sweeper(app.tasks.store, Retention(budgets_sec=40 * 86_400)).save()
-        assert await for_user(desk, per=timedelta(days=31)).ask("Hi.") == "Hello."
+        store = app.tasks.store
+        sweeper = Sweeper(store, Retention(budgets_sec=60))
+        await next_period()
+        await ann.ask("Hi.")
+        await asyncio.sleep(PERIOD - 10)
+        while sweeper.step():
+            pass
+        await assert_declined(app, ann.ask("Hi."))
+        await asyncio.sleep(PERIOD)
+        while sweeper.step():
+            pass
+        assert store.list("budget:") == []
 
     run(app, main)
 
@@ -317,9 +328,13 @@ def test_a_limit_on_money_needs_a_price():
         ({"request": 1, "per": PERIOD}, "a budget limits requests, tokens or money"),
         ({"requests": 0, "per": PERIOD}, "requests in a budget must be an int above 0"),
         ({"requests": 1, "per": 0}, "per in a budget must be at least 1 second"),
-        ({"requests": 1, "per": None}, "per in a budget must be a finite number of seconds"),
-        ({"requests": 1, "per": "day"}, "per in a budget must be a finite number of seconds"),
-        ({"requests": 1, "per": True}, "per in a budget must be a finite number of seconds"),
+        ({"requests": 1, "per": "month", "of": "team"}, 'must be "user" or "tenant"'),
+        ({"requests": 1, "of": "tenant"}, "the budget of a tenant needs a period"),
+        ([], "the list of budgets is empty"),
+        ([None], "a budget limits requests, tokens or money"),
+        ({"requests": 1, "per": None}, 'unless it is "month", must be a finite number of seconds'),
+        ({"requests": 1, "per": "day"}, 'unless it is "month", must be a finite number of seconds'),
+        ({"requests": 1, "per": True}, 'unless it is "month", must be a finite number of seconds'),
     ],
 )
 def test_an_invalid_budget_is_refused(budget, problem):
@@ -333,8 +348,8 @@ def test_it_is_refused_where_it_has_no_user_or_no_period():
     budget = {"requests": 1, "per": PERIOD}
     with pytest.raises(ValueError, match=r"write options\(user=…, budget=…\)"):
         desk.options(budget=budget).submit("Hi.")
-    with pytest.raises(TypeError, match="a schedule takes no budget with per"):
-        desk.options(user="ann", budget=budget).schedule("daily")
+    with pytest.raises(ValueError, match=r"write options\(tenant=…, budget=…\)"):
+        desk.options(user="ann", budget=budget | {"of": "tenant"}).submit("Hi.")
     with pytest.raises(ValueError, match="a budget with per belongs to a user"):
         app.task(budget=budget)(next_period)
     with pytest.raises((TypeError, ValueError), match="per"):

@@ -1,4 +1,4 @@
-"""The options `--user`, `--may` and `--expires` of `converge submit`."""
+"""The options `--user`, `--tenant`, `--may` and `--expires` of `converge submit`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _OPTIONS: Final = {
     "user": ("ID", "The user for whom the task and all its subtasks work."),
+    "tenant": ("ID", "Who pays for the model calls of the task and all its subtasks."),
     "may": ("JSON", "What its models may use: a list of names, or limits by name. Or @FILE."),
     "expires": ("DURATION", "No tool, step or subtask begins after this time, such as 90s or 2h."),
 }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, Unpack, cast
 
 from converge.app._functions import TaskFunction
 from converge.core._shapes import DECLARES, Shape, schema_of
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from converge.app._client import Client
     from converge.app._functions import MakeTimetable, Timetable
+    from converge.app._options import CallOptions
     from converge.coordination._task_options import TaskOptions
     from converge.core.decisions import Decision
     from converge.core.identity import Identity
@@ -55,6 +56,12 @@ class GuestFunction(TaskFunction[..., Any, Any]):
             if options.get(option):
                 raise TypeError(f'{name}: {option} cannot apply with by="guests"; {remedy}')
         super().__init__(client, function, schedule, **options)
+
+    def options(self, **options: Unpack[CallOptions]) -> Self:
+        """Like `TaskFunction.options`, but raise `TypeError` for a `budget`."""
+        if options.get("budget") is not None:
+            raise TypeError(f'{self.name}: budget cannot apply with by="guests"; {_REMEDIES["budget"]}')
+        return super().options(**options)
 
     def __call__(self, *args: object, **kwargs: object) -> NoReturn:
         """Raise `TypeError`, since an empty body would return None as if that were the result."""

@@ -19,8 +19,8 @@ import zlib
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
 
 from converge.coordination._attachments import attach, attachment_key, delete_attachments
-from converge.coordination._budget_periods import RETENTION_TIMES
 from converge.coordination._journal import MARK
+from converge.coordination._retention.times import RETENTION_TIMES
 from converge.core._store.task_layout import TASK
 from converge.core.plain import repack
 

@@ -1,4 +1,6 @@
-"""How core knows a task that is declined. Tracing asks too, so this module imports nothing."""
+"""How core knows a task that is declined. Tracing asks too, so this module imports nothing of Converge."""
+
+import re
 
 BLOCKED = "converge.extensions.llm.Blocked"
 """The first error type, and the cause, of a task that a check has blocked, or whose user's budget is used up.
@@ -11,4 +13,20 @@ USER_OVER_BUDGET = "converge.extensions.llm._budgets.share.UserOverBudget"
 """An error type that declines a task wherever it is in the list, since steps and subtasks share the budget."""
 
 LIMIT_REACHED = "You have reached your limit for now. Please try again later."
-"""The reason of such a task. A chat shows it to the user."""
+"""How the reason of such a task begins. A chat shows the reason to the user."""
+
+# converge-llm ends the text of its error with this sentence.
+_FRESH_START = re.compile(r"Your (organization's )?budget starts afresh on \d{4}-\d\d-\d\d at [\d:]{5,8} UTC\.")
+
+
+def limit_reached(error_text: str) -> str:
+    """Return the reason of a task that is over budget. It takes nothing else from the error, as the user reads it."""
+    fresh_start = _FRESH_START.search(error_text)
+    return LIMIT_REACHED if fresh_start is None else f"{LIMIT_REACHED} {fresh_start[0]}"
+
+
+def whose_budget(reason: str | None) -> str | None:
+    """Return "user" or "tenant" for the reason of a task that a budget has declined, and else None."""
+    if reason is None or not reason.startswith(LIMIT_REACHED):
+        return None
+    return "tenant" if "organization's" in reason else "user"

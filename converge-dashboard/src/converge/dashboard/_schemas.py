@@ -24,6 +24,7 @@ class Submit(Wait):
     pool: Text | UnsetType = UNSET
     priority: int = 0
     user: Annotated[str, Meta(description="For whom it works. The key's holder may name any.")] | UnsetType = UNSET
+    tenant: Annotated[str, Meta(description="Who pays for its model calls.")] | UnsetType = UNSET
     may: Annotated[str, Meta(description="What its models may use, as JSON: names, or limits.")] | UnsetType = UNSET
     expires: Annotated[float, Meta(description="Seconds after which its grant ends.")] | UnsetType = UNSET
     session: Annotated[Text, Meta(description="Its tasks run in turn; an agent remembers them.")] | UnsetType = UNSET

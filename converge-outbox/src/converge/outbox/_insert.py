@@ -42,7 +42,7 @@ def submit_in(
 
     - `key`: calls of `name` with the same key share one task, also with those of `options(key=…)` in an app.
     - `session`: the tasks of one session run one after the other.
-    - `user`, `may`: whom the task works for, and what it may call. Neither can be None.
+    - `user`, `tenant`, `may`: whom the task works for, who pays, and what it may call. None of them can be None.
     - `priority`: a higher one goes first.
     - `delay_sec`: how long the task waits after a worker has moved it to the store.
     - `pool`: only the agents of this pool may claim the task.

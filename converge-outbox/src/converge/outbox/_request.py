@@ -24,6 +24,7 @@ class SubmitOptions(TypedDict, total=False):
     key: str | None
     session: str | None
     user: str
+    tenant: str
     may: Collection[str] | Mapping[str, Mapping[str, object]]
     priority: int
     delay_sec: float | None

@@ -27,7 +27,7 @@ BUDGET_NAME: Final = "backtest"
 """The task that errors name as the holder of `--budget`."""
 # No time, limit or key of the past applies.
 _KEPT_CONSTRAINTS: Final = ("session", DIGITS, "budget", PAGE_TOOLS, REPLACES_HISTORY)
-_KEPT_OF_GRANTS: Final = ("to", "at", "user", "may", "undoes")  # whether a grant has ended is read from the real store
+_KEPT_OF_GRANTS: Final = ("to", "at", "user", "tenant", "may", "undoes")  # the real store says if a grant has ended
 _LEASE_SEC: Final = 3_600.0
 _LOOK_SEC: Final = 0.2
 

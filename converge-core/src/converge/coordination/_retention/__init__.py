@@ -2,6 +2,7 @@
 
 - `sweep`: gives each job its turn. A `Job` is a generator that goes through one lane of tasks or one kind of records.
 - `allowance`: what one step may read.
+- `times`: the key of the record that says how long each kind is kept.
 - `tasks`: the jobs for ended tasks.
 - `records`: the jobs for all other kinds of records. `notes` spares them the download of a chat's files.
 - `late_writes`: the job for what workers have stored for tasks that were forgotten meanwhile.
