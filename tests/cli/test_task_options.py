@@ -18,7 +18,7 @@ from tests.cli import option_jobs as jobs
 from tests.core.features.http.test_task_api import TOKEN, call
 from tests.core.runtime.conftest import until
 
-OPTIONS = [*TaskOptions.__annotations__, *CallOptions.__annotations__]
+OPTIONS = [*(TaskOptions.__annotations__ | CallOptions.__annotations__)]
 PYTHON_ONLY = {"deadline", "detached", "if_busy"}
 LACKING = {"python": set(), "command": PYTHON_ONLY, "http": {"delay", *PYTHON_ONLY}}
 
@@ -133,6 +133,9 @@ class Scenarios:
 
     async def user(self, way):
         assert (await way.run(jobs.plain, user="ann")).result[0] == "ann"
+
+    async def tenant(self, way):
+        assert (await way.run(jobs.plain, tenant="acme"))._chain.tenant == "acme"
 
     async def may(self, way):
         task = await way.run(jobs.order, may={"charge": {"tag": "another"}})

@@ -257,6 +257,22 @@ def test_the_record_is_deleted_long_after_its_last_use(clock: FakeClock) -> None
         assert store.list("budget:") == left
 
 
+@pytest.mark.parametrize("kind", ["month/tenant", f"{31 * 86_400.0}"])
+def test_retention_keeps_the_record_of_a_period_until_that_has_ended(clock: FakeClock, kind: str) -> None:
+    store = MemoryStore()
+    budget_id = f"per-user:{kind}:0"
+    clock.now -= clock.time()  # 1 January 1970
+    start = clock.now
+    share = Share(partial(update_budget, store=store), {budget_id: {"requests": 1}}, Budget().cost, clock)
+    share.reserve(Usage(1, 1), 60)
+    for elapsed, left in ((31 * 86_400 - 1, [f"budget:{budget_id}"]), (32 * 86_400, [])):
+        clock.now = start + elapsed
+        sweeper = Sweeper(store, Retention(budgets_sec=150), clock=clock)
+        while sweeper.step():
+            pass
+        assert store.list("budget:") == left
+
+
 @pytest.mark.parametrize("budget", [5, {}, {"calls": 1}, {"requests": 0}, {"tokens": 1.5}, {"money": float("nan")}])
 def test_an_invalid_budget_is_rejected_where_it_is_given(budget: Any) -> None:
     with pytest.raises(ValueError, match=r"a budget (limits requests, tokens or money|must be .* above 0)"):

@@ -8,7 +8,6 @@ from datetime import timedelta
 import pytest
 
 from converge.app import App, TaskFailed, tool
-from converge.coordination.retention import Retention, Sweeper
 from converge.extensions.llm import Blocked, ChatMessage, LLMAgent, ScriptedProvider
 from converge.inspection import Selector, StoreView
 from converge.ops import Operator
@@ -291,27 +290,6 @@ def test_a_schedule_that_a_tool_sets_spends_from_the_period_of_each_run():
 
     run(app, main)
     assert len(reminders.asked) == 2
-
-
-def test_retention_counts_from_the_end_of_the_period():
-    app, desk, _ = shop()
-    ann = for_user(desk, requests=1)
-
-    async def main():
-        store = app.tasks.store
-        sweeper = Sweeper(store, Retention(budgets_sec=60))
-        await next_period()
-        await ann.ask("Hi.")
-        await asyncio.sleep(PERIOD - 10)
-        while sweeper.step():
-            pass
-        await assert_declined(app, ann.ask("Hi."))
-        await asyncio.sleep(PERIOD)
-        while sweeper.step():
-            pass
-        assert store.list("budget:") == []
-
-    run(app, main)
 
 
 def test_a_limit_on_money_needs_a_price():
