@@ -4,7 +4,7 @@ import asyncio
 import os
 from collections import Counter
 
-from converge.app import App, GiveUp, Limit, current_call
+from converge.app import App, GiveUp, Limit, current_call, restart
 
 app = App()
 calls = Counter()
@@ -101,3 +101,11 @@ async def charge(tag: str) -> None:
 async def order(tag: str) -> None:
     await charge.submit(tag)
     raise GiveUp("sold out")
+
+
+@app.workflow(on_restart="carry")
+async def order_later(tag: str, is_paid: bool = False) -> None:
+    if is_paid:
+        raise GiveUp("sold out")
+    await charge.submit(f"{tag} later")
+    await restart(tag, is_paid=True)

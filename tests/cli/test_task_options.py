@@ -117,6 +117,10 @@ class Scenarios:
         assert (await way.run(jobs.order)).error == "sold out"
         await until(lambda: way.name in jobs.refunded)
 
+    async def on_restart(self, way):
+        assert (await way.run(jobs.order_later)).error == "sold out"
+        await until(lambda: f"{way.name} later" in jobs.refunded)
+
     async def limits(self, way):
         assert await way.run_two(jobs.limited) == [1, 1]
 

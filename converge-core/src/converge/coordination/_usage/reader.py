@@ -143,7 +143,8 @@ def read_task_amounts(store: VersionedStore, task_ids: Iterable[str]) -> dict[st
 def read_opening_balance(key: str, stored: Any) -> tuple[list[Any], Amounts]:  # noqa: ANN401  # a record
     """Return such a record as a line of the agents' book. Raises one of `UNREADABLE` if it is damaged."""
     counts = [int(stored[name]) for name in ("requests", "input_tokens", "output_tokens", "unpriced")]
-    amounts = Amounts(*counts)._replace(nano_money=round(float(stored["money"]) * NANO))
+    nano_money = round(float(stored["money"]) * NANO)
+    amounts = Amounts(*counts)._replace(nano_money=nano_money)
     return [float(stored["since"]), key.removeprefix(OPENING_BALANCE)], amounts
 
 
@@ -192,4 +193,5 @@ def money_rates(store: VersionedStore, now: float, *, last_hour: bool) -> dict[i
     spent = Counter[int]()
     for (at, _), amounts in _read_lines(store, AGENTS):
         spent[at - at % period] += Amounts(*amounts).nano_money
-    return {start: spent[start] / NANO * HOUR_SEC / period for start in range(end - span, end, period)}
+    starts = range(end - span, end, period)
+    return {start: spent[start] / NANO * HOUR_SEC / period for start in starts}
