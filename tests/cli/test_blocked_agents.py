@@ -148,7 +148,7 @@ async def test_spending_outlives_a_run_and_is_shown_and_exported(converge, app, 
 
     @app.task
     async def local() -> None:
-        report_spending(7, 3, None)
+        report_spending(7, 3, None, model="m")
 
     for _ in range(2):
         async with app.workers():

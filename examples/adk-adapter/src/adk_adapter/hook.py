@@ -47,7 +47,7 @@ class GuardedModel(BaseLlm):
             yield await run.ask_model(self.agent_name, self.own_model, llm_request, stream=stream)
             return
 
-        # A task without a budget or a grant has no guard, but its tools may still need approval.
+        # Inside another model call there is no guard, but the tools may still need approval.
         tools.intercept_calls(llm_request, _call_tool_without_step, handles_approval=False)
         guard = Guard.current()
         if guard is None:

@@ -202,7 +202,7 @@ async def test_an_agent_that_burns_money_is_a_need_for_an_hour():
 
     @shop.app.task
     async def writer(money: float) -> None:
-        report_spending(1, 1, money)
+        report_spending(1, 1, money, model="m")
 
     async with shop.app.workers():
         writer.submit(15)

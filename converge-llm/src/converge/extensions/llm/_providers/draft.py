@@ -6,8 +6,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Self
 
+from converge.extensions.llm._providers.failure_policy import is_unbilled
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+
+    from converge.extensions.llm._providers.base import Request
+    from converge.extensions.llm.chat import Usage
 
 _current: ContextVar[Draft | None] = ContextVar("converge_llm_draft", default=None)
 
@@ -22,6 +27,8 @@ class Draft:
     def __init__(self) -> None:
         self.written_chars = 0
         self._pieces: list[str] = []
+        self._failed_attempts: list[tuple[str, Usage]] = []  # with their models
+        self._is_replayed = False
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
@@ -37,6 +44,34 @@ class Draft:
         if (draft := _current.get()) is not None:
             draft.written_chars += written_chars
 
+    @staticmethod
+    def note_repeat(model: str, request: Request, error: Exception) -> None:
+        """Note that a wrapper sends `request` again, after an attempt at `model` has failed with `error`."""
+        draft = _current.get()
+        if draft is None:
+            return
+        is_billed = draft.written_chars > 0 or not is_unbilled(error)
+        if is_billed and not draft._is_replayed:
+            draft._failed_attempts.append((model, request.unfinished_usage("", draft.written_chars)))
+        draft.written_chars = 0
+        draft._is_replayed = False
+
+    @staticmethod
+    def note_replay() -> None:
+        """Note that a recording answers the running attempt, so that no vendor bills it."""
+        if (draft := _current.get()) is not None:
+            draft._is_replayed = True
+
+    def billed_calls(self, model: str, used: Usage | None) -> list[tuple[str, Usage]]:
+        """Return the model and the usage of each attempt that a vendor bills. The last has `used`, or None if free."""
+        if used is None or self._is_replayed:
+            return self._failed_attempts
+        return [*self._failed_attempts, (model, used)]
+
+    def add_text(self, text: str) -> None:
+        """Keep a piece of text that is passed on."""
+        self._pieces.append(text)
+
     @property
     def text(self) -> str:
         """The text that was passed on."""
@@ -50,5 +85,5 @@ class Draft:
     def pass_on(self, on_text: Callable[[str | None], Awaitable[None]], text: str | None) -> Awaitable[None]:
         """Keep a piece of text, and return the call of `on_text` with it."""
         if text:
-            self._pieces.append(text)
+            self.add_text(text)
         return on_text(text)
