@@ -5,6 +5,7 @@ import contextvars
 from collections.abc import Coroutine
 from typing import TypeVar
 
+from converge.core._running_task import running_agent
 from converge.observability.logging import logged_agent
 
 _T = TypeVar("_T")
@@ -14,4 +15,5 @@ def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:
     """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
     context = contextvars.copy_context()
     context.run(logged_agent.set, None)
+    context.run(running_agent.set, None)
     return asyncio.create_task(work, name=name, context=context)

@@ -19,6 +19,7 @@ from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC, TASK_DEF
 from converge.coordination.errors import TaskConflict
 from converge.core._budgets import inherit_budgets
 from converge.core._grants.chain import inherit_grants
+from converge.core._running_task import running_agent
 from converge.core._user_code import FailureStreak
 from converge.core._user_notes import handling, note_users
 from converge.core.decisions import Decision, SubmitBid, Vote
@@ -77,6 +78,7 @@ class SeatAnswer:
         agent = self._agent
         call = self._call
         logged_agent.set(agent.name)
+        running_agent.set(agent)
         try:
             with continuing(call.traceparent):
                 if call.approval is not None and await self._on_store(partial(self._takes_over, call.approval)):

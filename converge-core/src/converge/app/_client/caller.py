@@ -15,6 +15,7 @@ from converge.app._background import running_loop
 from converge.app._client.opened import AppStore, NotOpen, OpenRuns, block_agent
 from converge.app._store import is_same_store
 from converge.app._writes import outlast_outage
+from converge.core._running_task import running_agent
 from converge.core._task_text import current_user
 from converge.core._user_code import call_in_thread
 from converge.core.tools import current_call
@@ -193,3 +194,4 @@ def forget_job() -> None:
     """After a fork, leave the running job to the parent. That of a task process stays: it refuses a fork itself."""
     if not isinstance(current_job.get(), RemoteJob):
         current_job.set(None)
+        running_agent.set(None)

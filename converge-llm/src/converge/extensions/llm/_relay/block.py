@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from converge.app import GiveUp, current_journal
+from converge.extensions.llm._budgets.reservation import RelayTraffic, relay_traffic
 from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
 from converge.extensions.llm._providers.addresses import new_relay_path
 from converge.extensions.llm._providers.blocking_chat import blocking_loop
@@ -64,6 +65,7 @@ class Relay:
         if self._serving is not None:
             raise RuntimeError("a relay serves one block; call relay() again for the next")
         self._token = called_tools.set(called_tools.get(set()))
+        self._traffic_token = relay_traffic.set(relay_traffic.get(RelayTraffic()))
         self._left: Future[BaseException | None] = Future()  # has the error of the block
         listener = socket.create_server(("127.0.0.1", 0))
         secret_path = new_relay_path(self._base_url)
@@ -90,6 +92,7 @@ class Relay:
         self._left.set_result(error)
         with suppress(ValueError):  # an async generator is closed in another context
             called_tools.reset(self._token)
+            relay_traffic.reset(self._traffic_token)
 
     async def _serve(self, listener: socket.socket, secret_path: str) -> None:
         with listener:
