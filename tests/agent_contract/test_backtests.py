@@ -159,6 +159,13 @@ class Shop:
         effects = sorted((self.folder / "effects").read_text().splitlines())
         return Outcome(process, verdicts, effects, [*self.vendor.bodies])
 
+    def read_bill(self):
+        app = App(f"sqlite:{self.folder / 'shop.db'}")
+        try:
+            return app.usage(by="agent")
+        finally:
+            app.close()
+
     def write_scripts(self, *, is_changed):
         self.vendor.is_failing = is_changed
         for name, job in JOBS.items():
@@ -182,6 +189,7 @@ def shop(vendor, tmp_path_factory):
     process = shop.run(PROGRAM, KINDS=" ".join([*KINDS, "graph"]))
     assert process.returncode == 0, process.stderr
     shop.ids = json.loads(process.stdout)
+    shop.first_bill = shop.read_bill()
     return shop
 
 
@@ -216,6 +224,11 @@ def test_an_unchanged_program_sends_no_request_and_runs_no_tool(unchanged):
 
 
 # -- changed calls
+
+
+def test_the_calls_of_a_backtest_are_on_no_bill(shop, changed):
+    assert changed.requests
+    assert shop.read_bill() == shop.first_bill != []
 
 
 def test_a_changed_program_runs_only_its_new_lookups(changed):

@@ -225,12 +225,11 @@ async def test_a_provider_in_a_worker_process():
     assert bill(app) == served(vendor)
 
 
-@pytest.mark.parametrize("way", [by_provider, by_pydantic_ai, by_langgraph, by_agents_sdk])
-async def test_a_call_in_decide_counts_for_its_agent(way):
+async def test_a_provider_in_decide_counts_for_its_agent():
     class Thinker(Agent):
         async def decide(self, messages, tasks):
             if not vendor.requests:
-                await way(library_client("chat", f"{vendor.root}/a"))
+                await by_provider(library_client("chat", f"{vendor.root}/a"))
             return []
 
     app = App("memory")

@@ -164,8 +164,8 @@ async def test_spending_outlives_a_run_and_is_shown_and_exported(converge, app, 
         samples = {(each.name, each.labels): each.value for each in view.samples()}
         assert samples["converge_agent_llm_input_tokens_total", (("agent", "support"),)] == 2_000
 
-        view.store.put("spending:local", "damaged")
+        view.store.put("spending:local", "damaged")  # an opening balance
         await local.submit()
-        assert [each["name"] for each in view.spending()] == ["support"]
+        assert [(each["name"], each["requests"]) for each in view.spending()] == [("local", 3), ("support", 2)]
         assert ["spending:local" in str(error) for error in unreadable_records(view.store)] == [True]
     assert "support 2 2,000 100 0.0300" in " ".join(converge("agents").out.split())

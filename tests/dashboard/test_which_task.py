@@ -95,7 +95,7 @@ async def test_the_windows_are_stated_and_older_tasks_are_one_click_away():
     assert "crawl 1 0 " in shown(lab, "agent", name="desk", older="1")
 
 
-async def test_money_leaves_the_last_hour_and_counts_a_replica_of_the_release_before(lab):
+async def test_money_leaves_the_last_hour(lab):
     def activity():
         return Activity(StoreView(lab.store))
 
@@ -108,22 +108,21 @@ async def test_money_leaves_the_last_hour_and_counts_a_replica_of_the_release_be
     await asyncio.sleep(0.75 * HOUR)
     assert [*activity().money_last_hour().items()] == [("scout", 2), ("desk", 1)]
     assert "3.00 in the last hour, most by scout. In US dollars, or the unit of your own prices" in shown(lab, "now")
-    record = lab.store.get("spending:desk")
-    lab.store.put("spending:desk", record | {"money": record["money"] + 5})  # as 0.4 adds to it
-    assert activity().money_last_hour()["desk"] == 6
-    assert sum(point["money_per_hour"] for point in activity().money_chart(last_hour=True)) == 8 * 60
+    assert sum(point["money_per_hour"] for point in activity().money_chart(last_hour=True)) == 3 * 60
     await asyncio.sleep(HOUR)
     assert activity().money_last_hour() == {}
-    assert sum(point["money_per_hour"] for point in activity().money_chart()) == 11
+    assert sum(point["money_per_hour"] for point in activity().money_chart()) == 6
     assert [*unreadable_records(lab.store)] == []
 
 
-async def test_the_record_of_money_stays_small(lab):
+async def test_the_records_of_an_agents_money_stay_small(lab):
     async with lab.app:
         for _ in range(70):
             await lab.desk.ask("Hello")
             await asyncio.sleep(60)
-    assert len(lab.store.get("spending:desk")["checkpoints"]) < 65
+    line_counts = [len(lab.store.get(key)["lines"]) for key in lab.store.list("usage:agent:")]
+    assert sum(line_counts) == 70
+    assert max(line_counts) <= 60
     assert Activity(StoreView(lab.store)).money_last_hour()["desk"] in (59, 60)
 
 

@@ -62,6 +62,20 @@ async def test_a_vote_spends_from_the_budget_of_the_calling_task():
     assert "is used up (requests = 1)" in second["ada"]
 
 
+async def test_votes_and_bids_are_on_the_bill_of_the_user_who_has_asked():
+    app, pool = pool_with(Model("yes", '{"result": "40"}'))
+
+    @app.task
+    async def consult() -> None:
+        await pool.ballot("Ship?", ["yes", "no"])
+        await pool.bidding("a piano")
+
+    async with app.workers():
+        await consult.options(user="ann", tenant="acme").submit()
+    [row] = app.usage(by=["user", "tenant", "agent"])
+    assert (row["user"], row["tenant"], row["agent"], row["requests"]) == ("ann", "acme", "ada", 2)
+
+
 async def test_an_agent_whose_own_budget_is_used_up_says_so_at_once():
     app, pool = pool_with(Model("yes"), budget=Budget(requests=1))
     async with app.workers():

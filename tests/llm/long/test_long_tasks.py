@@ -187,6 +187,7 @@ async def test_a_summary_is_charged_and_not_streamed_and_the_effects_follow_it()
 
     spent = deployment.app.tasks.store.get(f"budget:{deployment.handle.id}")["spent"]
     assert spent["requests"] == 92 + model.summaries
+    assert [row["requests"] for row in deployment.app.usage()] == [92 + model.summaries]
     assert "Summary" not in str([item async for _, item in deployment.handle.stream()])
 
 
