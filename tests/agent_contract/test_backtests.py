@@ -160,11 +160,7 @@ class Shop:
         return Outcome(process, verdicts, effects, [*self.vendor.bodies])
 
     def read_bill(self):
-        app = App(f"sqlite:{self.folder / 'shop.db'}")
-        try:
-            return app.usage(by="agent")
-        finally:
-            app.close()
+        return App(f"sqlite:{self.folder / 'shop.db'}").usage(by="agent")
 
     def write_scripts(self, *, is_changed):
         self.vendor.is_failing = is_changed
