@@ -683,7 +683,7 @@ async def test_a_command_outlasts_a_restart_and_a_run_removes_no_policy(cluster,
     await (await cluster.start(board_of("yes", governance="democratic"))).stop()
     cluster.pools.change_pool({"id": "board", "governance": {"use": "quorum", "quorum": 0.7}})
     await (await cluster.start(board_of("yes", governance="democratic"))).stop()
-    assert "a command has replaced what this run has; to go back, run `converge pools set board" in caplog.text
+    assert "a command has replaced what this run has; to go back, run `converge pools set --gov" in caplog.text
     with pytest.raises(ConfigError, match="a run does not remove a policy"):
         await cluster.start(board_of("yes"))
     assert cluster.pools.governance_table("board")["quorum"] == 0.7
