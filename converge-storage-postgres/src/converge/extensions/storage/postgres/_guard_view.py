@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from converge.extensions.storage.postgres._connection import PostgresConnection
 
 # Returns a row if the view is missing, and this role owns the tables.
-_FIND_UNGUARDED = """
+FIND_UNGUARDED = """
 SELECT true FROM pg_class
 WHERE oid = to_regclass('{schema}.entries') AND pg_has_role(relowner, 'USAGE')
     AND to_regclass('{schema}.converge_keeps_its_tasks_here') IS NULL
@@ -34,6 +34,5 @@ END $create$
 
 
 def create_guard_view(connection: PostgresConnection, address: Address) -> None:
-    """Create the view if it is missing, and this role owns the tables. Raises `psycopg.Error`."""
-    if connection.script(statement(_FIND_UNGUARDED, address.schema)):
-        connection.script(statement(_CREATE, address.schema))
+    """Create the view. Raises `psycopg.Error`."""
+    connection.script(statement(_CREATE, address.schema))

@@ -217,8 +217,8 @@ BEGIN
 END $$;
 """
 
-# Returns a row if the routine is to be replaced. A later format brings its own routine.
-_FIND_OUTDATED = """
+# Returns a row if the routine is outdated, and this role owns it. A later format brings its own routine.
+FIND_OUTDATED = """
 SELECT true FROM pg_proc, {schema}.meta
 WHERE pg_proc.oid = to_regproc('{schema}.apply_writes') AND format = 3 AND pg_has_role(proowner, 'USAGE')
     AND coalesce(substring(prosrc FROM '-- revision ([0-9]+)')::integer, 0) < {revision}
@@ -235,7 +235,7 @@ DO $replace$ BEGIN
         END IF;
     END IF;
 END $replace$
-""".replace("{find_outdated}", _FIND_OUTDATED)
+""".replace("{find_outdated}", FIND_OUTDATED)
     .replace("{apply_writes}", _APPLY_WRITES)
     .replace("{add_to_tally}", ADD_TO_TALLY)
     .replace("{revision}", str(_REVISION))
@@ -243,6 +243,5 @@ END $replace$
 
 
 def revise_routine(connection: PostgresConnection, address: Address) -> None:
-    """Replace an older text of `apply_writes`, if this role owns the routine. Raises `psycopg.Error`."""
-    if connection.script(statement(_FIND_OUTDATED, address.schema)):
-        connection.script(statement(_REPLACE, address.schema))
+    """Replace an older text of `apply_writes`. Raises `psycopg.Error`."""
+    connection.script(statement(_REPLACE, address.schema))
