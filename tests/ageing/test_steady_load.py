@@ -21,6 +21,7 @@ KEPT_IN_30_DAYS = {
     "grant-session:": 20,  # and lead `forget --user` to those
     "conversation:": 4,  # two agents without a name, in two processes
     "agent-key:": 2,  # the member of the pool has a new key in each of those
+    "usage:": 21,  # the ledger keeps a record for each user and month
 }
 
 
