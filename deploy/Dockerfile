@@ -1,4 +1,4 @@
-FROM python:3.12-slim
+FROM python:3.15-slim
 COPY dist /dist
 RUN pip install --no-cache-dir /dist/converge_core-*.whl /dist/converge_commands-*.whl /dist/converge_storage_*.whl \
     /dist/converge_dashboard-*.whl /dist/converge_chat-*.whl /dist/converge_llm-*.whl

@@ -9,7 +9,7 @@ page would show Sphinx's own option as text. `tests/docs/test_pages.py` checks t
 import re
 
 from docutils import nodes
-from sphinx.application import Sphinx
+lazy from sphinx.application import Sphinx
 
 _COMMENT = "<!-- highlight: "
 _TEXT = re.compile(r"`([^`]+)`")

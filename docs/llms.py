@@ -6,8 +6,8 @@ from pathlib import Path
 
 from docutils import nodes
 from sphinx.addnodes import download_reference, toctree
-from sphinx.application import Sphinx
 from sphinxcontrib.mermaid import mermaid
+lazy from sphinx.application import Sphinx
 
 
 def _describe(_app: Sphinx, page: nodes.document) -> None:

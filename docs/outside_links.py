@@ -7,7 +7,7 @@ import os
 import re
 from pathlib import Path
 
-from sphinx.application import Sphinx
+lazy from sphinx.application import Sphinx
 
 _ROOT = Path(__file__).parents[1].resolve()
 _DOCS = _ROOT / "docs"

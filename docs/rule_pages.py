@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from sphinx.application import Sphinx
+lazy from sphinx.application import Sphinx
 
 _ROW = re.compile(r"(?m)^\| \[[^\]]+\]\(\.\./([\w-]+)\.md\) \|(.*)")
 _LINK = re.compile(r"\]\(([\w-]+)\.md\)")

@@ -6,9 +6,9 @@ It finds imports anywhere in a file, `import_module("literal")`, and attributes 
 import ast
 import re
 import sys
-from collections.abc import Iterator
 from importlib.util import resolve_name
 from pathlib import Path
+lazy from collections.abc import Iterator
 
 _PRIVATE = re.compile(r"\._(?!_\w+__\b)")
 

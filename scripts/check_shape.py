@@ -5,8 +5,8 @@
 
 import argparse
 import sys
-from collections.abc import Iterator
 from pathlib import Path
+lazy from collections.abc import Iterator
 
 import grimp
 from hard_statements import hard_statements

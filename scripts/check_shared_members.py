@@ -17,9 +17,9 @@ import ast
 import sys
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 from packaging.requirements import Requirement
 from packaging.version import Version

@@ -38,13 +38,8 @@ if TYPE_CHECKING:
 
     from converge.app import TaskFunction
 
-# Half a call above the figures, for each version of Python: they count differently. Other versions have no bars.
-# Lower a bar when you can; raise one only with a reason in the commit.
-BARS = {
-    (3, 11): {"submit": 38.7, "coroutine": 54.6, "plain": 94.5},
-    (3, 12): {"submit": 38.7, "coroutine": 53.3, "plain": 92.2},
-    (3, 13): {"submit": 38.7, "coroutine": 53.3, "plain": 92.2},
-}
+# Half a call above the figures of Python 3.15. Lower a bar when you can; raise one only with a reason in the commit.
+BARS = {"submit": 38.7, "coroutine": 52.4, "plain": 92.6}
 PATIENCE_SEC = 120
 MAX_BYTES = 2**20  # of the answers to one batch
 TEXT = "x" * 200
@@ -233,12 +228,11 @@ def main() -> None:
         asyncio.Runner(loop_factory=Loop) as runner,
     ):
         found = runner.run(measure(observer))
-    bars = BARS.get(sys.version_info[:2], {})
     for name, places in found.items():
-        sys.stdout.write(f"{name}: {places.total():.2f} calls for each task; the bar is {bars.get(name, 'not set')}\n")
+        sys.stdout.write(f"{name}: {places.total():.2f} calls for each task; the bar is {BARS[name]}\n")
         if arguments.list:
             sys.stdout.writelines(f"{number:8.2f} {place}\n" for place, number in sorted(places.items()))
-    if above := [name for name, bar in bars.items() if found[name].total() > bar]:
+    if above := [name for name, bar in BARS.items() if found[name].total() > bar]:
         sys.exit(f"above the bar: {', '.join(above)}; to find the new calls, compare --list with the last commit's")
 
 

@@ -7,8 +7,11 @@ wrapping lines changes nothing. The cure is to give a value a name, or to write 
 import argparse
 import ast
 import sys
-from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
 
 MAX_STEPS = 6  # pytest, httpx and procrastinate exceed it about once in 1,000 lines
 COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)

@@ -6,8 +6,8 @@ python scripts/unclear_names.py [CHECKOUT]
 import ast
 import re
 import sys
-from collections.abc import Iterator
 from pathlib import Path
+lazy from collections.abc import Iterator
 
 # These end like a participle, and are nouns or plain verbs of the field.
 STANDARD_WORDS = {

@@ -11,7 +11,7 @@ export WINEPATH="Z:$python;Z:$python/Scripts;Z:$python/Library/bin"
 
 install_python() {
     rm -rf "$python"
-    micromamba create --quiet --yes --prefix "$python" --platform win-64 --override-channels -c conda-forge python=3.12
+    micromamba create --quiet --yes --prefix "$python" --platform win-64 --override-channels -c conda-forge python=3.15
     rm -r "$python/lib"  # packages laid out for Linux, which Wine would confuse with Lib
     wine winecfg -v win10
 
@@ -36,7 +36,7 @@ install_checkout() {
     # NumPy 2 calls functions that Wine 8 lacks.
     set -- "$windows"/ours/*.whl hypothesis 'numpy<2' PyNaCl pytest pytest-asyncio pytest-timeout pytest-xdist
     # pip reads markers as on Linux here, so name what only Windows needs. The pip under Wine installs those that are required.
-    "$host" -m pip download --quiet --platform win_amd64 --python-version 3.12 --only-binary :all: --dest "$windows/wheels" \
+    "$host" -m pip download --quiet --platform win_amd64 --python-version 3.15 --only-binary :all: --dest "$windows/wheels" \
         "$@" colorama pywin32 tzdata
     wine "$python/python.exe" -m pip install --quiet --no-index --find-links "Z:$windows/wheels" "$@"
     wine "$python/python.exe" -m pip install --quiet --no-index --no-deps --force-reinstall "$windows"/ours/*.whl

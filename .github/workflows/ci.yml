@@ -15,10 +15,6 @@ jobs:
     # This image has PostgreSQL's programs and Chromium. Its user is not root, and has sudo to install nats-server.
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,5 +23,8 @@ jobs:
       # This puts its python3 first on the PATH, and the Makefile builds .venv from that one.
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run

@@ -99,8 +99,7 @@ def _lines(data: bytes) -> int:
 _PARSED_NAME = "<source under audit>"
 _QUIET = ("ignore", None, Warning, re.compile(re.escape(_PARSED_NAME)), 0)
 _PARSING = threading.Lock()
-"""One thread parses at a time. It costs nothing, as the parser holds the interpreter anyway; and CPython 3.11 counts
-the depth of all threads' trees in one place, so two at once may end in a SystemError (python/cpython#106905)."""
+"""One thread at a time changes the warning filters and the collector. The parser holds the interpreter anyway."""
 
 
 def _parse(data: bytes) -> ast.Module:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from attrs import frozen
 
@@ -12,10 +12,10 @@ if TYPE_CHECKING:
 
 __all__ = ["LENSES", "Resolve", "Result", "Seat", "elect", "rank"]
 
-Result: TypeAlias = "Mapping[str, Any]"
+type Result = Mapping[str, Any]
 """The metrics of one module, as `analysis.analyse` returns them."""
 
-Resolve: TypeAlias = "Callable[[Mapping[str, str]], str | None]"
+type Resolve = Callable[[Mapping[str, str]], str | None]
 """Takes the votes (member → path) and returns the winning path, or None if there is no winner."""
 
 LENSES: dict[str, Callable[[Result], tuple[int, ...]]] = {

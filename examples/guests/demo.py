@@ -134,7 +134,7 @@ def play(depot: Terminal, courier: Terminal, drone: Terminal | None, auditor: Te
     courier_id = read_id(visit)
 
     if drone is None:
-        explain("Node 20 or newer is not installed, so the drone, a guest in JavaScript, stays away.")
+        explain("Node 26 or newer is not installed, so the drone, a guest in JavaScript, stays away.")
     else:
         explain("The drone is a guest in JavaScript.")
         invitation = depot.run("converge guests invite drone --may work --may bid --may vote").strip()
@@ -185,8 +185,8 @@ def has_node() -> bool:
     node = shutil.which("node")
     if node is None:
         return False
-    version = subprocess.check_output([node, "--version"], text=True)  # noqa: S603  # prints, say, v20.11.0
-    return int(version.removeprefix("v").partition(".")[0]) >= 20
+    version = subprocess.check_output([node, "--version"], text=True)  # noqa: S603  # prints, say, v26.1.0
+    return int(version.removeprefix("v").partition(".")[0]) >= 26
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-// A whole guest for Node 20, without dependencies:
+// A whole guest for Node 26, without dependencies:
 //
 //     node guest.mjs 'INVITATION'
 //

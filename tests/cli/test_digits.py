@@ -29,7 +29,7 @@ NUMBERS = [LONG, "1.10", "1.00000000000000000001", "1E-400", "123456789012345678
 class Line:
     price: Decimal
     kg: float
-    parts: "list[Line] | None" = None
+    parts: list[Line] | None = None
     file: Path = Path()
 
 

@@ -23,7 +23,7 @@ from converge.network.network import build_descriptor
 @dataclass
 class Part:
     size: int
-    parts: "list[Part] | None" = None
+    parts: list[Part] | None = None
 
 
 @App().task(retries=2)

@@ -1,11 +1,9 @@
-"""From Python 3.14 on, a hint without quotes may name a later class, or one that only type checkers import."""
+"""A hint without quotes may name a later class, or one that only type checkers import."""
 
 import subprocess
 import sys
 
 import pytest
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier Pythons evaluate hints at once")
 
 HEAD = """
 import asyncio, typing

@@ -65,6 +65,8 @@ def assigned(statement: ast.stmt) -> list[str]:
         targets = statement.targets
     elif isinstance(statement, ast.AnnAssign):
         targets = [statement.target]
+    elif isinstance(statement, ast.TypeAlias):
+        targets = [statement.name]
     return [target.id for target in targets if isinstance(target, ast.Name)]
 
 

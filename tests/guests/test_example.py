@@ -156,7 +156,7 @@ def test_the_demo_prints_what_its_readme_shows_and_leaves_nothing(has_node, tmp_
     (shown,) = blocks_of(EXAMPLE / "README.md")
     assert matches(shown.text.removeprefix("$ make demo-guests\n"), output), output
     assert re.findall(r'"winner": "(\w+)"', output) == ["courier", "drone" if has_node else "van"]
-    assert ("Node 20 or newer is not installed" in output) != has_node
+    assert ("Node 26 or newer is not installed" in output) != has_node
     assert {*tmp_path.rglob("*")} == files
     with pytest.raises(ProcessLookupError):
         os.killpg(demo.pid, 0)  # the signal 0 only asks whether the group has a process

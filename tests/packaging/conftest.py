@@ -18,7 +18,7 @@ import zipfile
 from email.parser import Parser
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 import pytest
 from attrs import field, frozen
@@ -30,7 +30,7 @@ from scripts.release import projects
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-Mode: TypeAlias = Literal["wheel", "editable"]
+type Mode = Literal["wheel", "editable"]
 
 ROOT = Path(__file__).parents[2]
 NAMES = tuple(sorted(folder.parent.name for folder in ROOT.glob("converge-*/pyproject.toml")))

@@ -12,7 +12,7 @@ from tests import tiers, workers
 
 ROOT = Path(__file__).parents[2]
 FILES = [file.relative_to(ROOT / "tests").as_posix() for file in ROOT.glob("tests/**/test_*.py")]
-SOAK_PARTS = ["soak-model", "soak-alone", "soak-thorough", "soak-releases", "soak-lowest", "soak-python314"]
+SOAK_PARTS = ["soak-model", "soak-alone", "soak-thorough", "soak-releases", "soak-lowest"]
 
 
 @pytest.mark.parametrize("pattern", tiers.SLOW)

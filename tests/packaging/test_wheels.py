@@ -84,7 +84,7 @@ def test_a_wheel_carries_the_modules_of_its_tree_and_nothing_else(one: Built) ->
     modules = {str(path.relative_to(tree)) for path in tree.rglob("*.py")}
     markers = {str(path.relative_to(tree)) for path in tree.rglob("py.typed")}
     names = ("dashboard.css", "dashboard.js", "icon.svg", "index.html")
-    templates = ["agent", "agents", "money", "now", "pages", "pieces", "sessions", "start", "task"]
+    templates = ["agent", "agents", "money", "now", "pages", "pieces", "sessions", "start", "task", "usage"]
     names += (*(f"_templates/{name}.html" for name in templates),)
     assets = {f"converge/dashboard/{name}" for name in names if "converge/dashboard/__init__.py" in modules}
     if one.name == "converge-cli":
@@ -153,7 +153,7 @@ def test_the_wheel_built_from_the_sdist_equals_the_one_built_from_the_tree(one: 
 
 def test_the_wheels_run_on_every_platform_and_say_which_python(one: Built) -> None:
     assert one.wheel.path.name.endswith("-py3-none-any.whl")
-    assert "Requires-Python: >=3.11\n" in one.wheel.metadata_file("METADATA")
+    assert "Requires-Python: >=3.15\n" in one.wheel.metadata_file("METADATA")
 
 
 def test_every_documented_driver_has_an_entry_point(built: dict[str, Built]) -> None:

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 Call = tuple[str, dict[str, Any]]
-Script = Generator[Call, str, None]
+Script = Generator[Call, str]
 """Yields the calls of tools, and is sent what they answer. The tool `shell` stands for the client's own."""
 
 USAGE = {"input_tokens": 1, "output_tokens": 1, "total_tokens": 2}

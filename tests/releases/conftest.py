@@ -89,7 +89,6 @@ def written(request, tmp_path, record_again):
     release, *ending, kind, origin = request.param
     folder = (FOLDER / release if origin == "committed" else record_again(release)).joinpath(*ending)
     with tarfile.open(folder / f"{kind}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(tmp_path)
     if kind == "postgres":
         server = request.getfixturevalue("postgres")

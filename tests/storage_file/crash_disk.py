@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import stat
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import random
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     import pytest
 
-Tree: TypeAlias = "dict[str, bytes | None]"
+type Tree = dict[str, bytes | None]
 """Path of each file below the root, with its content; None for a folder."""
 
 

@@ -249,7 +249,6 @@ import os; os._exit(0)
 """
 
 
-@pytest.mark.skipif(sys.version_info[:2] == (3, 14), reason="there an interrupt can leave even `with lock:` locked")
 def test_an_interrupted_caller_leaves_the_others_their_turn_and_their_outcome(path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", INTERRUPTED, str(path)], capture_output=True, text=True, timeout=120, check=False

@@ -86,7 +86,7 @@ class Histories(RuleBasedStateMachine):
                 self.model = after
             except VersionConflict:
                 raise
-            except (OSError, StoreError):
+            except OSError, StoreError:
                 assert fault.injected, "it raised though no call has failed"
                 returned = None
             if self.armed.mode != "once":
@@ -105,7 +105,7 @@ class Histories(RuleBasedStateMachine):
                 key: value for key, value in self.model.items() if value is not None
             }, "get on the broken disk"
             assert self.store.list() == sorted(self.model), "list on the broken disk"
-        except (OSError, StoreError):
+        except OSError, StoreError:
             return
 
     def version_of(self, key: str) -> int:

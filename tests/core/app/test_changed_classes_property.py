@@ -49,7 +49,7 @@ class Example:
             old.payout = eval(f'Payout(amount=25, to="ann", express=True{self.note})', vars(old))
             value = eval(programs.nested("payout", self.nestings), vars(old))
             task_id = old.job.submit(value).id
-        except (TypeError, RuntimeError):  # pydantic takes no class of attrs or msgspec in its fields
+        except TypeError, RuntimeError:  # pydantic takes no class of attrs or msgspec in its fields
             return None
         sent = fields_of(programs.taken_out(value, self.nestings))
         # The classes of the old version must be gone, as they are in a new process.

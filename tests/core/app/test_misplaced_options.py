@@ -93,7 +93,7 @@ def deploy(store, call, *, is_refused):
         await sleep("pause", 3600)
         try:
             return [first, await call(app.agents)]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return [first, "refused"]
 
     return app, flow

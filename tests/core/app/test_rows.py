@@ -15,7 +15,7 @@ from converge.extensions.storage.memory import MemoryStore
 class Team(SQLModel, table=True):
     id: int | None = Field(default=None, primary_key=True)
     name: str
-    players: list["Player"] = Relationship(back_populates="team")
+    players: list[Player] = Relationship(back_populates="team")
 
 
 class Player(SQLModel, table=True):

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -20,8 +20,6 @@ import numpy as np
 import pydantic
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
-
-T = TypeVar("T")
 
 
 class Html(str):
@@ -132,7 +130,7 @@ class Login(BaseModel):
     password: pydantic.SecretStr = Field(default=pydantic.SecretStr("default"), exclude=True)
 
 
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     item: T
 
 

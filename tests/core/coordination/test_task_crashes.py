@@ -129,7 +129,7 @@ def test_what_raised_changed_nothing_and_what_was_accepted_is_seen_afterwards(
             before = records_without_failing(store)
             try:
                 operation()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 raised += 1
                 assert records_without_failing(store) == before
         failures += raised

@@ -112,7 +112,7 @@ class TaskDisorder(RuleBasedStateMachine):
         """What the step returns or None when it was refused; a process that dies in it is started anew."""
         try:
             return step(self.managers[number])
-        except (ClaimLost, InvalidTransition):
+        except ClaimLost, InvalidTransition:
             return None
         except ProcessDied:
             self.store.left = 0

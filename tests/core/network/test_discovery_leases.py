@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import TypeAlias
 
 import pytest
 
@@ -21,7 +20,7 @@ PLAIN = AgentDescriptor("a", capabilities=["x"])
 SIGNED = AgentDescriptor(ALICE.fingerprint, capabilities=["x"])
 HOUR = 3600.0
 
-Changes: TypeAlias = list[Change]  # a class with a method `list` has no list inside
+type Changes = list[Change]  # a class with a method `list` has no list inside
 
 
 @pytest.fixture

@@ -192,7 +192,7 @@ def test_what_does_not_fit_the_hooks_is_refused_when_it_is_registered(manager: P
 
     class OldStyle:
         @hookimpl(hookwrapper=True)
-        def converge_find_store(self, name: str) -> Generator[None, object, None]:
+        def converge_find_store(self, name: str) -> Generator[None, object]:
             yield
 
     class Nothing:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import threading
 import time
 import weakref
@@ -509,10 +508,9 @@ async def test_a_second_stop_does_not_end_what_undoes_a_start(world: World) -> N
     assert gone == [agent.id]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="there are no eager tasks before Python 3.12")
 def test_an_event_loop_whose_tasks_begin_at_once_changes_nothing() -> None:
     async def live() -> None:
-        asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory"))  # noqa: B009  # not in 3.11
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
         world, agent = World(), Scripted()
         peer, runtime = await world.peer(), await world.started(agent, task_manager=TaskManager())
         await agent.called(1)

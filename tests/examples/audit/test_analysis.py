@@ -182,7 +182,7 @@ def test_encoding_declarations_are_respected(data: bytes) -> None:
     [
         (b"x = 1\ndef f(:\n", "line 2: invalid syntax"),
         (b"print 'hello'\n", "line 1: Missing parentheses"),
-        (b"x = 1\ny = '\xe9'\n", "Non-UTF-8" if sys.version_info >= (3, 14) else "codec can't decode byte 0xe9"),
+        (b"x = 1\ny = '\xe9'\n", "Non-UTF-8"),
         (b"# coding: no-such\n", "unknown encoding: no-such"),
         (b"\xef\xbb\xbf# coding: latin-1\n", "encoding problem"),
         (b"x = 1\n\0\n", "line 2: source code string cannot contain null bytes"),

@@ -89,7 +89,7 @@ def _built(entry: dict[str, Any]) -> Decision | None:
         fields = {"message": Message(recipient=given.get("recipient"), sender=given.get("sender", ""))}
     try:
         return DECISIONS[entry["type"]](**fields)
-    except (TypeError, KeyError):
+    except TypeError, KeyError:
         return None  # cut off in the middle; even a naive agent cannot do that
 
 

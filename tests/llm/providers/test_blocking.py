@@ -38,7 +38,7 @@ def test_within_its_own_loop_it_is_refused_and_later_calls_go_on() -> None:
 def test_a_stream_that_is_left_early_is_closed() -> None:
     closed = threading.Event()
 
-    async def pieces() -> AsyncGenerator[str, None]:
+    async def pieces() -> AsyncGenerator[str]:
         try:
             yield "one"
             yield "two"
@@ -55,7 +55,7 @@ def test_a_stream_that_is_left_early_is_closed() -> None:
 def test_a_stream_that_is_collected_within_the_loop_itself_is_closed_too() -> None:
     closed = threading.Event()
 
-    async def pieces() -> AsyncGenerator[str, None]:
+    async def pieces() -> AsyncGenerator[str]:
         try:
             yield "one"
         finally:
@@ -74,7 +74,7 @@ def test_a_stream_that_is_collected_within_the_loop_itself_is_closed_too() -> No
 
 
 def test_an_error_of_the_stream_reaches_its_reader() -> None:
-    async def pieces() -> AsyncGenerator[str | Reply, None]:
+    async def pieces() -> AsyncGenerator[str | Reply]:
         yield "one"
         raise KeyError("two")
 

@@ -42,7 +42,7 @@ class ShowsItsKey(ScriptedProvider):
 
 
 class WithoutReply(ScriptedProvider):
-    async def stream(self, messages: Sequence[ChatMessage], **options: Any) -> AsyncGenerator[str | Reply, None]:
+    async def stream(self, messages: Sequence[ChatMessage], **options: Any) -> AsyncGenerator[str | Reply]:
         async for piece in super().stream(messages, **options):
             if isinstance(piece, str):
                 yield piece

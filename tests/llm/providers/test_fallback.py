@@ -93,7 +93,7 @@ async def test_when_all_have_to_wait_they_are_asked_all_the_same() -> None:
 
 async def test_a_stream_that_broke_off_is_not_begun_by_another() -> None:
     class BreaksOff(ScriptedProvider):
-        async def stream(self, messages: Sequence[ChatMessage], **options: Any) -> AsyncGenerator[str | Reply, None]:
+        async def stream(self, messages: Sequence[ChatMessage], **options: Any) -> AsyncGenerator[str | Reply]:
             async for piece in super().stream(messages, **options):
                 yield piece
                 raise Overloaded("broke off")

@@ -103,7 +103,7 @@ async def test_all_waits_of_a_call_together_are_bounded_and_the_next_call_begins
 
 async def test_a_stream_is_begun_again_only_before_its_first_piece() -> None:
     class BreaksOff(ScriptedProvider):
-        async def stream(self, messages: Sequence[ChatMessage], **options: Any) -> AsyncGenerator[str | Reply, None]:
+        async def stream(self, messages: Sequence[ChatMessage], **options: Any) -> AsyncGenerator[str | Reply]:
             async for piece in super().stream(messages, **options):
                 yield piece
                 raise BadReply("broke off")

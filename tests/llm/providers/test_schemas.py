@@ -20,7 +20,7 @@ from tests.llm.providers.raw_replies import APIS, response, serving
 @dataclass
 class Node:
     type: Literal["object", "leaf"]
-    properties: list["Node"] = field(default_factory=list)
+    properties: list[Node] = field(default_factory=list)
 
 
 class Row(TypedDict):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from http import HTTPStatus
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from starlette.concurrency import run_in_threadpool
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from converge.chat._settings import ChatAgent
 
-UserFunction: TypeAlias = "Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]"
+type UserFunction = Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]
 
 
 class Login:

@@ -68,7 +68,7 @@ class EventStream(StreamingResponse):
                 await self._on_close()
 
 
-async def _events(turn: ChatTurn, writer: EventWriter) -> AsyncGenerator[str, None]:
+async def _events(turn: ChatTurn, writer: EventWriter) -> AsyncGenerator[str]:
     yield writer.start()
     has_sent_notice = False
     try:

@@ -42,7 +42,7 @@ class ProjectFiles:
         self._latest = self._scan()
         self._reported = self._latest
 
-    def changes(self) -> Generator[list[Path], None, None]:
+    def changes(self) -> Generator[list[Path]]:
         """Yield a few times a second: the files that have changed, once the saves have paused, and else an empty list.
 
         Events only say when to look again. Comparing snapshots also covers renames, and folders that were moved.
@@ -119,7 +119,7 @@ def _project_folder(folder: Path) -> Path:
     return folder
 
 
-def _events(folders: set[Path]) -> Generator[set[Path], None, None]:
+def _events(folders: set[Path]) -> Generator[set[Path]]:
     """Yield the paths that events name, at least once a tick. Ends if one of `folders` is gone.
 
     Each folder is watched by itself, because a recursive watch would spend the system's watches on `.venv`.

@@ -7,7 +7,7 @@ import pickle
 import re
 import shlex
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from converge.cli._rows import RowReader
     from converge.core.plain import Plain
 
-_Row: TypeAlias = dict[str, Any]
+type _Row = dict[str, Any]
 
 _UNIT_IN_NAME: Final = re.compile(r"\([^()]*\)$|\[[^\[\]]*\]$")
 

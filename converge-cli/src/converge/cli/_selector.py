@@ -7,7 +7,7 @@ import time
 from contextlib import closing, redirect_stdout, suppress
 from functools import wraps
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 import click
 from attrs import evolve
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from converge.ops import ActionReport
 
-_T = TypeVar("_T")
 _PROGRESS_SEC: Final = 2.0
 _MAX_CALL: Final = 60
 _DONE: Final = {"retry": "Retried", "cancel": "Cancelled", "forget": "Deleted"}
@@ -46,10 +45,10 @@ _STATUSES: Final = {
 }
 
 
-def parsed_by(parse: Callable[[Any], _T]) -> Callable[[click.Context, click.Parameter, Any], _T | None]:
+def parsed_by[T](parse: Callable[[Any], T]) -> Callable[[click.Context, click.Parameter, Any], T | None]:
     """Return the callback of an option. A `ValueError` of `parse` becomes a usage error."""
 
-    def callback(context: click.Context, parameter: click.Parameter, given: object) -> _T | None:
+    def callback(context: click.Context, parameter: click.Parameter, given: object) -> T | None:
         try:
             return None if given is None else parse(given)
         except ValueError as error:

@@ -9,7 +9,7 @@ the last writes of the keys must reach the destination in the order that they ha
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from attrs import frozen
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Change, VersionedStore
 
-OnProgress: TypeAlias = "Callable[[int, int], None]"
+type OnProgress = Callable[[int, int], None]
 """Called after each batch with the number of keys read so far, and the total."""
 
 _BATCH_KEYS: Final = 500

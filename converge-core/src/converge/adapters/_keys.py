@@ -1,8 +1,8 @@
 """`key_of` and `doubt_within`: the key and the doubt of a call, for an adapter's own use."""
 
 from converge.core._doubts import Doubt
-from converge.core.plain import Plain
-from converge.core.tools import ToolCall
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
 
 
 def key_of(call: ToolCall) -> str:

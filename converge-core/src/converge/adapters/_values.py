@@ -55,7 +55,7 @@ def is_changed_by_validation(value: object) -> bool:
             if not value_type.may_read_differently:
                 continue
             data = as_plain(record)
-        except (TypeError, NameError):  # `dump_value` could not store it either
+        except TypeError, NameError:  # `dump_value` could not store it either
             continue
         try:
             if as_plain(value_type.from_plain(copied(data))) != data:
@@ -120,7 +120,7 @@ class TaskInputs:
 def _load_input(data: Plain, hint: object) -> object:
     try:
         value_type = ValueType(hint, any_class=True)
-    except (TypeError, NameError):  # the hint is a protocol, say
+    except TypeError, NameError:  # the hint is a protocol, say
         value_type = ValueType(Any, any_class=True)
     if exact_part(data) is not None:
         return value_type.restore(copied(data))
@@ -140,5 +140,5 @@ def _has_all_keys(converted: Plain, given: Plain) -> bool:
             return False
         return all(_has_all_keys(converted[key], item) for key, item in given.items())
     if isinstance(given, list) and isinstance(converted, list):
-        return all(map(_has_all_keys, converted, given))
+        return all(map(_has_all_keys, converted, given, strict=False))
     return True

@@ -6,9 +6,9 @@ from typing import Any
 
 from converge.app._typed_function import _any_class
 from converge.core._lineage import digest
-from converge.core.plain import Plain
 from converge.core.tools import current_call
 from converge.runtime._work.job import Attempt, RemoteJob, access_memo, current_job
+lazy from converge.core.plain import Plain
 
 
 class Memo:

@@ -10,7 +10,7 @@ import functools
 import weakref
 from contextvars import ContextVar
 from types import MethodType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._background import running_loop
 from converge.app._endings import GiveUp
@@ -18,8 +18,6 @@ from converge.app._endings import GiveUp
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-_F = TypeVar("_F", bound="Callable[..., Coroutine[Any, Any, Any]]")
-_T = TypeVar("_T")
 _Unstarted = dict[object, tuple[str, "weakref.ref[Any]"]]
 _unstarted: ContextVar[_Unstarted | None] = ContextVar("converge_unstarted_coroutines", default=None)
 """Within a plain function: the name of each watched call that has not begun, with its coroutine."""
@@ -27,13 +25,13 @@ watched_methods: list[object] = []
 """It is empty in a program without topics, whose functions then need no `call_watching`."""
 
 
-def must_be_awaited(method: _F) -> _F:
+def must_be_awaited[F: "Callable[..., Coroutine[Any, Any, Any]]"](method: F) -> F:
     """Decorate an async method, so that `call_watching` notices a call of it that is dropped."""
     watched_methods.append(method)
-    return cast("_F", _WatchedMethod(method))
+    return cast("F", _WatchedMethod(method))
 
 
-def call_watching(function: Callable[..., _T], args: list[Any], kwargs: dict[str, Any]) -> _T:
+def call_watching[T](function: Callable[..., T], args: list[Any], kwargs: dict[str, Any]) -> T:
     """Call a plain function. Raises `GiveUp` if it has dropped a watched coroutine, as a retry would do so again."""
     unstarted: _Unstarted = {}
     token = _unstarted.set(unstarted)

@@ -44,5 +44,5 @@ def _may_fit_better(notice: Message, answer: Message) -> bool:
     """Return whether `answer` itself may be why it failed. Transports differ in their limits and their errors."""
     try:
         return len(pack(notice.payload)) < len(pack(answer.payload))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True

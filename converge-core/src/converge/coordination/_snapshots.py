@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 from converge.coordination._attachments import attach, attachment_key, delete_attachments
 from converge.coordination._journal import MARK
@@ -44,7 +44,7 @@ _YOUNG_SEC: Final = 60.0  # a younger base saves the read of the retention times
 _MAX_FAILED_COPIES: Final = 2
 _log = logging.getLogger(__name__)
 
-Fingerprint: TypeAlias = "list[Any] | dict[str, Fingerprint]"
+type Fingerprint = list[Any] | dict[str, Fingerprint]
 """The length of a list, or None for another value, and a checksum. A dict has a fingerprint for each of its values."""
 
 

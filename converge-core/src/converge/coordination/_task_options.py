@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
-from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDict, TypeVar, cast
+from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDict, cast
 
 from converge.coordination._limit_options import Function, Limit, index_constraints, limit_constraints
 from converge.core._budgets import BudgetKeys, check_budget
@@ -26,8 +26,6 @@ DEFAULT_MAX_ATTEMPTS: Final = 20
 """The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
 
 _DEFAULT_BACKOFF_SEC: Final = 1.0
-_Mark = TypeVar("_Mark")
-_Taker = TypeVar("_Taker", bound=Callable[..., object])
 
 
 class Owner(Protocol):
@@ -118,7 +116,7 @@ def check_on_restart(name: str, choice: object, *, is_workflow: bool) -> None:
         raise TypeError(f"{name}: on_restart is for a workflow, since nothing else can call restart()")
 
 
-def _marks_by_option(kind: type[_Mark]) -> dict[str, _Mark]:
+def _marks_by_option[Mark](kind: type[Mark]) -> dict[str, Mark]:
     """Return the marks of this kind, by option, in the order of the fields."""
     marks = {}
     for option, hint in TaskOptions.__annotations__.items():
@@ -151,7 +149,7 @@ def constraints_for(function: Function, options: Mapping[str, object]) -> dict[s
     return constraints
 
 
-def show_options(function: _Taker) -> _Taker:
+def show_options[Taker: Callable[..., object]](function: Taker) -> Taker:
     """Let `help` and `inspect.signature` show each option with its default, in place of a function's `**options`."""
     signature = inspect.signature(function)
     *parameters, _options = signature.parameters.values()

@@ -120,7 +120,7 @@ def _plain_items(items: Mapping[str, object], given: object) -> dict[str, Plain]
             continue
         try:
             shown[name] = _plain(value, own)
-        except (TypeError, RecursionError):
+        except TypeError, RecursionError:
             if own is not _NOT_GIVEN:
                 shown[name] = plain_part(own)
     return shown
@@ -139,7 +139,7 @@ def _plain(value: Any, given: object) -> Plain:  # noqa: ANN401  # any value
     if isinstance(value, list | tuple):
         given = plain_part(given)
         parts: Any = given if _have_same_length(given, [*value]) else [_NOT_GIVEN] * len(value)
-        return [*map(_plain, value, parts)]
+        return [*map(_plain, value, parts, strict=False)]
     if isinstance(value, set | frozenset):  # whose order differs between processes
         return sorted((_plain(item, _NOT_GIVEN) for item in value), key=repr)
     plain: Plain = plain_part(as_plain(value))
@@ -175,5 +175,5 @@ def _fill_gaps(given: Any, shown: Any) -> Any:  # noqa: ANN401  # plain data
     if isinstance(given, dict) and isinstance(shown, dict):
         return shown | {name: _fill_gaps(value, shown.get(name)) for name, value in given.items()}
     if _have_same_length(given, shown):
-        return [*map(_fill_gaps, given, shown)]
+        return [*map(_fill_gaps, given, shown, strict=False)]
     return given

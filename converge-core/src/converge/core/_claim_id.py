@@ -4,9 +4,9 @@ The number of the attempt is not enough. It recurs when a store loses its last c
 and submitted again. The time of the claim does not recur, and every release stores it.
 """
 
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-ClaimId: TypeAlias = tuple[int, float | None]
+type ClaimId = tuple[int, float | None]
 """The attempt and its `claimed_at`. An award has no time until it starts; such an id matches on the attempt alone."""
 
 

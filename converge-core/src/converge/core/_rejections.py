@@ -6,13 +6,12 @@ name of the first tool or step that it leaves.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from converge.core.errors import ToolParameterError
 
 _REJECTED_BY: Final = "_rejected_by"
 _NO_TOOL: Final = ""
-_E = TypeVar("_E", bound=BaseException)
 
 
 def validation_error(text: str) -> ToolParameterError:
@@ -20,7 +19,7 @@ def validation_error(text: str) -> ToolParameterError:
     return as_rejection(ToolParameterError(text), _NO_TOOL)
 
 
-def as_rejection(error: _E, tool: str) -> _E:
+def as_rejection[E: BaseException](error: E, tool: str) -> E:
     """Return `error`, marked as a rejection by `tool` unless it has a mark. It may stand for one in another process."""
     if not hasattr(error, _REJECTED_BY):
         vars(error)[_REJECTED_BY] = tool

@@ -1,6 +1,6 @@
-"""Read the parameters and hints of a user's function alike on every Python.
+"""Read the parameters and hints of a user's function.
 
-From 3.14 on, a hint is evaluated when it is first read. It may name a class that is defined further down, or imported
+A hint is evaluated when it is first read. It may name a class that is defined further down, or imported
 only for type checkers, and `inspect.signature` then raises `NameError`. The functions here return such a name as a
 `ForwardRef`, which `typing.get_type_hints` resolves later, as it does a hint in quotes.
 """
@@ -9,36 +9,27 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    _SIGNATURE_OPTIONS = {"annotation_format": Format.FORWARDREF}
-    _ANNOTATION_OPTIONS = {"format": Format.FORWARDREF}
-else:
-    _SIGNATURE_OPTIONS: dict[str, Any] = {}
-    _ANNOTATION_OPTIONS: dict[str, Any] = {}
-
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return `inspect.signature(function)`, also if a hint uses a name that is not defined yet."""
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **_SIGNATURE_OPTIONS)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def annotations_of(function: Callable[..., object]) -> dict[str, Any]:
     """Return the hints that a function or a class declares itself, unresolved. Other callables may have none."""
-    return inspect.get_annotations(function, **_ANNOTATION_OPTIONS)
+    return get_annotations(function, format=Format.FORWARDREF)
 
 
 def has_pending_hints(function: Callable[..., object]) -> bool:
-    """Return whether a hint without quotes uses a name that is not defined yet. Only 3.14 and later allow that."""
+    """Return whether a hint without quotes uses a name that is not defined yet."""
     try:
-        inspect.get_annotations(function)
+        get_annotations(function)
     except NameError:
         return True
     return False
@@ -47,6 +38,5 @@ def has_pending_hints(function: Callable[..., object]) -> bool:
 def update_wrapper(wrapper: Callable[..., object], function: Callable[..., object]) -> None:
     """Make the object `wrapper` look like `function`, as `functools.update_wrapper` does."""
     functools.update_wrapper(wrapper, function)
-    if sys.version_info >= (3, 14):
-        # `functools` copies only `__annotate__`, which `typing.get_type_hints` ignores unless `wrapper` is a function.
-        wrapper.__annotations__ = annotations_of(function)
+    # `functools` copies only `__annotate__`, which `typing.get_type_hints` ignores unless `wrapper` is a function.
+    wrapper.__annotations__ = annotations_of(function)

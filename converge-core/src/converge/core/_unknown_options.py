@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import wraps
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from converge.core._signatures import signature_of
 from converge.core.text import did_you_mean
@@ -11,8 +11,6 @@ from converge.core.text import did_you_mean
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 _ADVICE = {
     "App.step": {
         "undoes": " Write compensate= on the step that it takes back, as in @app.step(compensate=refund), and remove "
@@ -22,13 +20,13 @@ _ADVICE = {
 """By function and keyword: what to write instead, where no similar name says that."""
 
 
-def suggest_options(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def suggest_options[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Wrap a function that has no `**options`, so that its `TypeError` for an unknown keyword has a hint."""
     parameters = signature_of(function).parameters.values()
     known = [parameter.name for parameter in parameters if parameter.kind is not parameter.POSITIONAL_ONLY]
 
     @wraps(function)
-    def checked(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def checked(*args: P.args, **kwargs: P.kwargs) -> R:
         for name in kwargs:
             if name not in known:
                 advice = _ADVICE.get(function.__qualname__, {}).get(name)

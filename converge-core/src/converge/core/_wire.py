@@ -361,7 +361,7 @@ def _unpack(data: bytes, what: str) -> Any:  # noqa: ANN401  # checked by the ca
             value = unpack_own(data)
             if repack(value) == data:
                 return value
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             pass
     try:
         return msgpack.unpackb(

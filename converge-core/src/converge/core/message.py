@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from attrs import field, frozen
 
@@ -49,7 +49,6 @@ _DICT_KEYS = frozenset({"id", "sender", "payload", "timestamp"})
 _OPTIONAL_DICT_KEYS = frozenset({"recipient", "topics", "task_id", "headers", "signature", "public_key", "body"})
 _DEFAULT: Any = object()  # a new id, an empty payload, the present time
 _new, _set = object.__new__, object.__setattr__  # bypass the checks of a frozen class
-_M = TypeVar("_M", bound="Message")
 _random_digits: list[str] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_random_digits.clear)  # a child must not use the same ids as its parent
@@ -461,7 +460,7 @@ class Message:
         """Return whether the payload still matches what was signed."""
         try:
             packed = repack(self.payload)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         return packed == signed.payload or packed == repack(_wire.decode_payload(signed.payload))
 
@@ -469,7 +468,7 @@ class Message:
         """Verify a signature that was passed to the constructor against this message's fields."""
         try:
             body = self._encode(public_key, pack_limited(self.payload, "payload"))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         return self.sender == fingerprint_of(public_key) and _wire.verify(body, self.signature)
 
@@ -485,14 +484,14 @@ class Message:
         return _restore, (type(self), self._fields() | {"headers": dict(self.headers)}, signed)
 
 
-def _with(message: _M, **values: Any) -> _M:
+def _with[M: "Message"](message: M, **values: Any) -> M:
     """Return a copy of `message` with other values, which were checked before."""
     copy = _new(type(message))
     _set(copy, "__dict__", message.__dict__ | values)
     return copy
 
 
-def _restore(kind: type[_M], fields: dict[str, Any], signed: _Signed | None) -> _M:
+def _restore[M: "Message"](kind: type[M], fields: dict[str, Any], signed: _Signed | None) -> M:
     return _with(kind(**fields), _signed=signed)
 
 
@@ -504,7 +503,7 @@ def _from_hex(value: object) -> bytes | None:
     return bytes.fromhex(value)
 
 
-def sign_batch(messages: Iterable[_M], identity: Identity) -> list[_M]:
+def sign_batch[M: "Message"](messages: Iterable[M], identity: Identity) -> list[M]:
     """Return signed copies of `messages`, in order, using one signature per `BATCH_SIZE` messages.
 
     Each is an ordinary signed message with `identity` as sender: it can be sent and verified on its own. Its signature

@@ -49,7 +49,7 @@ def read_own_approvals(
 def _ids_in_journal(store: VersionedStore, task: TaskRecord) -> list[str]:
     try:
         calls = read_calls(store, journal_id(task.id, task.constraints))
-    except (ForeignRecord, StoreCorruption):  # its worker reports that
+    except ForeignRecord, StoreCorruption:  # its worker reports that
         return []
     return [call["approval"] for call in calls.values() if isinstance(call.get("approval"), str)]
 

@@ -37,7 +37,7 @@ class Fallback(_Handler):
         self.asked_level = asked_level
         self.asked_handler = asked_handler
 
-    def filter(self, record: logging.LogRecord) -> Any:  # noqa: ANN401  # a bool, or since Python 3.12 a record
+    def filter(self, record: logging.LogRecord) -> bool | logging.LogRecord:
         """Drop a record that the program handles."""
         for logger in _loggers_above(record.name):
             for handler in logger.handlers:

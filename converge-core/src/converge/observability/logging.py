@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from json import dumps
 from logging.handlers import WatchedFileHandler
-from typing import TYPE_CHECKING, TextIO, TypeAlias, Union
+from typing import TYPE_CHECKING, TextIO
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.text import printable
@@ -33,7 +33,7 @@ __all__ = [
 logged_agent: ContextVar[str | None] = ContextVar("logged_agent", default=None)
 """The name of the running agent. Its runtime sets it, and the formatters add it to every line."""
 
-_Json: TypeAlias = Union[bool, int, float, str, "list[_Json]", "dict[str, _Json]", None]
+type _Json = bool | int | float | str | list[_Json] | dict[str, _Json] | None
 
 _MAX_TEXT = 16_384
 _MAX_DEPTH = 8
@@ -204,7 +204,7 @@ class _FileHandler(WatchedFileHandler):
         """Write one record."""
         try:
             super().emit(record)
-        except (OSError, ValueError):  # reopening failed; logging must never raise
+        except OSError, ValueError:  # reopening failed; logging must never raise
             self.handleError(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # the name of the base class

@@ -14,7 +14,7 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 
 from attrs import define, field, frozen
 
@@ -47,10 +47,10 @@ __all__ = [
     "unregister_span_exporter",
 ]
 
-AttributeValue: TypeAlias = str | bool | int | float
+type AttributeValue = str | bool | int | float
 """The value of a span attribute."""
 
-SpanKind: TypeAlias = Literal["internal", "producer", "consumer", "client", "server"]
+type SpanKind = Literal["internal", "producer", "consumer", "client", "server"]
 """The role of a span, as OpenTelemetry names it: a producer sends without waiting, a client sends and
 waits for the response."""
 

@@ -13,7 +13,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Literal, cast
 
 from attrs import frozen
 
@@ -23,7 +23,7 @@ from converge.plugins._installed import PluginInfo, as_kind, load
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Mapping
 
-Status: TypeAlias = Literal["ok", "broken", "timeout", "incompatible", "ambiguous", "disabled"]
+type Status = Literal["ok", "broken", "timeout", "incompatible", "ambiguous", "disabled"]
 
 # The parent's path is set before anything else is imported, so that the child finds what the parent would.
 _CHILD = """
@@ -148,7 +148,7 @@ def _check_one(plugin: PluginInfo, report: Path, timeout: float, running: _Runni
 def _read(report: Path, code: int) -> tuple[Status, str]:
     try:
         status, detail = json.loads(report.read_bytes())
-    except (OSError, ValueError):  # the process ended before it could write the report
+    except OSError, ValueError:  # the process ended before it could write the report
         how = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
         return "broken", f"its import ended the process, which {how}"
     return cast("Status", status), detail

@@ -10,7 +10,7 @@ import re
 import sys
 import threading
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, Literal, cast
 
 from attrs import frozen
 
@@ -28,7 +28,7 @@ PLUGIN_API: Final = 1
 DISABLE_VARIABLE: Final = "CONVERGE_DISABLE_PLUGINS"
 """The environment variable with comma-separated entries that disable plugins in this process and its children."""
 
-Kind: TypeAlias = Literal[
+type Kind = Literal[
     "transport",
     "store",
     "executor",
@@ -308,7 +308,7 @@ def load(plugin: PluginInfo) -> object:
         module = importlib.import_module(module_name)
         driver: object = functools.reduce(getattr, attributes, module)
         check_api(driver, plugin.kind, plugin.name, plugin)
-    except (KeyboardInterrupt, PluginIncompatible):
+    except KeyboardInterrupt, PluginIncompatible:
         raise
     except BaseException as error:  # whatever the import raises, it is this plugin that is broken
         raise _broken_error(plugin, _reason(error)) from error

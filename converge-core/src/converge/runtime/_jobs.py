@@ -2,16 +2,13 @@
 
 import asyncio
 import contextvars
-from collections.abc import Coroutine
-from typing import TypeVar
+lazy from collections.abc import Coroutine
 
 from converge.core._running_task import running_agent
 from converge.observability.logging import logged_agent
 
-_T = TypeVar("_T")
 
-
-def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:
+def start_job[T](work: Coroutine[None, None, T], name: str) -> asyncio.Task[T]:
     """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
     context = contextvars.copy_context()
     context.run(logged_agent.set, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._store.format import migrate
 from converge.core._store.updates import copy_aside
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
 
-    OnStore: TypeAlias = Callable[..., Awaitable[Any]]
+    type OnStore = Callable[..., Awaitable[Any]]
 
 __all__ = ["DEFAULT_MAX_DEAD_LETTERS", "DeadLetter", "DeadLetterQueue"]
 

@@ -7,7 +7,7 @@ import copy
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, ClassVar, TypeAlias, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import pytest
 
@@ -32,8 +32,8 @@ from converge.runtime.lifecycle import Lifecycle
 from converge.runtime.loop import AgentRuntime
 
 _T = TypeVar("_T")
-Plugin: TypeAlias = str | Mapping[str, object]
-Context: TypeAlias = Mapping[str, Any]
+type Plugin = str | Mapping[str, object]
+type Context = Mapping[str, Any]
 
 _STRANGERS = ("0" * 64, "../a b", "名前", "x" * MAX_TEXT_BYTES)
 _PAYLOADS: tuple[dict[str, Any], ...] = ({}, {"text": None}, {"data": b"\xff", "nested": [{"n": 1.5}]})
@@ -74,7 +74,7 @@ class PolicyContract(PluginContract):
         assert describe(self._restore(subject), self.kind) == describe(subject, self.kind)
 
 
-def _in_threads(function: Callable[[_T], object], items: Sequence[_T]) -> list[object]:
+def _in_threads[T](function: Callable[[T], object], items: Sequence[T]) -> list[object]:
     with ThreadPoolExecutor(4) as threads:
         return list(threads.map(function, items))
 

@@ -1,8 +1,8 @@
 """The functions and agents that get a form and a path of their own."""
 
-from collections.abc import Iterable
+lazy from collections.abc import Iterable
 
-from converge.network.nodes import NodeRecord
+lazy from converge.network.nodes import NodeRecord
 
 _DECLARES = "declares:"  # begins the capability of a function with `by="guests"`
 

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from converge.inspection import Status
+lazy from converge.inspection import Status
 
 # Without the keyword, generators of clients take it for an object that is always empty.
 Object = Annotated[dict[str, Any], Meta(extra_json_schema={"additionalProperties": True})]

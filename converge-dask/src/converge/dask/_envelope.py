@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import pickle
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 
 from converge.core.errors import ToolFailed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-Reply: TypeAlias = tuple[Literal["returned", "raised", "not loaded"], bytes]
+type Reply = tuple[Literal["returned", "raised", "not loaded"], bytes]
 
 # Dask would send a function by its name, which needs Converge on the scheduler, or as bytecode, which crashes a Python
 # of another minor version. So this one travels as text. It may use only the standard library.

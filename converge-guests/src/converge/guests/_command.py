@@ -107,7 +107,7 @@ def _until_stopped(main: Coroutine[Any, Any, None], drain: Callable[[], Awaitabl
 
     try:
         asyncio.run(run())
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         raise SystemExit(130) from None  # as `converge run` does
 
 
@@ -256,7 +256,7 @@ def list_guests(as_json: bool, store: str | None) -> None:
     else:
         lines = [[*rows[0]], *([printable(text) for text in row.values()] for row in rows)]
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        click.echo("\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines))
+        click.echo("\n".join("  ".join(map(str.ljust, line, widths, strict=False)).rstrip() for line in lines))
 
 
 @guests.command()

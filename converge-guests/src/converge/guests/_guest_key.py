@@ -25,7 +25,7 @@ def take_key_from_environment() -> Signer | None:
         return None
     try:
         key = load_der_private_key(base64.b64decode(_FRAMING.sub("", text), validate=True), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise GuestError(

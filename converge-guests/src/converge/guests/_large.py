@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import io
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -25,19 +25,18 @@ PIECE_BYTES = 512_000
 # These two leave room in the token for the list of large values.
 _MAX_INLINE_VALUES = MAX_REQUEST_VALUES // 2
 _MAX_PATH_CHARS = 200
-_M = TypeVar("_M", Ask, Answer)
 
 
-class Split(Generic[_M]):
+class Split[M: (Ask, Answer)]:
     """`said` is a copy of a message that names its large values by digest. Their contents have `size` bytes."""
 
-    def __init__(self, whole: _M) -> None:
+    def __init__(self, whole: M) -> None:
         self._large: list[Large] = []
         self._contents: list[bytes] = []
         fields = _fields_of(whole)
         self._max_leaves = MAX_LARGE_VALUES - len(fields)
         small = {name: self._take_field(name, value) for name, value in fields.items()}
-        self.said: _M = replace(whole, **small, large=self._large or UNSET)
+        self.said: M = replace(whole, **small, large=self._large or UNSET)
         self.size = size_of(self.said)
 
     def piece(self, index: int) -> bytes:
@@ -89,7 +88,9 @@ def piece_count(size: int) -> int:
     return (size + PIECE_BYTES - 1) // PIECE_BYTES
 
 
-def joined(said: _M, pieces: Iterable[bytes], *, max_values: int | None = None, omits_bytes: bool = False) -> _M:
+def joined[M: (Ask, Answer)](
+    said: M, pieces: Iterable[bytes], *, max_values: int | None = None, omits_bytes: bool = False
+) -> M:
     """Return a copy of a message with its large values in place. Raises `GuestError` unless `pieces` are those.
 
     With `omits_bytes`, large bytes are checked and then left empty, so they take no memory.

@@ -12,16 +12,18 @@ guests.job:HOST:NAME:ID  Job, in the guest's own store
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 from msgspec import Struct
 
 from converge.core.errors import ForeignRecord, StoreError
 from converge.core.store import Store, update, versioned
-from converge.guests._messages import Kind
 from converge.guests._tokens import digest
+lazy from converge.guests._messages import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
 
 HOST = "guests.host:key"
 GUEST = "guests.guest:"
@@ -34,7 +36,6 @@ SILENT_SEC = 30.0
 """A guest that has not polled for so long is away."""
 _OUTAGE_SEC = 0.5  # between two tries
 _R = TypeVar("_R", bound=Struct)
-_T = TypeVar("_T")
 
 
 class Host(Struct):
@@ -167,7 +168,7 @@ def plain(record: Struct, replaces: Any = None) -> Any:  # noqa: ANN401  # plain
     return {**(replaces or {}), **msgspec.to_builtins(record, builtin_types=[bytes])}
 
 
-def typed(key: str, stored: object, kind: type[_R]) -> _R:
+def typed[R: Struct](key: str, stored: object, kind: type[R]) -> R:
     """Return a stored value as a record. Raises `ForeignRecord` if it is none."""
     try:
         return msgspec.convert(stored, kind)
@@ -175,7 +176,7 @@ def typed(key: str, stored: object, kind: type[_R]) -> _R:
         raise ForeignRecord(key, str(error)) from None
 
 
-async def outlast_outage(call: Callable[[], Awaitable[_T]]) -> _T:
+async def outlast_outage[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call of the store for as long as that is down, so that an outage fails no task. The runtime logs it."""
     while True:
         try:

@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jwt
 import msgspec
@@ -30,7 +30,6 @@ _JWS = jwt.PyJWS(algorithms=[_ALGORITHM])
 _JWS.register_algorithm(_NEWER_NAME, _JWS.get_algorithm_by_name(_ALGORITHM))
 # The last character of a signature has four spare bits. They must be 0, or one signature would have 16 spellings.
 _COMPACT = re.compile(r"([\w-]{1,400})\.[\w-]+\.[\w-]{85}[AQgw]", re.ASCII)
-_T = TypeVar("_T")
 
 
 class GuestError(ConvergeError):
@@ -110,7 +109,7 @@ def signed_payload(token: str, kind: str) -> tuple[bytes, str]:
         raise GuestError(f"the {kind} does not match its signature") from None
 
 
-def parse(payload: bytes, kind: str, shape: type[_T]) -> _T:
+def parse[T](payload: bytes, kind: str, shape: type[T]) -> T:
     """Return a payload as `shape`. It has to be plain data: no repeated key, no huge number, no deep nesting."""
     try:
         pack(plain := parse_json(payload.decode()))  # refuses what no store can hold, such as a lone surrogate
@@ -125,7 +124,7 @@ def _key_in_header(header: str, kind: str) -> tuple[str, jwt.Key]:
     try:
         fields: Any = parse_json(base64url_decode(header).decode())
         check_public_key(public_key := base64url_decode(fields["jwk"]["x"]))
-    except (ValueError, TypeError, KeyError, ConvergeError):
+    except ValueError, TypeError, KeyError, ConvergeError:
         raise GuestError(f"the header of the {kind} has no usable Ed25519 key as its jwk") from None
     algorithm = _NEWER_NAME if fields.get("alg") == _NEWER_NAME else _ALGORITHM
     if fields != {"alg": algorithm, "typ": f"converge-{kind}", "jwk": _jwk_of(public_key)}:

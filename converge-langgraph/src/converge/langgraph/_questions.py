@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from converge.extensions.llm import result_validator
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-Action: TypeAlias = dict[str, Any]
+type Action = dict[str, Any]
 
 _YES_AND_NO: Final = ("approve", "reject")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from copy import copy, deepcopy
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, ValidationError, create_model
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from langchain_core.tools import BaseTool
 
-BodyArguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
+type BodyArguments = tuple[tuple[Any, ...], dict[str, Any]]
 """What the body of a tool gets, by position and by name."""
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @asynccontextmanager
-async def standard_streams(limit: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
+async def standard_streams(limit: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Yield the standard streams as asyncio streams; `print` and other readers cannot interfere."""
     for number in (0, 1):
         mode = os.fstat(number).st_mode
@@ -39,7 +39,7 @@ async def standard_streams(limit: int) -> AsyncGenerator[tuple[asyncio.StreamRea
 @asynccontextmanager
 async def _open_pipe_streams(
     source: int, target: int, limit: int
-) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
+) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(limit=limit)
     with os.fdopen(source, "rb", 0) as coming, os.fdopen(target, "wb", 0) as going:

@@ -3,9 +3,9 @@
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 from attrs import field, frozen, validators
 
@@ -40,7 +40,7 @@ class OutboxOptions:
 
 
 @asynccontextmanager
-async def serve(run: "RunContext", options: OutboxOptions) -> AsyncIterator[None]:
+async def serve(run: RunContext, options: OutboxOptions) -> AsyncIterator[None]:
     """Run a relay, unless the store is in memory."""
     from converge.extensions.storage.memory import MemoryStore  # only a run with `[outbox]` needs these
     from converge.outbox._relay import Relay

@@ -11,7 +11,7 @@ only in a crash, or the code that it repeats may have no effect.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from converge.pydantic_ai._agent_parts import flatten
@@ -21,7 +21,7 @@ from converge.runtime.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-_Checks: TypeAlias = "dict[str, Callable[[Any], Iterator[str]]]"  # by the name of a class of the harness
+type _Checks = dict[str, Callable[[Any], Iterator[str]]]  # by the name of a class of the harness
 _PACKAGE: Final = "pydantic_ai_harness"
 _AT_REPLAY: Final = "after an approval or a crash"
 _USE_A_TOOL: Final = "give the agent a tool for that"

@@ -2,12 +2,11 @@
 
 import codecs
 import logging
-import os
 import re
 import unicodedata
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 _MAX_FILE_BYTES: Final = 512 * 1024  # half of an executor's default limit for a result
 # How PNG, JPEG, GIF, WebP and PDF begin. `LLMAgent` shows such bytes to its model as a file.
@@ -26,9 +25,9 @@ class _BinaryFile(UnreadableFile):
 
 def real_folder_of(skill_folder: Path) -> Path:
     """Return the folder in which all files of a skill must be, once their links are followed."""
-    real_folder = _follow_links(skill_folder)
+    real_folder = skill_folder.resolve()
     # Kubernetes keeps the files of a ConfigMap in a hidden folder, and links to them.
-    mounted = _follow_links(real_folder / "..data")
+    mounted = (real_folder / "..data").resolve()
     is_config_map = mounted.is_dir() and mounted.parent == real_folder
     return mounted if is_config_map else real_folder
 
@@ -47,7 +46,7 @@ def read_files(root: Path) -> dict[str, str | bytes]:
 
 def read_file(file: Path, root: Path) -> str | bytes:
     """Return the text of `file`, or the bytes of an image or a PDF. Raises `UnreadableFile`."""
-    real_file = _follow_links(file)
+    real_file = file.resolve()
     if not _is_visible_in(root, real_file):
         raise UnreadableFile("it is a link out of its skill, or to a hidden file; copy the file into the skill")
     if not real_file.is_file():
@@ -76,18 +75,14 @@ def list_visible(folder: Path) -> list[Path]:
 
 def _list_files(folder: Path, root: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
     """Yield all below `folder` that is no folder of the skill. `parents` are the real folders that lead to it."""
-    parents = (*parents, _follow_links(folder))
+    parents = (*parents, folder.resolve())
     for entry in list_visible(folder):
-        target = _follow_links(entry)
+        target = entry.resolve()
         is_own_folder = _is_visible_in(root, target) and target.is_dir()
         if not is_own_folder:
             yield entry
         elif target not in parents:  # else it is a link that leads in a circle
             yield from _list_files(entry, root, parents)
-
-
-def _follow_links(path: Path) -> Path:
-    return Path(os.path.realpath(path))  # before Python 3.13, `Path.resolve` raises for a loop of links
 
 
 def _is_visible_in(root: Path, real_path: Path) -> bool:

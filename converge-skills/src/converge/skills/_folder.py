@@ -4,9 +4,9 @@ import hashlib
 import logging
 import re
 import unicodedata
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+lazy from collections.abc import Sequence
 
 from attrs import frozen
 

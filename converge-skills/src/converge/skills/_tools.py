@@ -7,7 +7,7 @@ edits the files in place does not change a running worker.
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from attrs import frozen
 
@@ -16,7 +16,7 @@ from converge.core.tools import FunctionTool, Tool, tool
 from converge.skills._files import normalize_path, read_files
 from converge.skills._folder import Skill, find_skills
 
-_SkillTool: TypeAlias = FunctionTool[..., Awaitable[str | bytes]]
+type _SkillTool = FunctionTool[..., Awaitable[str | bytes]]
 
 _MAX_LISTED_FILES: Final = 200
 

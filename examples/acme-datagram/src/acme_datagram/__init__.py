@@ -120,7 +120,7 @@ class DatagramTransport(Transport):
             # Only one task may wait on a socket.
             async with self._sending, asyncio.timeout(PATIENCE_SEC):
                 await asyncio.get_running_loop().sock_sendto(own, frame, address)
-        except (FileNotFoundError, ConnectionRefusedError, TimeoutError):
+        except FileNotFoundError, ConnectionRefusedError, TimeoutError:
             return False
         return True
 

@@ -41,7 +41,7 @@ class GuardedModel(BaseLlm):
 
     async def generate_content_async(
         self, llm_request: LlmRequest, stream: bool = False
-    ) -> AsyncGenerator[LlmResponse, None]:
+    ) -> AsyncGenerator[LlmResponse]:
         run = current_run.get()
         if run is not None:
             yield await run.ask_model(self.agent_name, self.own_model, llm_request, stream=stream)

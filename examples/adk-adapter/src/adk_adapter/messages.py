@@ -1,7 +1,7 @@
 """Converts between the messages of ADK, those of Converge, and plain data."""
 
 import json
-from typing import Any, TypeVar
+from typing import Any
 
 from google.adk.models import LlmRequest, LlmResponse
 from google.genai import types
@@ -10,7 +10,6 @@ from pydantic import BaseModel
 from converge.extensions.llm import ChatMessage, Reply, ToolCall, Usage
 from converge.extensions.llm.adapters import PastTurn
 
-_Value = TypeVar("_Value", bound=BaseModel)
 _FINISH_REASONS = {
     None: "",  # the stream has ended too early
     types.FinishReason.STOP: "stop",
@@ -23,7 +22,7 @@ def dump(value: BaseModel) -> dict[str, Any]:
     return value.model_dump(mode="json", exclude_none=True)
 
 
-def load(kind: type[_Value], stored: object) -> _Value:
+def load[Value: BaseModel](kind: type[Value], stored: object) -> Value:
     return kind.model_validate_json(json.dumps(stored))  # as JSON, so that base64 becomes bytes again
 
 

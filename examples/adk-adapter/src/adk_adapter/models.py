@@ -37,7 +37,7 @@ def prepare_call(guard: Guard, model: BaseLlm, request: LlmRequest, *, turn: int
 
 async def stream_reply(
     call: ModelCall, model: BaseLlm, request: LlmRequest, *, stream: bool
-) -> AsyncGenerator[LlmResponse, None]:
+) -> AsyncGenerator[LlmResponse]:
     """Make one attempt at `call`. Yield the pieces of the reply, and at last the whole of it."""
     request.config.max_output_tokens = call.max_tokens  # a budget may have lowered it
     whole = LlmResponse()

@@ -110,7 +110,7 @@ class Function:
 class Statement:
     kind: str
     label: str
-    blocks: list[list["Statement"]] = field(default_factory=list)
+    blocks: list[list[Statement]] = field(default_factory=list)
     function: Function | None = None
     compensation: Function | None = None
     given: str | None = None  # the label of the call whose result is an argument of this one

@@ -169,7 +169,7 @@ class BallotModel(RuleBasedStateMachine):
                 manager.close(ballot)
             else:
                 manager.vote(ballot, agent, "no")
-        except (Crash, VoteRefused, BallotOpen):
+        except Crash, VoteRefused, BallotOpen:
             pass
         self.store.disarm()
         self.reopen(number)

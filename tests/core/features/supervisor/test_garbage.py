@@ -104,7 +104,6 @@ def test_a_pause_ends_early_when_the_memory_grows(end_pause):
         assert not is_paused()
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector may have no middle generation")
 def test_a_cycle_that_has_grown_old_is_found_soon_after_a_pause(end_pause):
     class Cycle:
         def __init__(self):

@@ -126,7 +126,7 @@ def _reason_in(answer: HTTPError, url: Secret) -> str:
     """Return the start of a refusal's body as one line, without the parts of the URL that it may repeat."""
     try:
         text = answer.read(_READ_BYTES).decode(errors="replace")
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return ""
     for part in re.split(r"[/?&=:@]", url.reveal()):
         if len(part) >= _MIN_SECRET_CHARS:
@@ -141,6 +141,6 @@ def _seconds_to_wait(answer: HTTPError) -> float:
     try:
         is_number = re.fullmatch(r"\d+(\.\d+)?", text) is not None
         seconds = float(text) if is_number else parsedate_to_datetime(text).timestamp() - time.time()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(seconds, 0.0), _MAX_WAIT_SEC)

@@ -243,6 +243,6 @@ def _value_at(value: Any, path: Path) -> Any:  # noqa: ANN401  # plain data
     try:
         for key in path:
             value = value[key]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return _ABSENT
     return value

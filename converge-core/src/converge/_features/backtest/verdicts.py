@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from converge.application import import_object
 from converge.core._signatures import signature_of
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.task import Task
 
-Kind: TypeAlias = Literal["same", "accepted", "words", "answer", "calls", "skipped"]
+type Kind = Literal["same", "accepted", "words", "answer", "calls", "skipped"]
 
 
 class Verdict(TypedDict):
@@ -47,7 +47,7 @@ class Evaluator:
         function = import_object(reference, folder)
         try:
             signature_of(function).bind("question", "before", "after")  # type: ignore[arg-type]  # it checks that
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError("--evaluator", f"{reference} must be a function of (question, before, after)") from None
         self._function: Callable[..., Any] = function  # type: ignore[assignment]  # as checked
         self._budgets = budgets

@@ -10,7 +10,7 @@ import os
 import socket
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from converge._features.http.server import Address, Response
 from converge.core.plain import has_too_many_values
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, MutableMapping
     from ssl import SSLContext
 
-    _Scope: TypeAlias = MutableMapping[str, Any]
-    _Receive: TypeAlias = Callable[[], Awaitable[MutableMapping[str, Any]]]
-    _Send: TypeAlias = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-    _NewProtocol: TypeAlias = Callable[[dict[str, Any]], asyncio.Protocol]
+    type _Scope = MutableMapping[str, Any]
+    type _Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
+    type _Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+    type _NewProtocol = Callable[[dict[str, Any]], asyncio.Protocol]
 
 MAX_IDLE = 256
 """Connections without an authenticated request in progress. With `MAX_REQUESTS`, below the usual 1,024 open files."""

@@ -14,7 +14,7 @@ from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote
 
 from converge._features.http.pace import minimum_rate, send_paced
@@ -71,10 +71,10 @@ class HttpRequest(NamedTuple):
     repeated: frozenset[str] = frozenset()
 
 
-Handler: TypeAlias = "Callable[[HttpRequest], Awaitable[Response | None]]"
+type Handler = Callable[[HttpRequest], Awaitable[Response | None]]
 """Answers any method below a prefix; None ends a stream. It has to limit its requests in number and in time."""
 
-Route: TypeAlias = "Callable[[], Awaitable[Response]]"
+type Route = Callable[[], Awaitable[Response]]
 """Returns the response for its path. An exception is logged and becomes a 500 without details."""
 
 

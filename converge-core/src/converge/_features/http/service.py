@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from converge._features.http.server import Address, HttpServer, Response
 from converge.application._health import _asked_path
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from converge.application.config import Config
     from converge.core.store import Store
 
-GetReport: TypeAlias = "Callable[[], Awaitable[Report]]"
+type GetReport = Callable[[], Awaitable[Report]]
 """Returns the report of the whole run."""
 
 _MIN_TOKEN_LENGTH = 16

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime, timedelta
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypedDict, overload
 
 from converge._features.negotiation.minutes import BEGIN_STEP, END_STEP, MAX_TEXT, Minute
 from converge._features.negotiation.parties import Party, name_of, recorded
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from converge._features.negotiation.parties import Asked, Limit
     from converge.core.plain import Plain
 
-T = TypeVar("T")
 _MIN_PARTIES = 2
 
 
@@ -36,7 +35,7 @@ class _Bounds(TypedDict):
 
 
 @overload
-async def negotiate(
+async def negotiate[T](
     about: str,
     kind: type[T],
     parties: Sequence[Asked],
@@ -55,7 +54,7 @@ async def negotiate(
     rounds: int = 5,
     timeout: float | timedelta = 600,
 ) -> Table[Any]: ...
-async def negotiate(
+async def negotiate[T](
     about: str,
     kind: Any,
     parties: Sequence[Asked],
@@ -101,7 +100,7 @@ async def negotiate(
     return table
 
 
-def _make_parties(agents: Sequence[Asked], kind: type[T], limits: Mapping[str, Limit[T]]) -> list[Party[T]]:
+def _make_parties[T](agents: Sequence[Asked], kind: type[T], limits: Mapping[str, Limit[T]]) -> list[Party[T]]:
     names = [name_of(agent) for agent in agents]
     has_repeats = len({*names}) < len(names)
     if has_repeats or len(names) < _MIN_PARTIES:
@@ -115,7 +114,7 @@ def _make_parties(agents: Sequence[Asked], kind: type[T], limits: Mapping[str, L
     return [Party(agent, kind, limits.get(agent.name)) for agent in agents]
 
 
-class _Negotiation(Generic[T]):
+class _Negotiation[T]:
     """Fills one table."""
 
     def __init__(self, table: Table[T], parties: list[Party[T]], deadline: datetime) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from attrs import evolve, frozen
 
@@ -35,7 +35,7 @@ MAX_DEPTH = 8
 MAX_ACTIONS = 1_000
 """The maximum number of actions in one scope."""
 
-Scope: TypeAlias = "list[str] | dict[str, Amount | None]"
+type Scope = list[str] | dict[str, Amount | None]
 
 
 @frozen(kw_only=True)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from converge._features.negotiation.minutes import MAX_TEXT, TURN_STEP, Minute
 from converge._features.negotiation.prompt import request_for, sentence
@@ -23,16 +23,15 @@ if TYPE_CHECKING:
     from converge.app import Handle
     from converge.core.plain import Plain
 
-T = TypeVar("T")
-Limit: TypeAlias = Callable[[T], bool | Awaitable[bool]]
-Asked: TypeAlias = "TaskFunction[..., Any, Any] | AppAgent"
+type Limit[T] = Callable[[T], bool | Awaitable[bool]]
+type Asked = TaskFunction[..., Any, Any] | AppAgent
 
 _TRIES_OF_MODEL = 3  # code would only repeat its move
 _log = logging.getLogger("converge.app.negotiate")
 
 
 @dataclass(frozen=True)
-class Answer(Generic[T]):
+class Answer[T]:
     """A turn that the others may hear. With a `problem`, the party leaves because it has made no valid move."""
 
     turn: Turn[T]
@@ -40,7 +39,7 @@ class Answer(Generic[T]):
     problem: str | None = None
 
 
-class Party(Generic[T]):
+class Party[T]:
     """A function, a member, a model or a guest at the table. Raises `TypeError` for anything else."""
 
     def __init__(self, agent: Asked, kind: type[T], limit: Limit[T] | None) -> None:
@@ -156,7 +155,7 @@ def name_of(agent: object) -> str:
     return agent.name
 
 
-async def recorded(name: str, arguments: dict[str, Plain], find: Callable[[], Awaitable[T]]) -> T:
+async def recorded[T](name: str, arguments: dict[str, Plain], find: Callable[[], Awaitable[T]]) -> T:
     """Return what `find` returns, which is plain data. In a workflow, that is a step."""
     try:
         journal = current_journal()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from converge._features.negotiation.parties import Party
 from converge._features.negotiation.turn import Turn  # noqa: TC001  # msgspec reads the hints of the fields
@@ -11,11 +11,9 @@ from converge._features.negotiation.turn import Turn  # noqa: TC001  # msgspec r
 if TYPE_CHECKING:
     from converge._features.negotiation.parties import Asked, Limit
 
-T = TypeVar("T")
-
 
 @dataclass
-class Table(Generic[T]):
+class Table[T]:
     """A negotiation so far: what a party gets in its turn, and what `negotiate` returns."""
 
     about: str

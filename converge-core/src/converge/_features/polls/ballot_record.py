@@ -253,7 +253,7 @@ def _check_options(options: list[Plain]) -> None:
 def _check_electorate(electorate: list[Any]) -> None:
     if not all(isinstance(agent_id, str) and agent_id for agent_id in electorate):
         raise ValueError("the electorate is not a list of agent ids")
-    if not electorate or any(map(operator.ge, electorate, electorate[1:])):
+    if not electorate or any(map(operator.ge, electorate, electorate[1:], strict=False)):
         raise ValueError("the electorate is empty, unsorted or names an agent twice")
 
 

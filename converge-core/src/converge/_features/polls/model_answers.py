@@ -37,7 +37,7 @@ def _unwrap_answer(answer: object, kind: str) -> object:
     if isinstance(answer, str) and (text := answer.strip().removeprefix("```json").strip("`\r\n ")).startswith("{"):
         try:
             fields = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return answer
     else:
         fields = answer

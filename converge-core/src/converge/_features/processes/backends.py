@@ -105,7 +105,7 @@ def _launch(command: list[str], descriptors: Sequence[int]) -> subprocess.Popen[
     """Start a supervisor that inherits `descriptors`, with no input, and with our standard error as its output."""
     try:
         output = sys.stderr.fileno()
-    except (AttributeError, OSError, ValueError):  # replaced, or closed
+    except AttributeError, OSError, ValueError:  # replaced, or closed
         output = subprocess.DEVNULL
     return subprocess.Popen(  # noqa: S603  # our own code
         command,

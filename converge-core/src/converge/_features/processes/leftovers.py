@@ -97,7 +97,7 @@ class Children:
 
 def _may_have_children() -> bool:
     """Return False if there is certainly no child. This reaps none, which would take an exit code from its owner."""
-    if hasattr(os, "waitid"):  # on macOS since Python 3.13
+    if hasattr(os, "waitid"):  # not on Windows
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT | _ALL_CHILDREN)
         except ChildProcessError:

@@ -5,7 +5,7 @@ from typing import Any, TypedDict
 from converge._features.streams.pages import Page
 from converge.core._store.records import check_shape
 from converge.core._store.task_layout import is_owned
-from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 class _Event(TypedDict):

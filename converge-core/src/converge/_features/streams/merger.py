@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from converge._features.streams.pages import HANDOFF, RESULT, numbered, with_extras
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from converge._features.streams.pages import Page
     from converge.core.plain import Plain
 
-Numbered: TypeAlias = "list[tuple[int, Plain]]"
+type Numbered = list[tuple[int, Plain]]
 _OF_A_REPLY: Final = ("turn", "text")
 _OF_AN_AGENT: Final = (*_OF_A_REPLY, "tool_call", "tool_result")
 

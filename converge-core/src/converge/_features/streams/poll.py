@@ -12,7 +12,7 @@ import weakref
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from converge._features.streams.listener import WriteListener
 from converge.core._batcher import in_halves
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.task import TaskState
 
-Items: TypeAlias = "list[tuple[int, Plain]]"
-Result: TypeAlias = "Items | Exception | None"
+type Items = list[tuple[int, Plain]]
+type Result = Items | Exception | None
 # While other tasks keep the store busy with hints, the readers still share about 40 polls a second.
 POLL_SEC: Final = 0.025
 MAX_POLL_SEC: Final = 0.25

@@ -1,7 +1,7 @@
 """Fewer garbage collections in the processes of a run, while the collections find nothing.
 
 A batch of short tasks has thousands of objects, and reference counting frees them all. Python's collector looks at them
-every 700 allocations, which costs a busy worker a tenth of its time (benchmarks/race.py).
+every 2,000 allocations, which costs a busy worker a tenth of its time (benchmarks/race.py).
 
 A higher threshold for good is no remedy: the collector counts objects and not bytes, so tasks that leave large buffers
 in reference cycles would take many times the memory (benchmarks/garbage.py). So the threshold is raised only for a
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import gc
 import os
-import sys
 import threading
 import time
 from contextlib import contextmanager
@@ -26,9 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 # The first threshold counts allocations. The second counts young collections between two of the middle generation.
-_USUAL_FIRST = 700 if sys.version_info < (3, 13) else 2_000
+_USUAL_FIRST = 2_000
 _USUAL_SECOND = 10
-_PYTHONS_THRESHOLDS = {(_USUAL_FIRST, _USUAL_SECOND, third) for third in (10, 0)}  # some versions have no third one
+_PYTHONS_THRESHOLDS = (_USUAL_FIRST, _USUAL_SECOND, 10)
 _PAUSE_FIRST = 20_000  # more objects than the tasks of one commit have
 _PAUSE_SECOND = 0  # or older cycles would wait for ten pauses, while the young collections find nothing
 _EMPTY_COLLECTIONS = 24  # in a row, before a pause; two of them are of the middle generation
@@ -74,7 +73,7 @@ class _CollectorPauses:
             return
 
         self._restore_second()
-        if not self._countdown and gc.get_threshold() in _PYTHONS_THRESHOLDS:
+        if not self._countdown and gc.get_threshold() == _PYTHONS_THRESHOLDS:
             self._is_paused = True
             self._has_lowered_second = True
             gc.set_threshold(_PAUSE_FIRST, _PAUSE_SECOND)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from converge.core._batcher import commit_ranges
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 STEP_UNITS: Final = 100
 """The allowance of a step. A unit pays for one record with what is read beside it, or for about two statements."""
 
-Job: TypeAlias = "Iterator[int]"
+type Job = Iterator[int]
 """Reads a page each time it is advanced. It yields the units that its next page needs at least, up to `STEP_UNITS`."""
 
 _KEYS_PER_UNIT: Final = 5

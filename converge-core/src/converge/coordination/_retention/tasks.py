@@ -8,7 +8,7 @@ job moves the front on as further tasks expire. Another *reviews* the tasks that
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import LaneEntry
 
-_Position: TypeAlias = tuple[int, int]  # the rank and the version of an entry
+type _Position = tuple[int, int]  # the rank and the version of an entry
 
 _STATES: Final = (TaskState.COMPLETED.value, TaskState.CANCELLED.value, TaskState.FAILED.value)
 _FEW_KEPT: Final = 100  # fewer are read again with the newly expired tasks, so they go as soon as they may

@@ -14,7 +14,7 @@ The records of a task are deleted with it. The others never expire.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypedDict
 
 from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import COST, owned
@@ -33,8 +33,8 @@ MINUTE_SEC: Final = 60
 HOUR_SEC: Final = 3_600
 DAY_SEC: Final = 86_400
 
-Labels: TypeAlias = tuple[Any, ...]
-Line: TypeAlias = tuple[list[Any], tuple[int, int, int, int, int, int]]
+type Labels = tuple[Any, ...]
+type Line = tuple[list[Any], tuple[int, int, int, int, int, int]]
 """Labels and their `Amounts`, as they are stored."""
 
 

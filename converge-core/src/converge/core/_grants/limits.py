@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Final, TypeAlias
+from typing import Final
 
 from attrs import frozen
 
@@ -15,7 +15,7 @@ from converge.core._typed_values import as_plain
 from converge.core.plain import Plain, same
 from converge.core.text import did_you_mean
 
-May: TypeAlias = dict[str, dict[str, Plain]]
+type May = dict[str, dict[str, Plain]]
 """`may` as it is stored: by the name of each tool, the limit of each argument."""
 
 _BOUNDS: Final = ("min", "max", "total", "per")
@@ -81,7 +81,7 @@ class Amount:
         return text
 
 
-Limit: TypeAlias = OneOf | Amount
+type Limit = OneOf | Amount
 
 
 def plain_may(may: object) -> May:

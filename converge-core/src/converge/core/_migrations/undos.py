@@ -11,9 +11,9 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-_Entry: TypeAlias = Mapping[str, Any]
+type _Entry = Mapping[str, Any]
 _WARNING: Final = re.compile(r"it resumes although (?P<names>.+?) ran when it failed or was cancelled, and may have")
 _ASKED_FOR_REDO: Final = "as `converge retry --redo` has asked"
 

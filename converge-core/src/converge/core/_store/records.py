@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self
 
 from converge.core._store.format import FormatGate
 from converge.core._store.key_search import KeyPages
@@ -46,25 +46,21 @@ class _Identified(Protocol):
     def id(self) -> str: ...
 
 
-_R = TypeVar("_R", bound=Record)
-_I = TypeVar("_I", bound=_Identified)
-
-
-class Records(Generic[_R]):
+class Records[R: Record]:
     """The records of `kind` under `prefix` in `store`, or in memory when there is none.
 
     Thread-safe, and between processes that share the store; it caches nothing. `unknown` makes the error for an id that
     does not exist. A value that is not a record of this version raises `ForeignRecord`. Unknown fields are kept.
     """
 
-    def __init__(self, store: Store | None, prefix: str, kind: type[_R], unknown: Callable[[str], Exception]) -> None:
+    def __init__(self, store: Store | None, prefix: str, kind: type[R], unknown: Callable[[str], Exception]) -> None:
         self.store: VersionedStore = versioned(MemoryStore() if store is None else store)
         self.prefix = prefix
         self.format = FormatGate(self.store)
         self._kind = kind
         self._unknown = unknown
 
-    def find(self, record_id: str) -> _R | None:
+    def find(self, record_id: str) -> R | None:
         """Return the record from the store, or None if there is none."""
         check_text(record_id, "an id")
         key = self.prefix + record_id
@@ -72,16 +68,16 @@ class Records(Generic[_R]):
         found = self.store.get_versioned(key)
         return None if found is None else self.decoded(key, found[0])
 
-    def get(self, record_id: str) -> _R:
+    def get(self, record_id: str) -> R:
         """Return the record from the store; raises the error for an unknown id when there is none."""
         found = self.find(record_id)
         if found is None:
             raise self._unknown(record_id)
         return found
 
-    def create(self, record: _R) -> _R | None:
+    def create(self, record: R) -> R | None:
         """Store a new record. Return None if it was stored, or the existing record with this id."""
-        existing: _R | None = None
+        existing: R | None = None
         plain = record.to_plain()
 
         def insert(value: Plain) -> Plain:
@@ -94,12 +90,12 @@ class Records(Generic[_R]):
         update(self.store, self.prefix + record.id, insert)
         return existing
 
-    def change(self, record_id: str, move: Callable[[_R], _R]) -> _R:
+    def change(self, record_id: str, move: Callable[[R], R]) -> R:
         """Store and return `move(record)`. If `move` raises, the store is unchanged.
 
         `move` may be called several times. When it returns the record it got, nothing is written.
         """
-        moved: _R | None = None
+        moved: R | None = None
 
         def replace(value: Plain) -> Plain:
             nonlocal moved
@@ -115,7 +111,7 @@ class Records(Generic[_R]):
         assert moved is not None  # `replace` has run
         return moved
 
-    def find_many(self, record_ids: Iterable[str]) -> dict[str, _R]:
+    def find_many(self, record_ids: Iterable[str]) -> dict[str, R]:
         """Return those of the records that exist, by id, with one store call."""
         if not (keys := [self.prefix + record_id for record_id in record_ids]):
             return {}
@@ -123,9 +119,9 @@ class Records(Generic[_R]):
         records = (self.decoded(key, value) for key, (value, _) in self.store.get_many(keys).items())
         return {record.id: record for record in records}
 
-    def change_many(self, record_ids: Iterable[str], move: Callable[[str, _R | None], _R | None]) -> dict[str, _R]:
+    def change_many(self, record_ids: Iterable[str], move: Callable[[str, R | None], R | None]) -> dict[str, R]:
         """Like `change` for each id, in one commit unless there are conflicts. None stands for an absent record."""
-        results: dict[str, _R] = {}
+        results: dict[str, R] = {}
         waiting = [*record_ids]
         while waiting:
             self.format.migrate()
@@ -148,12 +144,12 @@ class Records(Generic[_R]):
             waiting = [key.removeprefix(self.prefix) for key in conflicts]
         return results
 
-    def decoded(self, key: str, value: Plain) -> _R:
+    def decoded(self, key: str, value: Plain) -> R:
         """Return the record in the stored `value` of `key`."""
         return decoded(key, self.prefix, value, self._kind.from_plain)
 
 
-def decoded(key: str, prefix: str, value: Plain, from_plain: Callable[[Plain], _I]) -> _I:
+def decoded[I: _Identified](key: str, prefix: str, value: Plain, from_plain: Callable[[Plain], I]) -> I:
     """Return the record in the stored `value` of `key`, which is `prefix` and the id of the record.
 
     Raises `ForeignRecord` when `from_plain` rejects the value, and when the record has another id.

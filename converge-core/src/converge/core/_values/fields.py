@@ -167,7 +167,7 @@ def private_attributes_of(kind: type) -> dict[str, Field]:
 def _resolved_hints(kind: type) -> dict[str, Any]:
     try:
         return typing.get_type_hints(kind, include_extras=True)
-    except (NameError, TypeError):  # as for a name that is imported under TYPE_CHECKING
+    except NameError, TypeError:  # as for a name that is imported under TYPE_CHECKING
         return {}
 
 

@@ -10,7 +10,7 @@ from datetime import date, datetime
 from enum import Enum
 from functools import lru_cache, partial
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 from converge.core._values.fields import (
     AttrsValidator,
@@ -26,7 +26,7 @@ from converge.core._values.fields import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-Hint: TypeAlias = Any
+type Hint = Any
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 _BOUNDS = (
@@ -294,6 +294,6 @@ def _check_of_bounds(
 def _passes(check: Callable[[object], object], value: object) -> bool:
     try:
         check(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from converge.core._values.hints import field_fits
 
 if TYPE_CHECKING:
     from converge.core._values.fields import Field
 
-KeepDefault: TypeAlias = Callable[[bytes, str, object], object]
+type KeepDefault = Callable[[bytes, str, object], object]
 """Takes an object as it is stored, the name of a new field and its value. Returns the value that it got at first."""
 
 WITHOUT_EXACT_FORM = "Its validators ran again, since it was stored as plain data; let them accept it"

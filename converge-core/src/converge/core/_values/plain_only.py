@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from converge.core._exact_form import set_attribute
 from converge.core._plain_form import encode
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from converge.core._values.notices import KeepDefault
     from converge.core.plain import Plain
 
-Source: TypeAlias = Literal["python", "json", "either"]
+type Source = Literal["python", "json", "either"]
 """Where plain data is from: `ValueType.to_plain`, or outside. The arguments of a task may be from either."""
 
 _SETS = (set, frozenset)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from converge.core._store.records import Follower
 from converge.core.errors import MessageDecodeError
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from converge.core.store import VersionedStore
     from converge.core.topic import Topic
     from converge.network.transport._mail_format import Item
-
-_T = TypeVar("_T")
 
 
 class Inheritance:
@@ -96,7 +94,7 @@ def _digest(message: Message) -> str:
     return hashlib.blake2b(f"{message.sender}\0{message.id}".encode(), digest_size=16).hexdigest()
 
 
-async def _call(store: VersionedStore, call: Callable[..., _T], *args: object) -> _T:
+async def _call[T](store: VersionedStore, call: Callable[..., T], *args: object) -> T:
     # The thread of the mailboxes exists only while a transport is started, and an heir inherits before its start.
     return await asyncio.to_thread(call, *args) if store.blocking else call(*args)
 

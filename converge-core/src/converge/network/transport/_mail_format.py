@@ -77,6 +77,6 @@ def _box_of(record: object) -> tuple[tuple[Topic, ...], float]:
         case {"topics": [*topics], "until": int() | float() as until}:
             try:
                 return tuple(Topic(*fields) for fields in topics), float(until)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 _log.warning("a mailbox has invalid topics: %r", topics)
     return (), 0.0

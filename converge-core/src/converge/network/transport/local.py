@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, ClassVar
 
 from attrs import frozen
 
@@ -30,7 +30,7 @@ _REASONS: dict[NotTaken, str] = {
         "loop, or choose a transport that crosses processes"
     ),
 }
-_Mailbox: TypeAlias = "Mailbox[Callable[[], Message]]"
+type _Mailbox = Mailbox[Callable[[], Message]]
 """An agent's queue, of functions that each return a fresh copy of a message."""
 
 _REPORT_SEC = 60.0  # between the warnings of one sender about dropped copies

@@ -91,7 +91,7 @@ class GuardedExecutor:
         to_claim = [str(decision.task_id) for decision in decisions if isinstance(decision, ClaimTask)]
         try:
             return bool(to_claim) and await grants.may_have_grants(to_claim)
-        except (NotChecked, ValueError):  # the store is down, or an id is invalid; the claim will say so
+        except NotChecked, ValueError:  # the store is down, or an id is invalid; the claim will say so
             return True
 
     def _depends_on(self, batch: list[Decision], decision: Decision) -> bool:

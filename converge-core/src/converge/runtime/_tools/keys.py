@@ -48,7 +48,7 @@ class CallKeys:
         counter = self._counter_of(claim)
         try:
             call_digest = digest(decision.tool_name, decision.params)
-        except (TypeError, RecursionError):  # a tool in this process may take any object
+        except TypeError, RecursionError:  # a tool in this process may take any object
             call_digest = decision.tool_name
         occurrence = counter[call_digest] + 1
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 import math
 from collections import deque
 from operator import itemgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.task import Task
 
-    Held: TypeAlias = Task | TaskRecord
+    type Held = Task | TaskRecord
 
 AHEAD_SEC = 0.02
 """How much work is claimed ahead. A job that takes less than this is short."""

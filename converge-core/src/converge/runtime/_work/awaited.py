@@ -103,7 +103,7 @@ class AwaitedTasks:
         while not self._is_closed and (task_ids := list(islice(self._waits, _MAX_STORED))) != self._stored:
             try:
                 await self._call(self.store, task_ids)
-            except (ClaimLost, UnknownTask):
+            except ClaimLost, UnknownTask:
                 return
             except Exception as error:  # noqa: BLE001  # the store may be down
                 _log.debug("cannot record what task %s awaits: %s", self._task_id, error)

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Final, TypeAlias
+from typing import Final
 
 from converge.core._user_code import call_user_code
 
 NOBODY_WAITS: Final = "cancelled, as nobody waits for it any more"
 """The reason with which a task is abandoned."""
-Abandon: TypeAlias = Callable[[], object]
+type Abandon = Callable[[], object]
 """Cancels a task, unless others need it. That of a thread is plain, and that of a process is a coroutine function."""
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, SubmitTask
@@ -24,7 +24,7 @@ _AFTER_REFUSAL_SEC = 0.1  # until the agent is shown the other tasks
 _MAX_CALM_SEC = 30.0  # between calls of an agent that answers tasks with more tasks
 _MAX_LEFT = 1024
 _BUSY_PAGE_SEC = 0.25  # before a busy agent that skipped a full page of tasks is shown the next one
-_Signature: TypeAlias = "tuple[tuple[str, TaskState, int, float | None], ...]"
+type _Signature = tuple[tuple[str, TaskState, int, float | None], ...]
 
 
 def _signature_of(tasks: Iterable[Task]) -> _Signature:

@@ -7,13 +7,12 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from traceback import extract_tb
-from typing import TypeAlias
 
 from converge.core.tools import current_call
 from converge.extensions.mcp._errors import MCPToolError
 from converge.plugins import Secret
 
-HeaderFunction: TypeAlias = Callable[[], str | Awaitable[str | None] | None]
+type HeaderFunction = Callable[[], str | Awaitable[str | None] | None]
 
 _PRINTABLE_ASCII = re.compile(r"[\t -~]*")
 

@@ -49,7 +49,7 @@ async def program(
     label: str,
     diagnostics: Diagnostics,
     on_end: Callable[[], object],
-) -> AsyncGenerator[TransportStreams, None]:
+) -> AsyncGenerator[TransportStreams]:
     """Run a program and yield its incoming and outgoing message streams. Raises `OSError` if it cannot start.
 
     At the end of the block its standard input is closed, then its process group gets SIGTERM and SIGKILL, all within a
@@ -102,7 +102,7 @@ async def endpoint(
     diagnostics: Diagnostics,
     on_session: Callable[[], object],
     tls: ssl.SSLContext | None = None,
-) -> AsyncGenerator[TransportStreams, None]:
+) -> AsyncGenerator[TransportStreams]:
     """Yield the streams of messages from and to the server at `url`.
 
     Follows redirects within its origin only, so that a response cannot choose another host. Ignores proxies and

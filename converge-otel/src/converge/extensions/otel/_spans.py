@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.environment_variables import OTEL_BSP_MAX_EXPORT_BATCH_SIZE, OTEL_BSP_MAX_QUEUE_SIZE
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from converge.observability.tracing import Span
 
 
-Value: TypeAlias = str | bool | int | float | tuple[str]
+type Value = str | bool | int | float | tuple[str]
 _ARRAYS = frozenset({"gen_ai.response.finish_reasons"})  # in the semantic conventions; our spans have single values
 _INT64 = 2**63
 

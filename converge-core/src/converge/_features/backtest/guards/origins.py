@@ -9,7 +9,7 @@ import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from converge._features.backtest.guards.entry_check import is_stand_in
 from converge.app._current_replay import current_replay
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from converge._features.backtest.trial import Trial
 
-_T = TypeVar("_T")
 _CALLBACK_OF_LOOP: Final = asyncio.Handle._run.__code__
 
 
@@ -63,7 +62,7 @@ def current_origin() -> Origin | None:
 
 
 @contextmanager
-def setting(variable: ContextVar[_T], value: _T) -> Iterator[None]:
+def setting[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Set a context variable during the block."""
     token = variable.set(value)
     try:

@@ -148,7 +148,7 @@ def _attributes_of(value: object) -> list[object]:
 
 
 def _are_same(before: list[object], after: list[object]) -> bool:
-    return len(before) == len(after) and all(map(_is_same, before, after))
+    return len(before) == len(after) and all(map(_is_same, before, after, strict=True))
 
 
 def _is_same(before: object, after: object) -> bool:

@@ -1,6 +1,6 @@
 """Telling whether a durable body does anything but wait for its journal. If it only waits, its task can be parked.
 
-Parking cancels the body, so it must not happen while a branch is in a request, a thread or a timeout. Python 3.11 has
+Parking cancels the body, so it must not happen while a branch is in a request, a thread or a timeout. Python has
 no public way to ask which future an asyncio task awaits (its `waiter`), so this module alone reads asyncio's private
 attributes. Whatever it does not recognise counts as work, which only keeps the task on its worker.
 """

@@ -74,7 +74,7 @@ class SetSorter:
             return self._sort_set(value)
         if isinstance(value, tuple):
             items = [*map(self.sort, value)]
-            return value if all(map(is_, items, value)) else build_object(kind, items, state_of(value))
+            return value if all(map(is_, items, value, strict=False)) else build_object(kind, items, state_of(value))
 
         self._visited[id(value)] = value
         if isinstance(value, dict | list | deque):

@@ -106,7 +106,7 @@ def _copy_without_fields(
     def walk(data: Plain, value: object) -> Plain:
         """Go through a typed `value` and its plain `data` side by side, to find the models in it."""
         if isinstance(data, list) and isinstance(value, list | tuple):
-            return list(map(walk, data, value)) if len(data) == len(value) else data
+            return list(map(walk, data, value, strict=True)) if len(data) == len(value) else data
         if not isinstance(data, dict):
             return data
         if isinstance(value, dict) and len(data) == len(value):

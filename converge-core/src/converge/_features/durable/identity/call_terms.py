@@ -7,7 +7,7 @@ entry of a new call keeps of them. A replay never reads those fields: a backtest
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from converge.core._lineage import digest
 from converge.core._typed_values import as_plain
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from converge.coordination._journal import Entry
     from converge.core.plain import Plain
 
-Path: TypeAlias = tuple[str | int, ...]
+type Path = tuple[str | int, ...]
 """The keys and indexes that lead to a value within the arguments of a call."""
 
 _MAX_DEFAULTS: Final = 50  # of one call, which may have a long list of objects
@@ -115,7 +115,7 @@ class ToolTerms(NamedTuple):
         return target
 
 
-Terms: TypeAlias = HookTerms | WaitTerms | FunctionTerms | ToolTerms
+type Terms = HookTerms | WaitTerms | FunctionTerms | ToolTerms
 
 
 def default_digest(value: Plain) -> str:

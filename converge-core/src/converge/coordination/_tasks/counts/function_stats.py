@@ -342,5 +342,5 @@ def _parse_reading(value: Any) -> Reading | None:  # noqa: ANN401  # as stored
             declined = int(later[0]) if later else 0  # it may be missing
             rows[name] = Row(Counter(tasks), Counter(ended), list(waits), list(runs), declined=declined)
         return Reading(float(value["at"]), rows)
-    except (TypeError, LookupError, ValueError, AttributeError):  # the next reading replaces it
+    except TypeError, LookupError, ValueError, AttributeError:  # the next reading replaces it
         return None

@@ -93,5 +93,5 @@ def _unpack(data: object) -> object:
     """Return LangGraph's MessagePack as plain data, or None. An object becomes its class name and its fields."""
     try:
         return msgpack.unpackb(data, ext_hook=lambda _code, fields: _unpack(fields), strict_map_key=False)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from urllib.parse import parse_qsl, urlencode
 
 from converge.core._lineage import digest
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 LIMITS: Final = "limits"
 """The constraint. On a task it only chooses the queue: the numbers that apply are those of the running workers."""
 
-Limits: TypeAlias = list[dict[str, Any]]
+type Limits = list[dict[str, Any]]
 _START_SEC = 0.02  # a job begins a little after its claim
 
 

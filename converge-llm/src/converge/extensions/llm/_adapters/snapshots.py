@@ -128,8 +128,6 @@ def _is_data(kind: type) -> bool:
     """Return whether the attributes of a `kind` are the program's data, and not the inner workings of a library."""
     package = kind.__module__.partition(".")[0]
     is_record = any(hasattr(kind, mark) for mark in _RECORD_MARKS)
-    if package == "types" and is_record:  # from `make_dataclass`, before Python 3.12
-        return True
     if package in ("converge", "agents", "pydantic_ai", *sys.stdlib_module_names):
         return kind is SimpleNamespace
     files = [getattr(sys.modules.get(each.__module__), "__file__", None) or "" for each in kind.__mro__]

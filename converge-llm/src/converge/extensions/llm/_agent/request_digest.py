@@ -23,7 +23,7 @@ def digest_of(request: Request, provider: object, own_settings: object) -> str:
     models = [_settings_of(layer) for layer in _layers(provider)]
     try:
         packed = msgspec.msgpack.encode([models, own_settings, request], enc_hook=repr)
-    except (TypeError, ValueError, OverflowError, RecursionError):  # a backtest always sends such a request
+    except TypeError, ValueError, OverflowError, RecursionError:  # a backtest always sends such a request
         return os.urandom(16).hex()
     return hashlib.sha256(packed).hexdigest()[:32]
 

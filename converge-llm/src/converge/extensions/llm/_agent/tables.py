@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import fields_dict
 
 from converge.core.text import did_you_mean
 
-_T = TypeVar("_T")
 
-
-def from_table(kind: type[_T], given: _T | Mapping[str, Any], argument: str) -> _T:
+def from_table[T](kind: type[T], given: T | Mapping[str, Any], argument: str) -> T:
     """Return `given` as a `kind`, which is an attrs class. Raises `TypeError` for a key that it does not have."""
     if isinstance(given, kind):
         return given

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import wraps
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from converge.core.text import did_you_mean
 from converge.extensions.llm._signatures import signature_of
@@ -11,16 +11,13 @@ from converge.extensions.llm._signatures import signature_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 
-
-def suggest_options(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def suggest_options[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Wrap a function. If an `__init__` had `**options` instead, `app.add` would pass it keys such as `count`."""
     known = signature_of(function).parameters
 
     @wraps(function)
-    def checked(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def checked(*args: P.args, **kwargs: P.kwargs) -> R:
         for name in kwargs:
             if name not in known:
                 hint = did_you_mean(name, known)

@@ -57,5 +57,5 @@ def _is_local_path(text: str) -> bool:
     has_folders = len(path.parts) > 1  # a lone "/" is a separator
     try:
         return path.is_absolute() and has_folders and path.exists()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

@@ -277,7 +277,7 @@ def _normalize(node: ast.AST) -> ast.AST:
     match node:
         case ast.AnnAssign(target=target, value=ast.expr() as value):
             return ast.Assign([target], value)
-        case ast.JoinedStr(values=pieces):  # Python 3.12 adds empty texts
+        case ast.JoinedStr(values=pieces):  # the parser adds empty texts, which stored digests lack
             return ast.JoinedStr([piece for piece in pieces if getattr(piece, "value", None) != ""])
     return node
 

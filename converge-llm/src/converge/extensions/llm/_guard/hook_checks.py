@@ -29,7 +29,7 @@ def find_dead_hook(point: EntryPoint) -> str | None:
     for method, caller in callers.items():
         try:
             pkgutil.resolve_name(method)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return f"{method} not found"
         if not _may_call(caller, method.rpartition(".")[2]):
             return f"{caller} does not call {method}"
@@ -44,7 +44,7 @@ def _may_call(package: str, method_name: str) -> bool:
             continue
         try:
             source = Path(inspect.getfile(module)).with_suffix(".py").read_text(encoding="utf-8", errors="replace")
-        except (OSError, TypeError):  # as in a bundled program, which is no reason to fail its tasks
+        except OSError, TypeError:  # as in a bundled program, which is no reason to fail its tasks
             return True
         if use.search(source):
             return True

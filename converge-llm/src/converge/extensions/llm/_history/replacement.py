@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from attrs import frozen
@@ -20,9 +20,9 @@ from converge.extensions.llm._history.unfinished import NOT_KEPT
 if TYPE_CHECKING:
     from converge.core.plain import Plain
 
-Check: TypeAlias = Callable[[str, str], Awaitable[str | None]]
+type Check = Callable[[str, str], Awaitable[str | None]]
 """Takes a text and the key for its step. Returns the text as a model may see it, or None if it is blocked."""
-OwnMessages: TypeAlias = Callable[[Exchange, bool], dict[str, str]]
+type OwnMessages = Callable[[Exchange, bool], dict[str, str]]
 """Takes an exchange, and whether its turn has made calls. Returns what an adapter would have stored beside it."""
 _MAX_SUMMARIZED: Final = 500  # exchanges; each costs a check, and a client chooses their number
 _log = logging.getLogger(__name__)

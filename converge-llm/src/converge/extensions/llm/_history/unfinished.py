@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.extensions.llm.chat import Attachment
 
-Objection: TypeAlias = Literal["refused", "blocked", "unchecked"]
+type Objection = Literal["refused", "blocked", "unchecked"]
 """Why no model may see a turn again: a vendor has refused it, a check has blocked it, or its request has not
 passed the guardrails of its framework."""
 

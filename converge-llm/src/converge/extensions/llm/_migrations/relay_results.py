@@ -27,7 +27,7 @@ def omits_data(arguments: dict[str, object]) -> bool:
 
     try:
         json.dumps(arguments, sort_keys=True, default=describe)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return "self" in arguments or _is_missing(arguments, repr(arguments))
     return any(omissions)
 

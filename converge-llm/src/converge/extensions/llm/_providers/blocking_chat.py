@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from converge.extensions.llm._providers.completions import parse_messages
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
 
     from converge.extensions.llm.chat import ChatProvider
 
-_Result = TypeVar("_Result")
 
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
@@ -57,7 +56,7 @@ def blocking_loop(*, start: bool = True) -> asyncio.AbstractEventLoop | None:
         return _loop
 
 
-def wait_for(work: Coroutine[object, object, _Result]) -> _Result:
+def wait_for[Result](work: Coroutine[object, object, Result]) -> Result:
     """Return the result of `work`. Blocks the calling thread; an interrupted wait cancels `work`."""
     loop = blocking_loop()
     assert loop is not None
@@ -72,7 +71,7 @@ def wait_for(work: Coroutine[object, object, _Result]) -> _Result:
         raise
 
 
-def iterate(pieces: AsyncIterator[_Result]) -> Iterator[_Result]:
+def iterate[Result](pieces: AsyncIterator[Result]) -> Iterator[Result]:
     """Yield what `pieces` yields. Each step blocks the calling thread; leaving early closes `pieces`."""
     try:
         while (piece := wait_for(_next_piece(pieces))) is not _END:
@@ -93,7 +92,7 @@ def _is_running(loop: asyncio.AbstractEventLoop) -> bool:
         return False
 
 
-async def _next_piece(pieces: AsyncIterator[_Result]) -> _Result | object:
+async def _next_piece[Result](pieces: AsyncIterator[Result]) -> Result | object:
     return await anext(pieces, _END)
 
 

@@ -59,7 +59,7 @@ class Fitting:
         self.request = evolve(
             request,
             messages=tuple(map(self._without_refused_extra, request.messages)),
-            tools=tuple(map(_simplify_tool, request.tools, self._levels)),
+            tools=tuple(map(_simplify_tool, request.tools, self._levels, strict=False)),
             schema=request.schema and portable(request.schema),
         )
         """The request to send next."""

@@ -17,7 +17,7 @@ def key_text(value: object) -> str:
     """Return the text of a call's arguments."""
     try:
         return json.dumps(value, sort_keys=True, default=describe_argument)
-    except (TypeError, ValueError):  # keys that JSON does not have, or a cycle
+    except TypeError, ValueError:  # keys that JSON does not have, or a cycle
         return ascii(value)
     except AttributeError:  # an `InitVar` or an unset field
         return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import pytest
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from converge.app import App
 
-_P = ParamSpec("_P")
 _TIMED_OUT: Final = (
     "the test timed out after {:g} s (`patience`). If it waited for an approval or another task, check whether your "
     "framework waits on an asyncio queue, event or lock meanwhile. A task then keeps its slot, and the next task never "
@@ -25,7 +24,7 @@ _TIMED_OUT: Final = (
 )
 
 
-def scenario(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:
+def scenario[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run a test in an event loop of its own, so that the contract needs no pytest plugin."""
 
     async def limited(*args: Any, **kwargs: Any) -> None:
@@ -42,7 +41,7 @@ def scenario(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None
             kwargs["model"].release()  # the loop waits for its threads, and one may wait for the model
 
     @wraps(test)
-    def run(*args: _P.args, **kwargs: _P.kwargs) -> None:
+    def run(*args: P.args, **kwargs: P.kwargs) -> None:
         asyncio.run(limited(*args, **kwargs))
 
     return run

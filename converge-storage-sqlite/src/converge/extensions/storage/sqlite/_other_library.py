@@ -92,7 +92,7 @@ def _target_of(name: str | bytes | os.PathLike[str]) -> _Target | None:
     try:
         text = os.fsdecode(name)
         uri = urlsplit(text) if text.startswith("file:") else None
-    except (TypeError, ValueError):  # `sqlite3` reports a bad name itself
+    except TypeError, ValueError:  # `sqlite3` reports a bad name itself
         return None
     if uri is None:
         return _Target(text, can_write=True)
@@ -107,7 +107,7 @@ def _target_of(name: str | bytes | os.PathLike[str]) -> _Target | None:
 def _is_same_file(path: str, real: Path) -> bool:
     try:
         return real.samefile(path)
-    except (OSError, ValueError):  # such as ":memory:", or a new file
+    except OSError, ValueError:  # such as ":memory:", or a new file
         return False
 
 
