@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from starlette.concurrency import run_in_threadpool
 
 from converge.chat._refusal import Refusal
+from converge.chat._team import Team
 from converge.chat._user import ChatUser
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ type UserFunction = Callable[[Request], str | ChatUser | Awaitable[str | ChatUse
 class Login:
     """Calls the host's `function`, for a chat with `agent`."""
 
-    def __init__(self, function: UserFunction, agent: ChatAgent) -> None:
+    def __init__(self, function: UserFunction, agent: ChatAgent | Team) -> None:
         self._function = function
         self._agent = agent
 
@@ -40,15 +41,18 @@ class Login:
         if found is None or found == "":
             raise Refusal("you are not logged in; log in and try again", HTTPStatus.UNAUTHORIZED)
         if isinstance(found, str):
-            return ChatUser(found)
+            found = ChatUser(found)
         if not isinstance(found, ChatUser):
             raise TypeError(f"chat_api: user must return a str, a ChatUser or None, not {type(found).__name__}")
         check_inputs(found, self._agent)
         return found
 
 
-def check_inputs(user: ChatUser, agent: ChatAgent) -> None:
-    """Raise `ValueError` if the model of `agent` would see an input of `user`."""
+def check_inputs(user: ChatUser, agent: ChatAgent | Team) -> None:
+    """Raise `ValueError` if the model of `agent` would see an input of `user`, or a workflow would lack one."""
+    if isinstance(agent, Team):
+        agent.check_inputs(user.inputs)
+        return
     for name in user.inputs:
         if agent._shows_input(name):
             raise ValueError(

@@ -11,6 +11,8 @@ from converge.chat._refusal import FAILURE_TEXT, Refusal
 from converge.chat._sse import DONE, as_events
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from converge.chat._turn import ChatTurn
 
 _RESTART_NOTICE: Final = "\n\n(The answer was interrupted, and starts again.)"  # a chunk cannot take text back
@@ -40,7 +42,7 @@ class CompletionWriter:
 
     def whole(self) -> dict[str, object]:
         """Return the completion of a turn that was followed to its end, or raise `Refusal`."""
-        message = {"role": "assistant", "content": self._take_text()}
+        message = {"role": "assistant", "content": self._take_text(), **self._annotations()}
         choice = {"index": 0, "message": message, "finish_reason": self._finish_reason()}
         return {**self._head, "object": "chat.completion", "choices": [choice]}
 
@@ -59,7 +61,7 @@ class CompletionWriter:
 
     def finish(self) -> str:
         try:
-            return self._chunk({}, self._finish_reason()) + DONE
+            return self._chunk(self._annotations(), self._finish_reason()) + DONE
         except Refusal as refusal:
             return as_events([error_body(refusal)]) + DONE
 
@@ -79,6 +81,12 @@ class CompletionWriter:
                 self._separator = "\n\n"
         return text
 
+    def _annotations(self) -> dict[str, object]:
+        """Return the field for the sources, if there are any. They belong to no particular place in the text."""
+        citations = [{**source.model_dump(), "start_index": 0, "end_index": 0} for source in self._answer.sources]
+        annotations = [{"type": "url_citation", "url_citation": citation} for citation in citations]
+        return {"annotations": annotations} if annotations else {}
+
     def _finish_reason(self) -> str:
         if self._turn.asked:
             names = ", ".join(call.name for call in self._turn.asked.values())
@@ -92,6 +100,6 @@ class CompletionWriter:
             return "content_filter"
         raise Refusal("The answer was stopped." if self._answer.status == "stopped" else FAILURE_TEXT, NOT_RETRIED)
 
-    def _chunk(self, delta: dict[str, str], finish_reason: str | None = None) -> str:
+    def _chunk(self, delta: Mapping[str, object], finish_reason: str | None = None) -> str:
         choice = {"index": 0, "delta": delta, "finish_reason": finish_reason}
         return as_events([{**self._head, "object": "chat.completion.chunk", "choices": [choice]}])

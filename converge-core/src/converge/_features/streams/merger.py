@@ -1,9 +1,9 @@
 """Turning stored pages into the items that a reader gets. No I/O.
 
 An agent that hands its task over stores a `handoff` extra, and the specialist writes only to a stream of its own. A
-reader goes through that stream to its end, and then returns. The order so depends on the stored pages alone, and each
-read gives an item the same position and the same number of its round, which is one reply of a model. Items call that
-number "turn".
+reader goes through that stream to its end, and then returns. A workflow shows an agent in the same way. The order so
+depends on the stored pages alone, and each read gives an item the same position and the same number of its round, which
+is one reply of a model. Items call that number "turn".
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 type Numbered = list[tuple[int, Plain]]
-_OF_A_REPLY: Final = ("turn", "text")
+_OF_A_REPLY: Final = ("turn", "text", "source")
 _OF_AN_AGENT: Final = (*_OF_A_REPLY, "tool_call", "tool_result")
 
 
@@ -35,6 +35,8 @@ class StreamSource:
     """False if an agent before it checks the answer, and streams the checked text itself."""
     round_offset: int = 0
     handed_in_round: int = 0
+    has_own_answer: bool = False
+    """Whether it is a workflow that has only shown an agent, and has not handed its task over."""
     repeats_answer: bool = False
     """Whether its remaining text only repeats what the reader has got from its specialist's stream."""
     unread: deque[tuple[Any, bool]] = field(default_factory=deque)
@@ -50,6 +52,8 @@ class Merger:
         """The stream whose next page is needed."""
         self.is_plain = not (shows_all or shows_results)
         """Whether the items so far are the stored ones, at their stored positions."""
+        self.hides_inner_agents = False
+        """Whether to leave out the text and tool calls of agents that the root, a workflow, runs in its own task."""
         self._shows_all = shows_all
         self._shows_results = shows_results
         self._callers: list[StreamSource] = []
@@ -76,7 +80,7 @@ class Merger:
         """Go back to the caller of `source`, whose pages have all been added. Return the items that waited."""
         caller = self.source = self._callers.pop()
         caller.round_offset = self._last_round - caller.handed_in_round
-        caller.repeats_answer = has_answered and self._has_text
+        caller.repeats_answer = has_answered and self._has_text and not caller.has_own_answer
         return self._take_unread()
 
     def _take_unread(self) -> Numbered:
@@ -102,6 +106,7 @@ class Merger:
     def _enter_specialist(self, handoff: dict[str, Any]) -> None:
         caller = self.source
         caller.handed_in_round = handoff["turn"]
+        caller.has_own_answer = handoff.get("returns", False)
         self._last_round = max(self._last_round, caller.handed_in_round + caller.round_offset)
         self._has_text = False
         self._callers.append(caller)
@@ -110,6 +115,8 @@ class Merger:
 
     def _take_item(self, item: Any) -> list[Plain]:  # noqa: ANN401  # whatever the task has emitted
         if not self._is_shown(item.get("type") if isinstance(item, dict) else None):
+            return []
+        if self.hides_inner_agents and self.source is self.root and _is_of_inner_agent(item):
             return []
         match item:
             case {"type": "text"}:
@@ -130,7 +137,17 @@ class Merger:
             return self._shows_all and source.shows_text
         if source.repeats_answer and kind in _OF_A_REPLY:
             return False
-        return source.shows_text or kind != "text"
+        return source.shows_text or kind not in ("text", "source")
+
+
+def _is_of_inner_agent(item: object) -> bool:
+    """Return whether an item in a workflow's own stream is an agent's text or call, and no progress card or step."""
+    match item:
+        case {"type": "turn" | "text"}:
+            return True
+        case {"type": "tool_call"}:
+            return not ("progress" in item or "step" in item)
+    return False
 
 
 def _has_handoff(page: Page) -> bool:

@@ -6,7 +6,7 @@ Each call is recorded in the journal, so that a replay does not repeat the effec
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from converge._features.durable.api.journal import current_journal
 from converge._features.durable.api.subtasks import Subtask
@@ -17,9 +17,10 @@ from converge.core._exact_form import plain_inputs
 from converge.core.plain import Plain, check, check_text
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from converge.app._client import Client
+    from converge.app._handle import Handle
     from converge.app._typed_function import TypedFunction
     from converge.coordination._journal import Entry
     from converge.core.task import Task
@@ -40,6 +41,12 @@ class ClientCalls(Replay):
     ) -> Subtask[_R]:
         """Submit `task`, or attach to the one that an earlier attempt has submitted for this call."""
         return Subtask(self, client, task, convert, typed, refusal=refusal)
+
+    def wait_and_show(self, agent: str, subtask: Handle[_R], show: bool | str) -> Coroutine[Any, Any, _R]:
+        """Return the wait for a subtask of `agent`, whose option is `show`."""
+        from converge._features.durable.api.shown_calls import wait_and_show
+
+        return wait_and_show(agent, cast("Subtask[_R]", subtask), show)
 
     def record_effect(
         self, name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object
