@@ -122,7 +122,7 @@ async def test_requests_errors_and_retries_stay_the_frameworks(ask, stream):
 @pytest.mark.parametrize("has_other_client", [False, True])
 async def test_a_model_without_a_price_is_refused_under_a_budget_of_money(ask, stream, has_other_client):
     priced_clients.clear()  # those of earlier tests
-    other = guarded(httpx2.Client(), prices=Budget(input_price=1) if has_other_client else None)
+    other = guarded(httpx2.Client(), prices=Budget(input_price=1, output_price=0) if has_other_client else None)
     with other, LoopbackVendor("openai") as vendor:
         vendor.will(BILLED)
         with pytest.raises(TaskFailed, match="limits money, and the model has no known price"):

@@ -357,3 +357,23 @@ async def test_a_stopped_stream_of_a_provider_costs_what_was_written():
             handle.cancel()
             await eventually(app.usage)
     assert bill(app) == {("ann", "acme", "desk", "gpt-4o"): (1, 1, 100)}
+
+
+@pytest.mark.parametrize(("replied_by", "billed"), [("mini-2026-03-17", "mini"), ("mini-pro", "mini-pro")])
+def test_a_snapshot_of_the_asked_model_is_billed_under_the_asked_name(replied_by, billed):
+    app = App("memory")
+    model = ScriptedProvider([Reply("Hi.", usage=Usage(10, 2), model=replied_by)])
+    model.model = "mini"
+    desk = app.add("desk", LLMAgent, model)
+
+    @app.task
+    async def call_directly() -> None:
+        async with Reservation("mini", Usage(10, 2)) as reservation:
+            reservation.model = replied_by
+
+    async def main():
+        await desk.ask("Hi.")
+        await call_directly.submit()
+        return [(row["model"], row["requests"]) for row in app.usage(by="model")]
+
+    assert app.run(main()) == [(billed, 2)]

@@ -144,7 +144,7 @@ async def test_a_person_approves_a_refund_beside_the_request(browser: Browser) -
         needs_approval = ("InvokeTool:refund",)
 
     app, model = App(TaskManager().store), Model(calls(("refund", {"euros": 40})), HOSTILE)
-    desk = app.add("desk", Desk, model, tools=[refund], budget=Budget(input_price=1000))
+    desk = app.add("desk", Desk, model, tools=[refund], budget=Budget(input_price=1000, output_price=0))
 
     def follow(url: str, task_id: str) -> None:
         browser.open(f"{url}#key={KEY}")

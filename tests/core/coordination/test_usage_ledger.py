@@ -105,6 +105,8 @@ def test_rows_are_by_any_labels_and_until_is_not_included():
         ({"since": datetime.now(UTC)}, "must be dates"),
         ({"since": date(2027, 1, 1), "until": date(2027, 1, 1)}, "must be after since"),
         ({"user": 42}, "user must be a text"),
+        ({"tenant": None}, "tenant cannot be None"),
+        ({"customer": "acme"}, "no argument .customer."),
     ],
 )
 def test_a_bad_question_is_refused(arguments, text):

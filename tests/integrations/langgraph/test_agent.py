@@ -217,7 +217,7 @@ async def test_a_budget_of_two_stops_at_two(app, store, how):
 
 async def test_money_is_charged_at_the_given_prices(app):
     model = in_turns("Hello")
-    app.add("graph", calling_three_times("async", model), input_price=10_000.0)
+    app.add("graph", calling_three_times("async", model), input_price=10_000.0, output_price=0)
     async with app:
         assert "is used up (money = 1.5)" in (await with_budget(app, money=1.5)).error
     assert len(model.calls) == 2

@@ -129,7 +129,7 @@ async def test_a_call_that_may_have_been_billed_is_charged(clock: FakeClock) -> 
 
 
 def test_a_call_is_charged_with_the_most_it_may_take_until_it_has_ended(clock: FakeClock) -> None:
-    ledger = Ledger(Budget(tokens=1_000, input_price=1.0), clock)
+    ledger = Ledger(Budget(tokens=1_000, input_price=1.0, output_price=0), clock)
     ledger.begin(Usage(100, 4_000))
     assert (ledger.spent.input_tokens, ledger.spent.output_tokens, ledger.tokens_left()) == (100, 4_000, 0)
     ledger.charge(Usage(100, 4_000), Usage(90, 10))
@@ -209,6 +209,8 @@ async def test_a_model_that_goes_on_calling_is_stopped_until_something_new_comes
         ({"money": float("nan")}, "money is nan"),
         ({"requests_per_minute": -1}, "requests_per_minute is -1"),
         ({"cached_price": 1.0}, "needs input_price"),
+        ({"input_price": 1.0}, "give both"),
+        ({"output_price": 1.0}, "give both"),
         ({"input_price": float("inf")}, "input_price is inf"),
     ],
 )

@@ -108,7 +108,7 @@ async def test_live_replicas_add_to_one_history_and_one_record(machine, store, s
     [
         Budget(requests=5),
         pytest.param(Budget(tokens=500), marks=pytest.mark.soak),
-        pytest.param(Budget(money=0.00045, input_price=1.0), marks=pytest.mark.soak),
+        pytest.param(Budget(money=0.00045, input_price=1.0, output_price=0), marks=pytest.mark.soak),
     ],
     ids=["requests", "tokens", "money"],
 )

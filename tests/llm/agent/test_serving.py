@@ -299,7 +299,7 @@ def test_a_worker_process_is_charged_too_and_returns_typed_values():
 def test_cached_tokens_cost_less_and_given_prices_override_the_list(me):
     fresh, cached = Usage(10**5, 0), Usage(10**5, 0, cached_tokens=10**5)
     assert 0 < Reservation("gpt-5.4-mini", cached).cost < Reservation("gpt-5.4-mini", fresh).cost / 2
-    assert Reservation("gpt-5.4-mini", cached, prices=Budget(input_price=20, cached_price=10)).cost == 1
+    assert Reservation("gpt-5.4-mini", cached, prices=Budget(input_price=20, output_price=0, cached_price=10)).cost == 1
     with pytest.raises(ValueError, match="'test-1' has no known price"):
         LLMAgent(me, Model(), budget=Budget(money=1))
 

@@ -99,7 +99,7 @@ async def test_forty_calls_take_at_most_twenty_commits_and_are_stored_before_the
         (Budget(requests=7), 7),
         (Budget(tokens=450), 5),
         (Budget(tokens=449), 4),
-        (Budget(money=0.00045, input_price=1.0), 5),
+        (Budget(money=0.00045, input_price=1.0, output_price=0), 5),
     ],
     ids=["requests", "tokens", "one token less", "money"],
 )

@@ -64,7 +64,7 @@ async def test_agents_that_submit_tasks_to_each_other_share_one_budget(budget: P
     replies = [calls(("SubmitTask", {"task": task}), ("ReportTask", {"result": 1})) for task in subtasks]
     models, tasks = {"a": Model(*replies[::2]), "b": Model(*replies[1::2])}, TaskManager()
     tasks.submit(Task(id="0", required_capabilities=["a"], constraints={"budget": budget}))
-    async with working(tasks, models, budget=Budget(input_price=1e6, calls_in_a_row=4)):
+    async with working(tasks, models, budget=Budget(input_price=1e6, output_price=0, calls_in_a_row=4)):
         ended = [await tasks.wait_async(str(n), PATIENCE_SEC) for n in range(made + 1)]
     assert ended[-1].error == f"the budget of task 0 is used up ({limit})"
     assert models["a"].calls + models["b"].calls == made
