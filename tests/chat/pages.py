@@ -87,6 +87,8 @@ def assemble(chunks, message=None):
                 else:  # with the values of its request for approval
                     assert call["input"] != fields["input"] or "approval" in call, "a call comes twice"
                     call.update(fields, state="input-available")
+            case {"type": "source-url"}:
+                parts.append(chunk)
             case {"type": "tool-approval-request"}:
                 calls[chunk["toolCallId"]].update(state="approval-requested", approval={"id": chunk["approvalId"]})
             case {"type": kind, **fields} if kind.startswith("tool-output-"):
@@ -100,7 +102,7 @@ def assemble(chunks, message=None):
 def shown(message):
     """Return each text of a message, and each call with its state."""
     parts = [part for part in message["parts"] if part["type"] not in ("step-start", "file")]
-    return [part.get("text") or f"{part['type']} {part['state']}" for part in parts]
+    return [part.get("text") or part.get("url") or f"{part['type']} {part['state']}" for part in parts]
 
 
 def decided(message, approved=True):

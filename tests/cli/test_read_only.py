@@ -74,7 +74,7 @@ soak = pytest.mark.soak
 
 
 def test_no_command_is_left_out():
-    names = ("store", "approvals", "pools", "keys", "topics", "guests", "schedules")
+    names = ("store", "approvals", "pools", "keys", "topics", "guests", "schedules", "alerts")
     groups = {name: cli.get_command(None, name) for name in names}
     known = {" ".join(words[: 2 if words[0] in groups else 1]) for words in map(str.split, READING)}
     commands = {f"{name} {each}" for name, group in groups.items() for each in group.commands}

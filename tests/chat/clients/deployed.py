@@ -9,7 +9,7 @@ from fastapi import FastAPI
 from fastapi.staticfiles import StaticFiles
 
 from converge._features.durable.api import waits
-from converge.app import tool
+from converge.app import emit, tool
 from converge.chat import ChatUser, chat_api
 from converge.extensions.llm import Reply, ToolCall, page_tool
 from tests.chat.shop import Shop, asking_late, login, obey_or_hand_over
@@ -89,13 +89,33 @@ async def login_of_guides(request):
 
 waits.wait_for_approval = asking_late(waits.wait_for_approval)
 shop = PayingShop(Path.cwd(), record_and_obey)
+
+
+@shop.app.step(approval=True)
+async def order(item: str) -> None:
+    shop.record(f"order {item}")
+
+
+@shop.app.workflow
+async def team(message: str, customer: str) -> str:
+    searching = shop.app.agents["billing"].options(show="Searching the shop")
+    await asyncio.gather(*(searching.ask(query, customer=customer) for query in ("tea", "jam")))
+    await emit({"type": "source", "url": "https://tea.example/", "title": "Tea"})
+    if "ORDER" in message:
+        await order("tea")
+    return await shop.agent.options(show=True).ask(message, customer=customer)
+
+
 options = {
     "may_approve": ["cancel", "close"],
     "page_tools": ["pick_size", "set_color"],
     "if_busy": "stop",
     "rewind": True,
 }
-api = chat_api(shop.app, shop.agent, user=login_of_guides, **options)
+if Path("team").exists():
+    api = chat_api(shop.app, team, user=login_of_guides, may_approve=["order"], rewind=True)
+else:
+    api = chat_api(shop.app, shop.agent, user=login_of_guides, **options)
 web = FastAPI()
 web.mount("/api", api)
 web.mount("/", StaticFiles(directory="static"))

@@ -18,7 +18,7 @@ function PickSize({ part, chat }) {
 function Part({ part, chat }) {
   const { decide } = chat;
   if (part.type === "step-start") return null;
-  const label = part.text ?? part.filename ?? `${part.type} ${part.state}`;
+  const label = part.text ?? part.filename ?? part.url ?? `${part.type} ${part.state}`;
   return (
     <>
       <span className={part.toolCallId && "call"}>{label}</span>
