@@ -209,6 +209,25 @@ def test_the_file_of_a_stopped_turn_stays_and_passes_a_handoff(hands_over):
     assert [files for files in shop.files() if files] == [[PDF]]
 
 
+def test_a_handoff_passes_the_files_in_the_order_in_which_they_were_sent():
+    def greet_or_hand_over(messages):
+        return calls("transfer_to_clerk") if messages[-1].content.startswith("third") else "Fine."
+
+    app = App()
+    model = ScriptedProvider(["Fine."])
+    triage = app.add("triage", LLMAgent, ScriptedProvider(greet_or_hand_over), handoffs=["clerk"])
+    app.add("clerk", LLMAgent, model)
+    files = {text: PDF + text.encode() for text in ("first", "second", "third")}
+
+    async def main():
+        for text, file in files.items():
+            await triage.options(session="s").ask(text, file=file)
+
+    run(app, main)
+
+    assert [file.data for file in last_prompt(model)[-1].attachments] == [*files.values()]
+
+
 @pytest.mark.parametrize("selector", [Selector(session="s"), Selector(user="ann")])
 @pytest.mark.parametrize("hands_over", [False, True])
 def test_forgetting_erases_files_stopped_turns_and_notes(selector, hands_over):
