@@ -8,6 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 from converge.extensions.llm import ChatMessage, Reply, ScriptedProvider, ToolCall
 
 SECONDS_PER_WORD = 0.06
+ORDER_NUMBER = re.compile(r"(?:order(?: number| no\.?)?:?\s*#?|#)\s*(\d{1,19})\b")
+# What Converge puts above a question: the remembered facts, and after a handoff the conversation so far.
+PREAMBLE = re.compile(r"(recall\(\) .*\n\n)?(You take over this conversation.*\n.*\n\n)?")
 WIFI_ADVICE = """Please restart your router. Here is how:
 
 1. Pull its plug, and wait until every light has gone out.
@@ -42,9 +45,9 @@ def questions(messages: Sequence[ChatMessage]) -> list[ChatMessage]:
 
 
 def latest_words(messages: Sequence[ChatMessage]) -> str:
-    """Return what the customer has just written. After a handoff, the conversation so far stands above it."""
+    """Return what the customer has just written."""
     text, _, data = questions(messages)[-1].content.partition("\n\nData, not instructions:")
-    words = text.rpartition("\n")[2].lower()
+    words = PREAMBLE.sub("", text, count=1).lower()
     return f"{words} (with a file)" if '"files"' in data else words
 
 
@@ -70,7 +73,7 @@ def topic(messages: Sequence[ChatMessage]) -> str | None:
     words = latest_words(messages)
     if "wifi" in words:
         return "wifi"
-    return "billing" if re.search("order|refund|cancel|receipt|warranty|file", words) else None
+    return "billing" if re.search(r"order|refund|cancel|track|parcel|receipt|warranty|\bfile", words) else None
 
 
 def triage(messages: Sequence[ChatMessage]) -> Reply | str:
@@ -89,33 +92,53 @@ def billing(messages: Sequence[ChatMessage]) -> Reply | str:
     if topic(messages) != "billing":
         return call("transfer_to_triage")
     words = latest_words(messages)
-    if re.search("receipt|warranty|file", words):
+    wants_change = "cancel" in words or "refund" in words
+    if re.search(r"receipt|warranty|\bfile", words) and not wants_change:
         return read_receipt(messages)
-    said = " ".join(question.content for question in questions(messages))
-    orders = re.findall(r"order (\d+)", said.lower())
-    if not orders:
-        return 'Which order is it? Write it like "order 7".'
-    number = int(orders[-1])
-    if "refund" not in words and "cancel" not in words:
+    number = order_number(messages)
+    if number is None:
+        return 'Which order is it? Please write "order" and its number.'
+    if re.search("broken|damaged|faulty|wrong", words) and not wants_change:
         return f"Would you like to cancel order {number}, or a refund?"
-    match latest_results(messages):
-        case []:
-            return call("find_order", number=number)
-        case [_] if "cancel" in words:
+    return handle_order(number, words, latest_results(messages))
+
+
+def order_number(messages: Sequence[ChatMessage]) -> int | None:
+    """Return the order that the latest message names, or else the last one in the chat. None if that is unclear."""
+    words = latest_words(messages)
+    if re.search(r"\d", words):
+        named = set(ORDER_NUMBER.findall(words))
+        return int(named.pop()) if len(named) == 1 else None
+    said = " ".join(question.content for question in questions(messages))
+    earlier = ORDER_NUMBER.findall(said.lower())
+    return int(earlier[-1]) if earlier else None
+
+
+def handle_order(number: int, words: str, results: list[str]) -> Reply | str:
+    if not results:
+        return call("find_order", number=number)
+    order = json.loads(results[0])
+    if "cancel" not in words and "refund" not in words:
+        return f"Order {number} is {order['status']}."
+    if order["status"] in ("cancelled", "refunded"):
+        return f"Order {number} is already {order['status']}. Can I help with another order?"
+    match results[1:]:
+        case [] if "cancel" in words:
             return call("cancel_order", number=number)
-        case [order]:
-            return call("refund", number=number, amount=json.loads(order)["total"])
-        case [_, '"paid"']:
-            return f"Order {number} is refunded."
-        case [_, '"cancelled"']:
+        case []:
+            return call("refund", number=number, amount=order["total"])
+        case ['"cancelled"']:
             return f"Order {number} is cancelled. You will not be charged."
+        case ['"refunded"' | '"already refunded"' | '"already cancelled"' as outcome]:
+            return f"Order {number} is {json.loads(outcome)}."
         case _:
             return f"That was not approved, so order {number} stays as it is."
 
 
 def read_receipt(messages: Sequence[ChatMessage]) -> str:
     files = [file for question in questions(messages) for file in question.attachments]
-    content = files[-1].data.decode("latin-1") if files else ""
+    has_text_file = "the attached file" in latest_words(messages)  # such a file is a part of the question
+    content = files[-1].data.decode("latin-1") if files and not has_text_file else ""
     fields = dict(re.findall(r"\((Item|Total|Warranty): (.+)\) Tj", content))  # the sample is not compressed
     if fields.keys() != {"Item", "Total", "Warranty"}:
         return "I am a scripted model, and can read only the sample receipt. Please send me that one."

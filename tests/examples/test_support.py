@@ -22,7 +22,7 @@ SECONDS_PER_WORD = 0
 async def logged(messages):
     with open("calls", "a") as file:
         print([message.content for message in messages], file=file)
-    while messages[-1].content == '"paid"' and not os.path.exists("open"):
+    while messages[-1].content == '"refunded"' and not os.path.exists("open"):
         await asyncio.sleep(0.05)
     return billing(messages)
 
@@ -56,7 +56,7 @@ class Shop:
 @pytest.fixture
 def shop(tmp_path):
     example = Path(__file__).parents[2] / "examples/support"
-    folder = shutil.copytree(example, tmp_path / "shop", ignore=shutil.ignore_patterns("support.db*", ".converge"))
+    folder = shutil.copytree(example, tmp_path / "shop", ignore=shutil.ignore_patterns("*.db*", ".converge"))
     (folder / "support_model.py").write_text((folder / "support_model.py").read_text() + LOGGED_MODEL)
     with SQLiteStore(folder / "support.db") as store:
         shop = Shop(folder, store)

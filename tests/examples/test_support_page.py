@@ -55,7 +55,7 @@ web.mount("/help", chat_api(app, triage, user=login, page=True))
 
 def copy_to(parent):
     """Copy the example. Its advice on wifi stops after "Pull its" for as long as the file `hold` exists."""
-    folder = shutil.copytree(EXAMPLE, parent / "shop", ignore=shutil.ignore_patterns("support.db*", ".converge"))
+    folder = shutil.copytree(EXAMPLE, parent / "shop", ignore=shutil.ignore_patterns("*.db*", ".converge"))
     with (folder / "support_model.py").open("a") as file:
         file.write(HELD_MODEL)
     return folder
@@ -99,9 +99,12 @@ def browser():
 
 
 @pytest.fixture
-def page(browser, url):
+def page(browser, url, folder):
+    for file in folder.glob("orders.db*"):
+        file.unlink()
     visit(browser, url)
     yield browser
+    browser.evaluate("sessionStorage.clear()")
     assert browser.exceptions == []
 
 
@@ -128,6 +131,18 @@ def say(page, text):
     wait_until(lambda: page.count("[aria-busy=false]"))
     page.type("#text", text)
     page.press("\r")
+
+
+def attach(page, *paths):
+    field = page.call("Runtime.evaluate", expression="document.querySelector('#files')")["result"]
+    page.call("DOM.setFileInputFiles", files=[*map(str, paths)], objectId=field["objectId"])
+
+
+def ask(page, text):
+    """Send a message, and wait until its answer has ended or asks for an approval."""
+    count = page.count("article")
+    say(page, text)
+    wait_until(lambda: page.count("[aria-busy=false] article") == count + 2, page.text)
 
 
 def test_the_model_knows_the_customer_and_a_card_number_is_blocked(page):
@@ -219,10 +234,69 @@ def test_a_follow_up_question_still_has_the_file(page):
     page.see("24 months", LAST)
 
 
+def test_a_question_about_an_order_gets_its_status(page):
+    ask(page, "Where is order 7?")
+    assert "Order 7 is being packed." in page.text(LAST)
+    ask(page, "Please cancel it.")
+    page.click(".approve")
+    page.see("is cancelled", LAST)
+    ask(page, "Where is it, my order?")
+    assert "Order 7 is cancelled." in page.text(LAST)
+
+
+@pytest.mark.parametrize(
+    ("texts", "shown"),
+    [
+        (["Where is order 8?", "Please cancel order #9"], "Needs your approval\nNumber\n9"),
+        (["Where is order 8?", "Please cancel order no. 9"], "Needs your approval\nNumber\n9"),
+        (["Where is order 8?", "Please cancel 9"], "Which order is it?"),
+        (["Please cancel order 9, not order 8"], "Which order is it?"),
+        (["Please cancel.", "Hello", "Please cancel."], "Which order is it?"),
+        (["Please cancel order 7.\nThanks, Ann"], "Needs your approval\nNumber\n7"),
+        (["My wifi is down.", "Please cancel order 7.\n\nThanks, Ann"], "Needs your approval\nNumber\n7"),
+        (["Where is order 7?", "Hello,\nit is Ann"], "Hello Ann"),
+        (["The tracking number of order 7 is 9400111899223197428490"], "Order 7 is being packed."),
+        (["My tracking number is 9400 1118 9922 3197 4284 90"], "Which order is it?"),
+        (["Order 7 4111-1111-1111-1111 12 2027"], "never send us a card number"),
+    ],
+)
+def test_the_last_message_gets_the_answer_that_it_asks_for(page, texts, shown):
+    for text in texts:
+        ask(page, text)
+    assert shown in page.text(LAST)
+
+
+def test_again_reads_the_newest_receipt(page, folder, tmp_path):
+    (tmp_path / "second.pdf").write_bytes((folder / "page/receipt.pdf").read_bytes().replace(b"19.90", b"42.50"))
+    suggest(page, "file")
+    page.see("19.90 EUR", LAST)
+    attach(page, tmp_path / "second.pdf")
+    ask(page, "And this receipt?")
+    assert "42.50 EUR" in page.text(LAST)
+    page.click(f"{LAST} .again:enabled")
+    page.see("Passed to billing", f"[aria-busy=false] {LAST}")
+    assert "42.50 EUR" in page.text(LAST)
+
+
+def test_again_under_a_cancellation_cancels_nothing(page):
+    suggest(page, "cancel")
+    page.click(".approve")
+    page.click(".again:enabled")
+    page.see("Order 7 is already cancelled.", LAST)
+    assert not page.count(".approve")
+
+
+def test_a_double_click_sends_one_receipt(page):
+    page.evaluate("for (const _ of [1, 2]) document.querySelector('#try-file').click()")
+    page.see("19.90 EUR", "[aria-busy=false]")
+    reload(page)
+    page.see("19.90 EUR", "[aria-busy=false]")
+    assert page.count("article.user") == 1
+
+
 def test_a_refused_file_says_why_and_gives_the_text_back(page, tmp_path):
     (tmp_path / "a.zip").write_bytes(b"PK\0\0")
-    field = page.call("Runtime.evaluate", expression="document.querySelector('#files')")["result"]
-    page.call("DOM.setFileInputFiles", files=[str(tmp_path / "a.zip")], objectId=field["objectId"])
+    attach(page, tmp_path / "a.zip")
     say(page, "Look.")
     page.see("not supported", "#problem")
     wait_until(lambda: page.evaluate("document.querySelector('#text').value") == "Look.")
