@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from importlib.resources import files
 from uuid import uuid4
 
 import pytest
@@ -15,7 +16,7 @@ from tests.chat import test_owed_cleanups
 from tests.chat.pages import PDF, approve_as_staff, assemble, events_in, file_part, question, serving, waiting_request
 from tests.chat.shop import PausingModel, Shop, obey
 from tests.dashboard.browser import CHROMIUM, chromium, wait_until
-from tests.examples.test_support_page import LAST, reload, say, visit
+from tests.examples.test_support_page import LAST, ask, attach, reload, say, visit
 
 SHIFT = 8
 MARKDOWN = """\
@@ -122,13 +123,6 @@ def open_page(browser, mount):
     assert browser.exceptions == []
 
 
-def ask(browser, text):
-    """Send a message, and wait until its answer has ended or asks for an approval."""
-    count = browser.count("article")
-    say(browser, text)
-    wait_until(lambda: browser.count("[aria-busy=false] article") == count + 2, browser.text)
-
-
 def of_all(browser, selector, field="innerText"):
     return browser.read(f"[...document.querySelectorAll({selector!r})].map(node => node.{field})")
 
@@ -175,9 +169,51 @@ def open_answer(client):
     return assemble(events_in(client.resume()))
 
 
-def attach(browser, path):
-    field = browser.call("Runtime.evaluate", expression="document.querySelector('#files')")["result"]
-    browser.call("DOM.setFileInputFiles", files=[str(path)], objectId=field["objectId"])
+def return_to_tab(browser):
+    """Give the tab the focus, and wait until the page has the responses to what it then fetches."""
+    script = """(async () => {
+        const fetchNow = window.fetch;
+        const responses = [];
+        window.fetch = async (...request) => {
+            const response = fetchNow(...request);
+            responses.push(response.then(received => received.clone().text()).catch(() => {}));
+            return response;
+        };
+        dispatchEvent(new Event("focus"));
+        while (responses.length) {
+            await Promise.all(responses.splice(0));
+            await new Promise(resolve => setTimeout(resolve, 100));
+        }
+        window.fetch = fetchNow;
+    })()"""
+    run(browser, script)
+
+
+def press_tab(browser, **fields):
+    browser.call("Input.dispatchKeyEvent", type="rawKeyDown", key="Tab", windowsVirtualKeyCode=9, **fields)
+
+
+def page_with_answer(folder, chunks, parts, status):
+    """Return the built-in page, whose `fetch` streams these chunks, and has these parts in the history afterwards."""
+    metadata = {"status": status}
+    chunks = [{"type": "start", "messageId": "a"}, *chunks, {"type": "finish", "messageMetadata": metadata}]
+    stream = "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks) + "data: [DONE]\n\n"
+    history = [question("Hi"), {"id": "a", "role": "assistant", "parts": parts, "metadata": metadata}]
+    script = f"""
+        const fetchNow = fetch;
+        window.fetch = async (url, options) => {{
+          if (options?.method === "POST") {{
+            sessionStorage[location.hash] = {json.dumps(json.dumps(history))};
+            return new Response({json.dumps(stream)});
+          }}
+          const isHistory = /^chat.[^/]+$/.test(url);
+          return isHistory ? new Response(sessionStorage[location.hash] ?? "[]") : fetchNow(url, options);
+        }};
+    """
+    (folder / "answer.js").write_text(script)
+    html = files("converge.chat._static").joinpath("index.html").read_text()
+    (folder / "index.html").write_text(html.replace("<script", '<script src="answer.js"></script><script'))
+    return folder
 
 
 class Gate:
@@ -349,12 +385,26 @@ def test_the_page_says_while_it_waits_for_the_staff(browser, open_page, shop, en
     browser.see("Waiting for our staff")
     reload(browser)
     browser.see("Waiting for our staff")
+    browser.see("You cannot send a message until our staff have decided. Stop withdraws your request.", "footer")
     if ending == "Stopped":
         browser.click("#stop:enabled")
     else:
         approve_as_staff(shop.app, "refund")
     browser.see(ending, LAST)
     assert not browser.count(".waiting")
+    see_all(browser, "#form-note", [""])
+
+
+def test_enter_during_an_answer_says_why_nothing_is_sent(browser, open_page, shop):
+    open_page()
+    say(browser, "PAUSE")
+    browser.see("Wait", LAST)
+    browser.type("#text", "More")
+    browser.press("\r")
+    browser.see("not sent yet", "#form-note")
+    shop.go_on()
+    see_all(browser, "#form-note", [""])
+    assert of_all(browser, "#text", "value") == ["More"]
 
 
 def test_without_rewind_there_is_neither_edit_nor_again(browser, open_page):
@@ -379,15 +429,26 @@ def test_an_edit_replaces_what_follows_and_keeps_its_files_and_the_calls(browser
         reload(browser)
 
 
-def test_an_edit_that_is_cancelled_or_changes_nothing_sends_nothing(browser, open_page, shop):
+def test_an_edit_that_is_cancelled_sends_nothing(browser, open_page, shop):
     open_page(rewind=True)
     ask(browser, "First")
-    for keys in ("more\x1b", "\r"):
-        browser.click(".edit")
-        browser.press(keys)
-        assert has_focus(browser, ".edit")
+    browser.click(".edit")
+    browser.press("more\x1b")
+    assert has_focus(browser, ".edit")
     assert of_all(browser, ".text") == ["First", "Reply 1."]
     assert len(shop.model.asked) == 1
+
+
+def test_an_edit_without_a_change_asks_again(browser, open_page, shop):
+    client = open_page(rewind=True)
+    ask(browser, "First")
+    ask(browser, "Second")
+    browser.click(".edit")
+    browser.press("\r")
+    wait_until(lambda: len(shop.model.asked) == 3)
+    settle(browser)
+    assert of_all(browser, ".text") == ["First", "Reply 1."]
+    assert len(client.history()) == 2
 
 
 def test_again_replaces_the_last_answer(browser, open_page, shop):
@@ -418,8 +479,10 @@ def test_a_refused_edit_shows_what_the_server_has_and_gives_the_text_back(browse
 @pytest.mark.parametrize("button", ["Edit", "Again"])
 def test_a_stale_tab_keeps_and_shows_the_earlier_messages_of_another_device(browser, open_page, button):
     phone = open_page(rewind=True)
-    phone.say("From the phone")
     ask(browser, "Second")
+    first, _ = phone.history()
+    phone.post(question("From the phone"), after=None).raise_for_status()
+    phone.post(first, after=phone.history()[-1]["id"]).raise_for_status()
     if button == "Edit":
         edit(browser, 1, "Changed")
     else:
@@ -608,11 +671,250 @@ def test_a_refusal_is_in_plain_words_and_the_text_comes_back(browser, open_page,
 def test_a_file_that_has_gone_since_it_was_chosen_costs_no_text(browser, open_page, tmp_path):
     open_page()
     (tmp_path / "lease.pdf").write_bytes(PDF)
-    attach(browser, tmp_path / "lease.pdf")
+    (tmp_path / "plan.pdf").write_bytes(PDF)
+    attach(browser, tmp_path / "lease.pdf", tmp_path / "plan.pdf")
     (tmp_path / "lease.pdf").unlink()
     say(browser, "Look.")
-    browser.see("attach it again", "#problem")
+    browser.see("“lease.pdf” cannot be read", "#problem")
     assert of_all(browser, "#text", "value") == ["Look."]
+    assert of_all(browser, "#chosen-files span") == ["plan.pdf"]
+
+
+def test_files_are_added_and_removed_one_by_one(browser, open_page, tmp_path):
+    open_page()
+    for name in ("a.pdf", "<b>.pdf", "c.pdf"):
+        (tmp_path / name).write_bytes(PDF)
+        attach(browser, tmp_path / name)
+    see_all(browser, "#chosen-files span", ["a.pdf", "<b>.pdf", "c.pdf"])
+    browser.click("[aria-label='Remove a.pdf']")
+    ask(browser, "Look.")
+    assert of_all(browser, ".file") == ["<b>.pdf", "c.pdf"]
+    assert not browser.count("#chosen-files li")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "problem"),
+    [
+        ("{1b4e28ba-2fa1-11d2} ü.zip", b"PK\0\0", "“{1b4e28ba-2fa1-11d2} ü.zip” is a type of file that is not"),
+        ("scan.pdf", PDF.ljust(6_000_000), "“scan.pdf” has 6 MB, and the limit is 5.2 MB"),
+    ],
+    ids=["type", "size"],
+)
+def test_a_refused_message_names_the_bad_file_and_keeps_the_others(
+    browser, open_page, tmp_path, name, content, problem
+):
+    open_page()
+    (tmp_path / "lease.pdf").write_bytes(PDF)
+    (tmp_path / name).write_bytes(content)
+    attach(browser, tmp_path / name, tmp_path / "lease.pdf")
+    say(browser, "Look.")
+    see_all(browser, "#chosen-files span", ["lease.pdf"])
+    assert browser.text("#problem").startswith(problem)
+    browser.click("#problem .close")
+    assert not browser.text("#problem")
+    browser.click("#send")
+    browser.see("Reply 1.")
+    assert of_all(browser, ".user :is(.file, .text)") == ["lease.pdf", "Look."]
+
+
+def test_a_request_that_is_refused_unread_names_its_largest_file(browser, open_page, tmp_path):
+    open_page(max_body_bytes=1_000_000)
+    (tmp_path / "lease.pdf").write_bytes(PDF)
+    (tmp_path / "scan.pdf").write_bytes(PDF.ljust(2_000_000))
+    attach(browser, tmp_path / "lease.pdf", tmp_path / "scan.pdf")
+    say(browser, "Look.")
+    see_all(browser, "#chosen-files span", ["lease.pdf", "scan.pdf"])
+    browser.see("over 1 MB; send smaller files or fewer messages. The largest file is “scan.pdf”, with 2 MB.")
+
+
+def test_a_draft_outlasts_a_reload_and_a_switch_of_chats(browser, open_page, tmp_path):
+    open_page()
+    ask(browser, "First")
+    (tmp_path / "lease.pdf").write_bytes(PDF)
+    attach(browser, tmp_path / "lease.pdf")
+    browser.type("#text", "An old\ndraft")
+    reload(browser)
+    see_all(browser, "#text", ["An old\ndraft"], "value")
+    browser.see("Please attach again: lease.pdf")
+    for draft in ("", "A new draft"):
+        browser.click("#new-chat")
+        browser.see("How can we help?")
+        settle(browser)
+        assert of_all(browser, "#text", "value") == [draft]
+        browser.type("#text", "A new draft")
+        browser.click("nav a")
+        browser.see("First", ".user")
+        assert of_all(browser, "#text", "value") == ["An old\ndraft"]
+    browser.click("#send")
+    browser.see("Reply 2.")
+    reload(browser)
+    browser.see("Reply 2.")
+    assert of_all(browser, "#text", "value") == [""]
+
+
+def test_a_reload_moves_an_unsent_edit_to_the_form(browser, open_page):
+    open_page(rewind=True)
+    ask(browser, "First")
+    browser.click(".edit")
+    browser.type(".editor textarea", "Changed")
+    reload(browser)
+    see_all(browser, "#text", ["Changed"], "value")
+
+
+def test_a_tab_catches_up_when_it_gets_the_focus(browser, open_page, shop):
+    phone = open_page(rewind=True)
+    phone.say("First", file_part(PDF))
+    return_to_tab(browser)
+    see_all(browser, ".file, .text, nav a", ["First", "lease.pdf", "First", "Reply 1."])
+    phone.say("CALL cancel:A7", file_part(PDF, "plan.pdf"))
+    return_to_tab(browser)
+    browser.see("Approve")
+    phone.decide(open_answer(phone))
+    return_to_tab(browser)
+    see_all(browser, "[aria-busy=false] .state", ["Done"])
+    edit(browser, 2, "Changed")
+    browser.see("still stands", "[aria-busy=false]")
+    assert phone.history()[2]["parts"][0] == file_part(PDF, "plan.pdf")
+
+
+def test_the_focus_changes_nothing_in_a_tab_that_is_up_to_date(browser, open_page):
+    open_page()
+    ask(browser, "CALL track:A7")
+    ask(browser, "CALL cancel:A7")
+    browser.evaluate("window.nodes = [...document.querySelectorAll('#messages *')]")
+    return_to_tab(browser)
+    assert browser.evaluate("nodes.every(node => node.isConnected)")
+
+
+def test_a_tab_catches_up_before_it_sends(browser, open_page):
+    phone = open_page()
+    ask(browser, "First")
+    phone.say("From the phone")
+    say(browser, "Third")
+    see_all(browser, ".text", ["First", "Reply 1.", "From the phone", "Reply 2.", "Third", "Reply 3."])
+
+
+@pytest.mark.parametrize("event", ["focus", "send"])
+def test_a_tab_says_that_its_chat_was_deleted_and_keeps_the_draft(browser, open_page, event):
+    phone = open_page(may_delete=True)
+    ask(browser, "First")
+    browser.see("First", "nav")
+    phone.request("DELETE", f"/chat/{phone.thread}").raise_for_status()
+    browser.type("#text", "Second")
+    if event == "focus":
+        return_to_tab(browser)
+    else:
+        browser.press("\r")
+    browser.see("has been deleted", "#problem")
+    see_all(browser, "article, nav a", [])
+    see_all(browser, "#text", ["Second"], "value")
+    assert phone.history() == []
+    ask(browser, "Anew")
+
+
+def test_the_history_can_leave_out_the_content_of_files(page):
+    page.say("Look.", file_part(PDF))
+    asked, _ = page.request("GET", f"/chat/{page.thread}?files=names").json()
+    assert asked["parts"][0] == file_part(b"")
+
+
+def test_a_blocked_message_is_not_the_title(browser, open_page):
+    client = open_page()
+    ask(browser, "A POEM " + "long " * 2000)
+    see_all(browser, "nav a", ["Untitled chat"])
+    ask(browser, "My order")
+    see_all(browser, "nav a", ["My order"])
+    assert client.request("GET", "/chat").json() == [{"id": client.thread, "title": "My order"}]
+
+
+def test_the_open_drawer_keeps_the_focus(browser, open_page, shop):
+    browser.emulate(375, 667, "light")
+    open_page(may_delete=True)
+    say(browser, "PAUSE")
+    browser.see("PAUSE", "nav")
+    focus(browser, "#show-chats")
+    browser.press("\r")
+    wait_until(lambda: has_focus(browser, "nav a"))
+    shop.go_on()
+    settle(browser)
+    for modifiers, control in ((0, ".delete"), (0, "a"), (SHIFT, ".delete"), (SHIFT, "a")):
+        press_tab(browser, modifiers=modifiers)
+        assert has_focus(browser, f"nav {control}")
+    browser.press("\x1b")
+    assert has_focus(browser, "#show-chats")
+    assert not browser.count("[inert]")
+
+
+def test_on_a_phone_a_table_keeps_its_header(browser, open_page, shop):
+    browser.emulate(375, 667, "light")
+    open_page(shop.echo)
+    ask(browser, MARKDOWN)
+    assert shown_buttons(browser, "th") == 2
+    assert of_all(browser, "th", "offsetLeft") == of_all(browser, "td", "offsetLeft")
+
+
+@pytest.mark.parametrize("number", [1234567890123456789, -(2**53) - 1, 10**30 + 1, 1.2345678901234568e18, 0.1 + 0.2])
+def test_a_number_is_shown_as_the_server_has_written_it(browser, open_page, tmp_path, number):
+    call = {"toolCallId": "1", "input": {"account": number}}
+    chunks = [
+        {"type": "tool-input-available", "toolName": "pay", **call},
+        {"type": "tool-output-available", "toolCallId": "1", "output": [number]},
+    ]
+    part = {"type": "tool-pay", "state": "output-available", "output": [number], **call}
+    open_page(page=page_with_answer(tmp_path, chunks, [part], "done"))
+    say(browser, "Hi")
+    for _ in ("live", "reloaded"):
+        see_all(browser, ".call :is(dd, li)", [json.dumps(number)] * 2)
+        reload(browser)
+
+
+def test_sources_are_listed_once_and_only_those_on_the_web_are_links(browser, open_page, tmp_path):
+    sources = [
+        {"url": "https://shop.example"},
+        {"url": "http://wiki.example/a?b=1"},
+        {"url": "https://shop.example/", "title": "<b>Shop</b>"},
+        {"url": "javascript:void(0)", "title": "A script"},
+        {"url": "data:text/html,0"},
+        {"url": "mailto:help@shop.example"},
+        {"url": "/orders", "title": None},
+    ]
+    parts = [{"type": "source-url", "sourceId": str(index), **source} for index, source in enumerate(sources)]
+    text = [{"type": "text-start", "id": "t"}, {"type": "text-delta", "id": "t", "delta": "See."}]
+    open_page(page=page_with_answer(tmp_path, [*parts, *text], [*parts, {"type": "text", "text": "See."}], "done"))
+    say(browser, "Hi")
+    for _ in ("live", "reloaded"):
+        labels = ["<b>Shop</b>", "wiki.example/a?b=1", "A script", "mailto:help@shop.example", "/orders"]
+        see_all(browser, ".text + .sources li > :first-child", labels)
+        assert of_all(browser, ".sources a", "href") == ["https://shop.example/", "http://wiki.example/a?b=1"]
+        assert browser.count(".sources a[target=_blank][rel='noopener noreferrer']") == 2
+        assert of_all(browser, ".sources small") == ["shop.example"]
+        reload(browser)
+
+
+@pytest.mark.parametrize(
+    ("state", "error", "status", "shown"),
+    [
+        ("output-available", None, "done", "Done"),
+        ("output-error", "The tool failed.", "done", "Failed"),
+        ("output-error", "May have been done: the call had begun, but has no result.", "stopped", "Stopped"),
+        ("output-error", "May have been done: the call had begun, but has no result.", "failed", "Failed"),
+        ("input-available", None, "stopped", "Stopped"),
+    ],
+)
+def test_a_progress_card_has_only_its_label_and_its_state(browser, open_page, tmp_path, state, error, status, shown):
+    label = "searching eBay for <old_maps>"
+    progress = {"converge": {"progress": True}}
+    call = {"toolCallId": "1", "input": {}}
+    outcome = {"errorText": error} if error else {"output": "done"}
+    chunks = [{"type": "tool-input-available", "toolName": label, "providerMetadata": progress, **call}]
+    if state != "input-available":
+        chunks.append({"type": f"tool-{state}", "toolCallId": "1", **outcome})
+    part = {"type": f"tool-{label}", "state": state, "callProviderMetadata": progress, **call, **outcome}
+    open_page(page=page_with_answer(tmp_path, chunks, [part], status))
+    say(browser, "Hi")
+    for _ in ("live", "reloaded"):
+        see_all(browser, "[aria-busy=false] .call > *", [label, shown])
+        reload(browser)
 
 
 @pytest.mark.parametrize("way_out", ["Stop", "a new message"])

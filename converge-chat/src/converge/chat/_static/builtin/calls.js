@@ -10,13 +10,26 @@ const STATES = {
   "output-error": "Not completed",
 };
 const UNCERTAIN = "May have been done";  // begins the `errorText` of a call that had begun when its answer ended
+const FAILURE = /\bfailed\b/i;  // is in the `errorText` of a call that has failed by itself
 const HIDDEN_RESULT = "done";  // what the server sends for a tool that `tool_results` leaves out
 const MAX_DEPTH = 4;  // deeper values are shown as JSON, because each level takes some of the width
+
+/** Return whether a call only stands for a stage of a workflow. Its name is then a label for people. */
+export const isProgress = part => part.callProviderMetadata?.converge?.progress === true;
+
+/** Return the node of such a stage. `isOpen` and `hasFailed` are about its answer. */
+export function drawProgress(part, isOpen, hasFailed) {
+  const state = stateOf(part, isOpen);
+  let label = STATES[state];
+  if (state === "output-error") label = hasFailed || FAILURE.test(part.errorText ?? "") ? "Failed" : "Stopped";
+  const title = element("strong", "name", part.type.slice("tool-".length));
+  return element("div", `call progress ${state}`, title, element("small", "state", label));
+}
 
 /** Return the node of a call. `isOpen` says whether its answer still goes on. */
 export function drawCall(part, isOpen, chat) {
   const name = part.type.slice("tool-".length);
-  const state = isOpen || part.state.startsWith("output-") ? part.state : "output-error";
+  const state = stateOf(part, isOpen);
   const title = element("strong", "name", inWords(name));
   const node = element("div", `call ${state}`, title, element("small", "state", stateLabel(state, part, chat)));
   node.dataset.tool = name;
@@ -26,6 +39,10 @@ export function drawCall(part, isOpen, chat) {
   if (hasResult) node.append(element("div", "detail result", drawValue(part.output)));
   if (state === "approval-requested" && !chat.isBusy) addDecision(node, part, chat);
   return node;
+}
+
+function stateOf(part, isOpen) {
+  return isOpen || part.state.startsWith("output-") ? part.state : "output-error";
 }
 
 /** Return whether a call without a result may have had its effect. */
@@ -49,7 +66,7 @@ function stateLabel(state, part, chat) {
   if (state === "input-available" && part.providerExecuted === false) return "Waiting";  // for a page that runs tools
   if (state === "input-available" && chat.waitsFor) {
     // The server does not say which of several calls waits.
-    const unfinished = chat.messages.at(-1).parts.filter(other => other.state === state);
+    const unfinished = chat.messages.at(-1).parts.filter(other => other.state === state && !isProgress(other));
     if (unfinished.length === 1) return "Waiting";
   }
   return STATES[state];

@@ -25,7 +25,7 @@ export function openEditor(article, message, onSend) {
     const isEmpty = !text && !files.length;
     if (isEmpty || editor.querySelector(".save").disabled) return;
     close();  // if the edit is refused, this article is shown again
-    if (text !== textOf(message).trim()) onSend(text ? [...files, {type: "text", text}] : files, text);
+    onSend(text ? [...files, {type: "text", text}] : files, text);
   }
 
   setUpField(field, send);

@@ -16,9 +16,10 @@ const TECHNICAL = /\$\.\w|[{<]|[\da-f]{8}-?[\da-f]{4}-?[\da-f]{4}/i;  // a JSON 
 
 /** The server will not take a request, however often it is sent. */
 export class Refusal extends Error {
-  constructor(text, status) {
+  constructor(text, status, fileName = null) {
     super(text);
     this.status = status;
+    this.fileName = fileName;  // of the file that is at fault, if the server has named one
   }
 }
 
@@ -27,6 +28,9 @@ export async function request(url, options) {
   const headers = {...options?.headers, "Converge-Waiting": "true"};  // asks to be told of a wait for the staff
   const response = await fetch(url, {...options, headers});
   if (UNAVAILABLE.includes(response.status)) throw new Error("the server is not available");
+  const refusedFile = response.headers.get("converge-refused-file");
+  // This text is the chat's own, even if the name of the file looks technical.
+  if (refusedFile) throw new Refusal(await response.text(), response.status, decodeURIComponent(refusedFile));
   if (!response.ok) throw new Refusal(await reasonOf(response), response.status);
   // No route answers with a page, but a proxy may lead to its login form.
   if (hasType(response, "text/html") && response.status !== 204) throw new Refusal(LOGGED_OUT, response.status);
