@@ -8,6 +8,7 @@ from attrs import frozen
 from langchain_core.messages import AIMessage
 
 from converge.langgraph._middleware import checks_replies, model_node_of
+from converge.langgraph._replies import cited_passages
 from converge.langgraph._turn import added_messages, last_reply, messages_in
 from converge.langgraph._values import answers_with_reply
 from converge.runtime.errors import ConfigError
@@ -120,6 +121,7 @@ class NodeReplies:
             turn = self._guard.emit_reply(str(reply.text))
             self._guard.ended_turns.append(node)
         self._shown = reply, turn
+        self._guard.cited.extend(cited_passages(reply))
 
 
 def _has_message(messages: list[BaseMessage], wanted: BaseMessage) -> bool:

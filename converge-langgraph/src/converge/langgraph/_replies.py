@@ -7,7 +7,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from langchain_core.messages import BaseMessageChunk
+from langchain_core.messages import AIMessage, BaseMessageChunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk
 from pydantic import BaseModel, PydanticInvalidForJsonSchema
 from pydantic_core import to_json
@@ -51,6 +51,24 @@ def _describe(value: object) -> object:
         with suppress(PydanticInvalidForJsonSchema):
             return value.model_json_schema()
     return re.sub(r" at 0x\w+", "", repr(value))
+
+
+def cited_passages(message: object) -> list[dict[str, Any]]:
+    """Return the `text` and the `sources` of each block of a reply that cites web pages, as a step keeps them."""
+    if not isinstance(message, AIMessage) or isinstance(message.content, str):
+        return []
+    passages = []
+    for block in message.content_blocks:
+        if block["type"] != "text":
+            continue
+        pages = [
+            [str(annotation["url"]), str(annotation.get("title") or "")]
+            for annotation in block.get("annotations") or ()
+            if annotation["type"] == "citation" and annotation.get("url")
+        ]
+        if pages:
+            passages.append({"text": block.get("text") or "", "sources": pages})
+    return passages
 
 
 def dump(serde: SerializerProtocol, generations: Sequence[ChatGeneration]) -> list[object] | None:

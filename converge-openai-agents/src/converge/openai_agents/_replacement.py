@@ -15,6 +15,7 @@ from agents.models.fake_id import FAKE_RESPONSES_ID
 from attrs import evolve
 from openai import OpenAIError
 from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
+from openai.types.responses.response_output_text import Annotation, AnnotationURLCitation
 from pydantic_core import to_json
 
 from converge.app import GiveUp
@@ -138,7 +139,11 @@ def _with_unused_ids(calls: tuple[ToolCall, ...], messages: list[ChatMessage]) -
 def _response_of(reply: Reply) -> agents.ModelResponse:
     output: list[Any] = []
     if reply.text or not reply.tool_calls:
-        text = ResponseOutputText(type="output_text", text=reply.text, annotations=[])
+        citations: list[Annotation] = [
+            AnnotationURLCitation(type="url_citation", url=url, title=title, start_index=0, end_index=len(reply.text))
+            for url, title in reply.sources
+        ]
+        text = ResponseOutputText(type="output_text", text=reply.text, annotations=citations)
         output.append(
             ResponseOutputMessage(
                 type="message", id=FAKE_RESPONSES_ID, role="assistant", status="completed", content=[text]

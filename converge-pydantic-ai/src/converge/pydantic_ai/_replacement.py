@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import json
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from pydantic_ai import BinaryContent, ModelResponse, RequestUsage, TextPart, ToolCallPart
+from pydantic_ai.messages import Citation, WebCitationSource
 from pydantic_ai.models import CompletedStreamedResponse, Model
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -186,19 +188,21 @@ def _chat_message(part: ModelRequestPart) -> ChatMessage:
 
 def _response_parts(reply: Reply, parameters: ModelRequestParameters, result_id: str) -> list[TextPart | ToolCallPart]:
     """Return the parts of `reply`. Where the agent expects an output tool, a text becomes the call `result_id`."""
+    citations = [Citation([WebCitationSource(url, title=title)]) for url, title in reply.sources]
+    text = TextPart(reply.text, citations=citations or None)
     if reply.tool_calls:
         calls = [ToolCallPart(call.name, _arguments_text(call), call.id) for call in reply.tool_calls]
-        return [TextPart(reply.text), *calls] if reply.text else [*calls]
+        return [text, *calls] if reply.text else [*calls]
     if reply.finish != "stop":
-        return [TextPart(reply.text)]
+        return [text]
     if parameters.output_tools and not parameters.allow_text_output:
         tool = _output_tool_for(reply.text, parameters.output_tools)
         return [
             ToolCallPart(tool.name, ModelReplacement.result_json(reply.text, tool.parameters_json_schema), result_id)
         ]
     if parameters.output_object is not None:
-        return [TextPart(ModelReplacement.result_json(reply.text, parameters.output_object.json_schema))]
-    return [TextPart(reply.text)]
+        return [replace(text, content=ModelReplacement.result_json(reply.text, parameters.output_object.json_schema))]
+    return [text]
 
 
 def _output_tool_for(text: str, tools: list[ToolDefinition]) -> ToolDefinition:

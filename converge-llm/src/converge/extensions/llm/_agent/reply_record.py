@@ -8,6 +8,7 @@ from attrs import fields_dict
 
 from converge.core.plain import check
 from converge.extensions.llm._agent.reply import has_digits, remembered
+from converge.extensions.llm._guard.stream import web_sources
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ def plain_reply(reply: Reply) -> dict[str, Any]:
         if has_digits(call):  # the floats in its arguments have lost some digits of its text
             stored["raw"] = call.raw
         calls.append(stored)
-    return {
+    recorded: dict[str, Any] = {
         "text": _replace_surrogates(reply.text[:MAX_TEXT_CHARS]),
         "tool_calls": calls,
         "usage": {name: getattr(reply.usage, name) for name in fields_dict(Usage)},
@@ -36,6 +37,9 @@ def plain_reply(reply: Reply) -> dict[str, Any]:
         "finish": _replace_surrogates(reply.finish),
         "extra": _if_plain(reply.extra),
     }
+    if sources := web_sources(reply):
+        recorded["sources"] = [[url, title] for url, title in sources]
+    return recorded
 
 
 def add_spending(recorded: dict[str, Any], replies: Iterable[Reply], ledger: Ledger) -> None:
@@ -51,7 +55,9 @@ def reply_of(data: Any) -> Reply:  # noqa: ANN401  # from `plain_reply`
     """Rebuild a reply from its recorded form."""
     calls = tuple(ToolCall(**call) for call in data["tool_calls"])
     usage = Usage(**data["usage"])
-    return Reply(data["text"], calls, usage, data["model"], data["finish"], data["extra"])
+    return Reply(
+        data["text"], calls, usage, data["model"], data["finish"], data["extra"], sources=data.get("sources", ())
+    )
 
 
 def _if_plain(value: object) -> object:
