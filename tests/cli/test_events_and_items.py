@@ -39,6 +39,15 @@ def test_items_go_to_standard_error_and_the_result_to_standard_output(converge, 
     assert early.err.splitlines()[1:3] == done.err.splitlines()[1:] == ["half\\x1b", '{"read": 2}']
 
 
+def test_a_source_is_a_line_after_the_text_that_cites_it(converge, tasks):
+    tasks.claim("a", "t")
+    source = {"type": "source", "url": "https://example.org/tides", "title": "Tides\x1b"}
+    append(tasks, {"type": "text", "text": "At noon."}, source)
+    tasks.report("a", "t", 5)
+    lines = converge("submit", "f", "--id", "t", "--wait").err.splitlines()
+    assert lines[1:] == ["At noon.", "source: https://example.org/tides Tides\\x1b"]
+
+
 def test_a_fresh_retry_does_not_resume(converge, tasks):
     converge("cancel", "t")
     assert converge("retry", "t", "--fresh").out == "t~2\n"

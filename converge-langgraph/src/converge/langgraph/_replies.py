@@ -61,11 +61,8 @@ def cited_passages(message: object) -> list[dict[str, Any]]:
     for block in message.content_blocks:
         if block["type"] != "text":
             continue
-        pages = [
-            [str(annotation["url"]), str(annotation.get("title") or "")]
-            for annotation in block.get("annotations") or ()
-            if annotation["type"] == "citation" and annotation.get("url")
-        ]
+        citations = [annotation for annotation in block.get("annotations") or () if annotation["type"] == "citation"]
+        pages = [[citation["url"], citation.get("title") or ""] for citation in citations if citation.get("url")]
         if pages:
             passages.append({"text": block.get("text") or "", "sources": pages})
     return passages
