@@ -177,7 +177,7 @@ MAIN_PATHS = {
         "core/features/durable/test_durable_endings.py::test_events_carry_over_a_restart_in_order",
         "core/features/durable/test_other_tasks.py::test_a_wait_for_another_task_parks_and_passes_a_check",
         "core/features/durable/test_restarts.py::test_a_restart_keeps_its_turn_and_loads_what_earlier_tasks_have_saved",
-        "core/features/durable/test_workflow_journals.py::test_the_step_that_failed_is_shown_as_failed_until_a_retry_has_run_it",
+        "core/features/durable/test_workflow_journals.py::test_the_step_that_failed_is_shown_as_failed_also_after_a_retry_has_run_it",
     ],
     "pay-once": [
         "core/features/durable/test_reruns.py::test_an_equal_call_gets_its_earlier_key_wherever_it_stands",

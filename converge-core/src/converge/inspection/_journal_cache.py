@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from converge.coordination._journal import JournalLog
+from converge.coordination._journal import JournalOfTask
+from converge.core._lineage import journal_id
 from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.errors import ForeignRecord
 
 if TYPE_CHECKING:
     from converge.coordination._journal import Entry
+    from converge.coordination._tasks.record import TaskRecord
     from converge.core.store import VersionedStore
 
 _MIN_PAGES: Final = 50  # a shorter journal takes two round trips, as does a kept one
@@ -25,13 +27,13 @@ class JournalCalls(NamedTuple):
 
     calls: dict[str, Entry]
     error: str | None = None
-    log: JournalLog | None = None
+    log: JournalOfTask | None = None
 
 
 class _KeptJournal(NamedTuple):
     """A `log`, and the `versions` of its first and last page by key."""
 
-    log: JournalLog
+    log: JournalOfTask
     versions: dict[str, int]
 
 
@@ -40,36 +42,37 @@ class JournalCache:
 
     def __init__(self, store: VersionedStore) -> None:
         self._store = store
-        self._kept: dict[str, _KeptJournal] = {}  # by journal id, the least recently read first
+        self._kept: dict[str, _KeptJournal] = {}  # by task id, the least recently read first
 
-    def read(self, journal_id: str) -> JournalCalls:
-        """Return the calls that the journal has now. The caller must not change them."""
-        log = self._take_valid(journal_id) or JournalLog(self._store, journal_id)
+    def read(self, task: TaskRecord) -> JournalCalls:
+        """Return the calls in the journal of `task`, without its retries. The caller must not change them."""
+        journal = journal_id(task.id, task.constraints)
+        log = self._take_valid(task.id) or JournalOfTask(self._store, journal, task.id)
         try:
             log.read()
         except ForeignRecord as error:
             return JournalCalls({}, str(error))
         if log.pages >= _MIN_PAGES:
-            self._keep(journal_id, log)
+            self._keep(task.id, journal, log)
         return JournalCalls(log.calls, log=log)
 
-    def _take_valid(self, journal_id: str) -> JournalLog | None:
+    def _take_valid(self, task_id: str) -> JournalOfTask | None:
         """Remove a journal from the cache, and return it if the store still has its pages.
 
         `forget` and a restart delete or replace the first page, and a failover may lose the last ones.
         """
-        kept = self._kept.pop(journal_id, None)
+        kept = self._kept.pop(task_id, None)
         if kept is None or self._store.versions_of(kept.versions) != kept.versions:
             return None
         return kept.log
 
-    def _keep(self, journal_id: str, log: JournalLog) -> None:
-        prefix = owned(JOURNAL, journal_id)
+    def _keep(self, task_id: str, journal: str, log: JournalOfTask) -> None:
+        prefix = owned(JOURNAL, journal)
         keys = [f"{prefix}0", f"{prefix}{log.pages - 1}"]
         versions = self._store.versions_of(keys)
         if len(versions) < len(keys):  # it was deleted just now
             return
-        self._kept[journal_id] = _KeptJournal(log, versions)
+        self._kept[task_id] = _KeptJournal(log, versions)
         while len(self._kept) > 1 and self._is_over_limit():
             del self._kept[next(iter(self._kept))]
 

@@ -31,11 +31,10 @@ class WorkflowShop(Shop):
         view = StoreView(self.store)
         return view.sentence(view.task(self.task_id + suffix))
 
-    def steps(self):
+    def steps(self, suffix=""):
         view = StoreView(self.store)
-        return [
-            (each["name"], each["status"]) for each in view.describe_work(view.task(self.task_id))["steps"]["items"]
-        ]
+        work = view.describe_work(view.task(self.task_id + suffix))
+        return [(each["name"], each["status"]) for each in work["steps"]["items"]]
 
 
 @pytest.fixture
