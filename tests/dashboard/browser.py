@@ -87,6 +87,16 @@ class Browser:
         wait_until(lambda: self.count(selector), lambda: f"no {selector} in:\n{self.text()}")
         self.evaluate(f"document.querySelector({selector!r}).click()")
 
+    def double_click(self, selector: str) -> None:
+        """Click twice with the mouse, at the place where the element is before the first click."""
+        wait_until(lambda: self.count(selector), lambda: f"no {selector} in:\n{self.text()}")
+        self.evaluate(f"target = document.querySelector({selector!r}); target.scrollIntoView({{block: 'center'}})")
+        box = self.evaluate("target.getBoundingClientRect().toJSON()")
+        place = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        for clicks in (1, 2):
+            for kind in ("mousePressed", "mouseReleased"):
+                self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=clicks, **place)
+
     def count(self, selector: str) -> int:
         return int(self.read(f"document.querySelectorAll({selector!r}).length"))
 

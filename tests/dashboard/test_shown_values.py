@@ -92,7 +92,8 @@ async def test_the_dashboard_shows_each_value_before_the_yes(request_for, store)
             browser.see("Needs your approval")
             browser.see("characters in all)")
             browser.click("[name=approve]")
-            browser.see(repr(request.decision["params"]), "#consequence")
+            browser.see(call_with(note), "#subject")
+            browser.see("Asked for the task leave(note=", "#consequence")
             assert browser.exceptions == []
 
     await asyncio.to_thread(visit)

@@ -29,9 +29,9 @@ def store(tmp_path):
 async def task_id(store):
     app = App(store)
 
-    async def move(city: str) -> str | list[int]:
-        if city == "12345678901234567":
-            return [int(city), -int(city)]
+    async def move(city: str) -> str | list[int | float]:
+        if city == "1234567890123456789":
+            return [int(city), -int(city), 1.0]
         if not city:
             raise ValueError("a city is needed")
         if city == "Atlantis":
@@ -104,13 +104,18 @@ async def test_a_person_asks_on_the_page_of_the_task(store, task_id):
             browser.see("Start")
             browser.open(f"{url}#/task?id={task_id}")
             browser.see("move", ".awaited")
-            browser.type("[name=question] input", '["<b>Rome"]')
+            browser.type("[name=question] input", '["<b>Rømø"]')
             browser.press("\r")
-            browser.see('Reply: "to <b>Rome"', "#toast")
-            browser.see("<b>Rome", "[data-key=state]")
-            browser.type("[name=question] input", '["12345678901234567"]')
+            browser.see('Reply: "to <b>Rømø"', "#toast")
+            browser.see("<b>Rømø", "[data-key=state]")
+            browser.type("[name=question] input", '["1234567890123456789"]')
             browser.press("\r")
-            browser.see("Reply: [12345678901234567,-12345678901234567]", "#toast")
+            browser.see("Reply: [1234567890123456789, -1234567890123456789, 1.0]", "#toast")
+            browser.click("#close-toast")
+            assert browser.text(".toast") == ""
+            browser.type("[name=question] input", '[""]')
+            browser.press("\r")
+            browser.see("a city is needed", "[name=question] label:has([aria-invalid=true])")
             assert browser.exceptions == []
 
     await asyncio.to_thread(visit)

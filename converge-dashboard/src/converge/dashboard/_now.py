@@ -48,6 +48,8 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     functions = [row | {"waiting": _count_waiting(row)} for row in view.functions()]
     busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
     is_day = "day" in query
+    # A function without tasks and workers has no row. A row whose name is cut, or joins several, has no button.
+    pausable = {row["name"] for row in functions if row["name"] and not {",", "…"} & {*row["name"]}}
     return {
         "counts": view.counts(),
         "first": _FIRST_NEEDS,
@@ -57,14 +59,18 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
         "busy": sorted(busy, key=lambda row: [-bool(row["controls"]), *(-row[state] for state in _OPEN_STATES)]),
         "idle": [row for row in functions if not any(map(row.get, _SIGNS_OF_WORK))],
         "paused": {each.name for each in controls if pauses_only(each, "name")},
-        "controls": [
-            each for each in controls if not each.name or (each.kind == "pause" and not pauses_only(each, "name"))
-        ],
+        "pausable": pausable,
+        "controls": [control for control in controls if not _fits_in_row(control, pausable)],
         "charts": charts(view.chart(last_hour=not is_day), view.now, DAY_SEC if is_day else HOUR_SEC),
         "money": money_chart(view, is_day=is_day),
         "is_day": is_day,
         "polls": view.describe_polls(limit=0),
     }
+
+
+def _fits_in_row(control: Control, names: set[str]) -> bool:
+    """Return whether the row of one of these functions shows a control, with the button that ends it if it has one."""
+    return control.name in names and (control.kind != "pause" or pauses_only(control, "name"))
 
 
 def _count_waiting(row: dict[str, Any]) -> int:

@@ -105,7 +105,7 @@ class Sessions:
 def _events_of(timeline: Timeline) -> _TurnEvents:
     events = list[_TurnEvent]()
     agent = function_of(timeline.spans[0].task)
-    steps = [span for span in timeline.spans if span.kind == "step"]
+    steps = [span for span in timeline.spans if span.kind == "step" and not span.is_superseded]
     for span in timeline.spans:
         agent = span.name if span.kind == "handoff" else agent
         for name, arguments in span.calls:

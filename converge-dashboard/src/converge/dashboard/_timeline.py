@@ -38,6 +38,8 @@ class Span:
     calls: list[tuple[str, Any]] = Factory(list)  # the tools that a model has asked for, with their arguments
     round: int | None = None  # only in a long task
     is_repeat: bool = False
+    is_superseded: bool = False  # a later attempt has run the step again
+    is_inherited: bool = False  # it ran for a task that this one resumes, so it has no place on the axis
 
 
 class Timeline:
@@ -50,8 +52,9 @@ class Timeline:
         self.omitted = 0  # steps and subtasks
         self.rounds: dict[str, Any] | None = None  # of the long task, or else of its last long subtask
         self.spans = [*self._attempts(task), *self._child_spans(task, self.work, depth=0)]
-        self.start = min(span.start for span in self.spans)
-        self.seconds = max(span.end for span in self.spans) - self.start
+        own = [span for span in self.spans if not span.is_inherited]
+        self.start = min(span.start for span in own)
+        self.seconds = max(span.end for span in own) - self.start
         task_ids = {span.task.id for span in self.spans}
         self.approvals = [approval for approval in view.approvals() if approval.task_id in task_ids]
         self.awaited = [span for span in self.spans if span.kind in ("event", "question") and span.status == "waiting"]
@@ -71,7 +74,7 @@ class Timeline:
         """Return the start and the seconds of the time axis. That of a long task begins with the rounds on the page."""
         if "rounds" not in self.work or not self.work["steps"]["omitted"]:
             return self.start, self.seconds
-        start = min((span.start for span in self.spans if span.round), default=self.start)
+        start = min((span.start for span in self.spans if span.round and not span.is_inherited), default=self.start)
         return start, self.start + self.seconds - start
 
     def _attempts(self, task: TaskSummary) -> list[Span]:
@@ -108,7 +111,14 @@ class Timeline:
             self.rounds = self.work.get("rounds", work["rounds"])
             _number_rounds(steps, work["steps"]["items"])
         groups = [[step] for step in steps]
-        groups += [self._subtask(child, depth, unfolds=unfolds) for child in children]
+        for step, item in zip(steps, work["steps"]["items"], strict=True):
+            groups += [[span] for span in _earlier_failures(step, item)]
+        for child in children:
+            spans = self._subtask(child, depth, unfolds=unfolds)
+            if child.parent_id != task.id and child.changed_at < task.events()[0].at:
+                for span in spans:
+                    span.is_inherited = True
+            groups.append(spans)
         return [span for group in sorted(groups, key=lambda group: group[0].start) for span in group]
 
     def _subtask(self, task: TaskSummary, depth: int, *, unfolds: bool) -> list[Span]:
@@ -128,6 +138,9 @@ class Timeline:
         start = step["at"] or task.events()[0].at
         end = step["ended_at"] or self._end_of(task)
         span = Span(f"{task.id} {step['number']}", step["kind"], step["name"], step["status"], start, end, depth, task)
+        span.is_inherited = "is_inherited" in step
+        if span.is_inherited and step["ended_at"] is None:  # it was cut short, and not by the end of this task
+            span.end = start
         match step:
             case {"kind": "question", "result": list() | dict() as arguments}:
                 span.texts = {"Arguments": _text(arguments)}
@@ -162,6 +175,25 @@ def function_of(task: TaskSummary) -> str:
 def is_handoff(task: TaskSummary) -> bool:
     """Return whether a task continues a conversation that another agent has handed over."""
     return task.parent_id is not None and (task.session or "").startswith("handoff ")
+
+
+def _earlier_failures(latest: Span, step: dict[str, Any]) -> list[Span]:
+    """Return a span for each run of a step that has failed in an earlier attempt of its task."""
+    return [
+        Span(
+            key=f"{latest.key} run {number}",
+            kind=step["kind"],
+            name=step["name"],
+            status="failed",
+            start=run["at"],
+            end=run["ended_at"] or run["at"],
+            depth=latest.depth,
+            task=latest.task,
+            texts={"Error": run["error"]},
+            is_superseded=True,
+        )
+        for number, run in enumerate(step.get("earlier_failures", ()), 1)
+    ]
 
 
 def _end_refused(steps: list[Span]) -> None:

@@ -85,7 +85,8 @@ function show(html) {
 // Reuses the nodes that are there, so that focus, selection and typed text survive an update.
 function patchChildren(parent, next) {
   const identity = (node) => `${node.nodeName} ${node.dataset?.key}`;
-  const unused = Map.groupBy(parent.childNodes, identity);
+  const rendered = [...parent.childNodes].filter((node) => !node.classList?.contains("form-error"));
+  const unused = Map.groupBy(rendered, identity);
   const wanted = [...next.childNodes].map((node) => patch(unused.get(identity(node))?.shift(), node));
   for (const node of [...unused.values()].flat()) node.remove();
   wanted.forEach((node, index) => {
@@ -98,6 +99,7 @@ function patch(node, next) {
   if (node.isEqualNode(next)) return node;
   if (node.nodeType === Node.TEXT_NODE) return Object.assign(node, { data: next.data });
   if (node.nodeName === "DETAILS") next.open = node.open; // the reader's choice
+  if (node.ariaInvalid) next.ariaInvalid = node.ariaInvalid;
   for (const name of node.getAttributeNames()) if (!next.hasAttribute(name)) node.removeAttribute(name);
   for (const { name, value } of next.attributes) node.setAttribute(name, value);
   patchChildren(node, next);
@@ -132,6 +134,7 @@ async function act(button) {
   const action = JSON.parse(button.dataset.body);
   let question = `${button.ariaLabel ?? button.textContent}?`;
   let consequence = button.dataset.confirm;
+  const { subject } = button.dataset;
   if (!consequence) return send(route, action);
   if ("selector" in action) {
     if (isCounting) return;
@@ -141,7 +144,7 @@ async function act(button) {
     const preview = await post(route, JSON.stringify({ ...action, preview: true }));
     isCounting = false;
     if (preview.error) return toast(preview.error, false);
-    toast("", true);
+    closeToast();
     if (page !== location.hash) return;
     question = preview.question;
     consequence = [consequence, "", ...preview.examples].join("\n");
@@ -149,9 +152,11 @@ async function act(button) {
   const canExpire = route === "controls/pause";
   const hasReason = !["release", "resume", "run"].includes(button.name);
   $("#question").textContent = question;
+  $("#subject").textContent = subject ?? "";
   $("#consequence").textContent = consequence;
   $("#confirm").textContent = `Yes, ${button.name}`;
-  $("#confirm").onclick = () => {
+  $("#confirm").onclick = ({ detail }) => {
+    if (detail > 1) return; // a double click on the button that has opened the dialog confirms nothing
     const expiry = canExpire ? { seconds: Number($("#seconds").value) || null } : {};
     send(route, { ...action, ...expiry, ...($("#reason").value && { reason: $("#reason").value }) });
   };
@@ -167,31 +172,32 @@ async function send(route, action) {
   toast(answer.error ?? answer.message, !answer.error);
 }
 
-// Returns the answer of the API. It has an `error` only if the request failed; that of a failed task is left out.
+// Returns the answer of the API, with its `source` and `status`.
+// It has an `error` only if the request failed; that of a failed task is left out.
 async function post(route, body, headers = {}) {
   try {
     const response = await fetch(route, { method: "POST", headers: { ...authorization(), ...headers }, body });
     const isJson = response.headers.get("Content-Type")?.includes("json"); // a proxy's refusal may not be
-    const answer = isJson ? parseExactly(await response.text()) : { error: await response.text() };
-    return { ...answer, error: response.ok && isJson ? null : (answer.error || `The answer was ${response.status}.`) };
+    const source = await response.text();
+    const answer = isJson ? JSON.parse(source) : { error: source };
+    return { ...answer, source, status: response.status, error: response.ok && isJson ? null : (answer.error || `The answer was ${response.status}.`) };
   } catch {
     return { error: "The dashboard did not answer. When it is back, check whether this took effect." };
   }
 }
 
-// Like JSON.parse, which would round an integer above 2 ** 53. Such a one becomes {$digits: "…"}.
-function parseExactly(text) {
-  let isInText = false;
-  const marked = text.replace(/\\.|"|(?<![\d.])-?\d{16,}(?![\d.e])/gi, (token) => {
-    if (token === '"') isInText = !isInText;
-    else if (!isInText && !Number.isSafeInteger(Number(token))) return `{"$digits":"${token}"}`;
-    return token;
-  });
-  return JSON.parse(marked);
+// Returns the value in `{"value": …}` as it was sent, since parsing would round its numbers. Only texts are decoded.
+function replyText(source) {
+  const value = source.trim().slice('{"value": '.length, -1);
+  return value.replace(/"(?:[^"\\]|\\.)*"/g, (text) => JSON.stringify(JSON.parse(text)));
 }
 
-function stringifyExactly(value) {
-  return JSON.stringify(value).replace(/\{"\$digits":"(-?\d+)"\}/g, "$1");
+function showMore() {
+  const [page, parameters] = (location.hash || "#/now").split("?");
+  const query = new URLSearchParams(parameters);
+  query.set("more", (Number(query.get("more")) || 0) + 1);
+  history.replaceState(null, "", `${page}?${query}`);
+  follow();
 }
 
 function showTask(id) {
@@ -208,20 +214,18 @@ const requestKeys = new WeakMap(); // by form: sending the same again, after a l
 
 async function submit(form) {
   if (form.getAttribute("name") === "find") return showSession(form.elements.name.value);
-  const invalid = $$("[data-json]", form).find((field) => field.value && !isJson(field.value));
-  if (invalid) {
-    invalid.setCustomValidity('This is not JSON. Write a number as 1.5, a text as "text", and a list as [1, 2].');
-    return invalid.reportValidity();
-  }
+  clearErrors(form);
+  const invalid = $$("[data-json]", form).find(problemOf);
+  if (invalid) return showError(form, invalid, problemOf(invalid));
   const { route, body, session } = requestOf(form);
   if (!requestKeys.has(form)) requestKeys.set(form, crypto.getRandomValues(new Uint32Array(4)).join("-"));
   const key = requestKeys.get(form);
   const answer = await post(route, body, { "Idempotency-Key": key });
-  if (answer.error) return toast(answer.error, false);
+  if (answer.error) return showError(form, fieldAtFault(form, answer), answer.error);
   if (requestKeys.get(form) === key) form.reset(); // unless the next message is being typed
   requestKeys.delete(form);
   if (form.name === "event") toast(answer.message, true);
-  else if (form.name === "question") toast(`Reply: ${stringifyExactly(answer.value)}`, true, { stays: true });
+  else if (form.name === "question") toast(`Reply: ${replyText(answer.source)}`, true, { stays: true });
   else if (!session) showTask(answer.id);
   else if (!$(".chat")) showSession(session);
 }
@@ -239,7 +243,44 @@ function requestOf(form) {
   const pairs = $$("[data-name]", form)
     .filter((field) => field.value)
     .map(({ dataset, value }) => `${JSON.stringify(dataset.name)}: ${"json" in dataset ? value : JSON.stringify(value)}`);
-  return { route, body: form.querySelector("[data-all]")?.value ?? `{${pairs.join(", ")}}` };
+  const others = form.querySelector("[data-others]")?.value.trim().slice(1, -1).trim();
+  if (others) pairs.push(others);
+  return { route, body: `{${pairs.join(", ")}}` };
+}
+
+// Returns what is wrong with the text in a field for JSON, if anything is.
+function problemOf(field) {
+  if (!field.value) return null;
+  if (!isJson(field.value)) return 'This is not JSON. Write a number as 1.5, a text as "text", and a list as [1, 2].';
+  if (!field.matches("[data-others], [name=inputs]")) return null;
+  if (!field.value.trim().startsWith("{")) return 'Write a JSON object, such as {"name": "text"}.';
+  const inputs = JSON.parse(field.value);
+  const twin = $$("[data-name]", field.form).find(({ dataset }) => Object.hasOwn(inputs, dataset.name));
+  return twin ? `${twin.dataset.name} has a field of its own. Give it there.` : null;
+}
+
+// The API begins its refusal of an input with the path of the value, as in "sizes[0] is 1.5".
+function fieldAtFault(form, { status, error }) {
+  if (![400, 422].includes(status)) return null;
+  if (["event", "question"].includes(form.name)) return form.querySelector("input");
+  const name = error.match(/^([^ .[]+)(?:[.[].*)? is /)?.[1];
+  return $$("[data-name]", form).find(({ dataset }) => dataset.name === name);
+}
+
+// Shows an error below its field, or else below the form. It stays until that field is edited, or the form is sent.
+function showError(form, field, text) {
+  if (!form.isConnected) return toast(text, false);
+  clearErrors(form);
+  const note = Object.assign(document.createElement("small"), { className: "form-error", role: "alert", textContent: text });
+  (field?.closest("label") ?? form).append(note);
+  if (!field) return;
+  field.ariaInvalid = "true";
+  field.focus();
+}
+
+function clearErrors(form) {
+  for (const note of $$(".form-error", form)) note.remove();
+  for (const field of $$("[aria-invalid]", form)) field.ariaInvalid = null;
 }
 
 function isJson(text) {
@@ -254,7 +295,11 @@ function isJson(text) {
 function toast(text, ok, { stays = false } = {}) {
   Object.assign($("#toast"), { textContent: text, className: ok ? "" : "error" });
   clearTimeout(toastTimer);
-  if (!stays) toastTimer = setTimeout(() => setText($("#toast"), ""), TOAST_MS);
+  if (!stays) toastTimer = setTimeout(closeToast, TOAST_MS);
+}
+
+function closeToast() {
+  setText($("#toast"), "");
 }
 
 // -- keyboard
@@ -263,6 +308,7 @@ function onKey(event) {
   const { key, target } = event;
   if ($("dialog").open && key === "Enter" && event.repeat) event.preventDefault(); // a held key confirms nothing
   if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || $("dialog").open) return;
+  if (key === "Escape") closeToast();
   if (target.form) return onKeyInForm(event);
   const rows = $$(".row").filter((each) => each.checkVisibility());
   const row = target.closest(".row");
@@ -321,10 +367,17 @@ function finishTyping() {
 }
 
 addEventListener("keydown", onKey);
-addEventListener("click", ({ target }) => target.matches("button[data-post]") && act(target));
+addEventListener("click", (event) => {
+  const { target } = event;
+  // The second click of a double click would repeat the action, or hit the button that has moved under the pointer.
+  if (event.detail > 1 && target.matches("button")) event.preventDefault();
+  else if (target.matches("button[data-post]")) act(target);
+  else if (target.matches("[data-more]")) showMore();
+  else if (target.id === "close-toast") closeToast();
+});
 addEventListener("input", ({ target }) => {
   if (target.type === "search") search(target.value);
-  target.setCustomValidity("");
+  if (target.ariaInvalid) clearErrors(target.form);
   requestKeys.delete(target.form); // it is another request now
 });
 addEventListener("submit", (event) => {
