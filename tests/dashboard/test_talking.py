@@ -115,7 +115,7 @@ async def test_a_person_asks_on_the_page_of_the_task(store, task_id):
             assert browser.text(".toast") == ""
             browser.type("[name=question] input", '[""]')
             browser.press("\r")
-            browser.see("a city is needed", "[name=question] label:has([aria-invalid=true])")
+            browser.see("a city is needed", ".form-error, #toast.error")
             assert browser.exceptions == []
 
     await asyncio.to_thread(visit)

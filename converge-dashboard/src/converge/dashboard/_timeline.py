@@ -179,21 +179,15 @@ def is_handoff(task: TaskSummary) -> bool:
 
 def _earlier_failures(latest: Span, step: dict[str, Any]) -> list[Span]:
     """Return a span for each run of a step that has failed in an earlier attempt of its task."""
-    return [
-        Span(
-            key=f"{latest.key} run {number}",
-            kind=step["kind"],
-            name=step["name"],
-            status="failed",
-            start=run["at"],
-            end=run["ended_at"] or run["at"],
-            depth=latest.depth,
-            task=latest.task,
-            texts={"Error": run["error"]},
-            is_superseded=True,
-        )
-        for number, run in enumerate(step.get("earlier_failures", ()), 1)
-    ]
+    spans = []
+    for number, run in enumerate(step.get("earlier_failures", ()), 1):
+        key = f"{latest.key} run {number}"
+        end = run["ended_at"] or run["at"]
+        span = Span(key, step["kind"], step["name"], "failed", run["at"], end, latest.depth, latest.task)
+        span.texts = {"Error": run["error"]}
+        span.is_superseded = True
+        spans.append(span)
+    return spans
 
 
 def _end_refused(steps: list[Span]) -> None:

@@ -22,6 +22,7 @@ function navigate(focus = "main") {
     localStorage.setItem(KEY_ITEM, location.hash.slice("#key=".length));
     history.replaceState(null, "", "#/now");
   }
+  clearErrors(document);
   follow(() => {
     const search = $("[type=search]");
     if (search) search.value = search.defaultValue;
@@ -75,8 +76,10 @@ function show(html) {
   const next = new DOMParser().parseFromString(html, "text/html").body;
   const focused = document.activeElement;
   const followsChat = $(".chat") && innerHeight + scrollY >= document.body.scrollHeight - CHAT_END_PX;
+  const formError = $(".form-error");
   showTimes(next);
   patchChildren($("#page"), next);
+  if (formError && !formError.isConnected) toast(formError.textContent, false); // its form has left the page
   if (followsChat) scrollTo(0, document.body.scrollHeight);
   if (focused !== document.activeElement) focused.focus({ preventScroll: true }); // moving an element blurs it
   document.title = `${$("h1").textContent} · Converge`;
@@ -278,9 +281,9 @@ function showError(form, field, text) {
   field.focus();
 }
 
-function clearErrors(form) {
-  for (const note of $$(".form-error", form)) note.remove();
-  for (const field of $$("[aria-invalid]", form)) field.ariaInvalid = null;
+function clearErrors(root) {
+  for (const note of $$(".form-error", root)) note.remove();
+  for (const field of $$("[aria-invalid]", root)) field.ariaInvalid = null;
 }
 
 function isJson(text) {
