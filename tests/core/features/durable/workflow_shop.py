@@ -31,10 +31,11 @@ class WorkflowShop(Shop):
         view = StoreView(self.store)
         return view.sentence(view.task(self.task_id + suffix))
 
-    def steps(self, suffix=""):
+    def steps(self):
         view = StoreView(self.store)
-        work = view.describe_work(view.task(self.task_id + suffix))
-        return [(each["name"], each["status"]) for each in work["steps"]["items"]]
+        return [
+            (each["name"], each["status"]) for each in view.describe_work(view.task(self.task_id))["steps"]["items"]
+        ]
 
 
 @pytest.fixture
