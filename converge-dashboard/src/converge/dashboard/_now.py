@@ -49,7 +49,7 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
     busy = [row for row in functions if any(map(row.get, _SIGNS_OF_WORK))]
     is_day = "day" in query
     # A function without tasks and workers has no row. A row whose name is cut, or joins several, has no button.
-    names = [row["name"] for row in functions]
+    names = [str(row["name"]) for row in functions]
     pausable = {name for name in names if name and "," not in name and "…" not in name}
     return {
         "counts": view.counts(),
