@@ -72,7 +72,7 @@ def constant_docstring(module: str, name: str) -> str:
     for pair in pairwise(_parse(module).body):
         match pair:
             case (
-                ast.Assign([ast.Name(found)]) | ast.AnnAssign(ast.Name(found)),
+                ast.Assign([ast.Name(found)]) | ast.AnnAssign(ast.Name(found)) | ast.TypeAlias(ast.Name(found)),
                 ast.Expr(ast.Constant(str(text))),
             ) if found == name:
                 return inspect.cleandoc(text)

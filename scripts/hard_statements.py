@@ -54,6 +54,8 @@ def broken_rules(statement: ast.stmt) -> Iterator[str]:
     """Yield the name of each rule that a statement breaks, apart from its body and its annotation."""
     if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
         return  # decorators are read one by one
+    if isinstance(statement, ast.TypeAlias):
+        return  # it is an annotation with a name
     parts = [part for part in ast.iter_child_nodes(statement) if isinstance(part, ast.expr | ast.withitem)]
     parts = [part for part in parts if part is not getattr(statement, "annotation", None)]
     nodes = [node for part in parts for node in ast.walk(part)]

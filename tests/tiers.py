@@ -333,6 +333,7 @@ MAIN_PATHS = {
     "llm-team": [
         "llm/agent/test_delegation.py::test_a_specialist_works_once_within_the_budget_and_only_while_it_is_wanted[llm-None-]",
         "llm/agent/test_delegation.py::test_a_session_stays_with_the_specialist_who_sees_the_conversation",
+        "chat/test_team.py::test_the_user_gets_progress_live_text_and_sources_and_the_same_after_a_reload",
     ],
     "team-patterns": [
         "core/features/negotiation/test_negotiate.py::test_terms_keep_their_type_among_all_kinds_of_parties",

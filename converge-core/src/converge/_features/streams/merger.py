@@ -143,10 +143,10 @@ class Merger:
 def _is_of_inner_agent(item: object) -> bool:
     """Return whether an item in a workflow's own stream is an agent's text or call, and no progress card or step."""
     match item:
-        case {"type": "turn" | "text"}:
+        case {"progress": True} | {"step": True}:
+            return False
+        case {"type": "turn" | "text" | "tool_call"}:
             return True
-        case {"type": "tool_call"}:
-            return not ("progress" in item or "step" in item)
     return False
 
 
