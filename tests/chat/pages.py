@@ -195,6 +195,7 @@ def serving(shop):
         running = pool.submit(asyncio.run, serve())
         try:
             wait_until(lambda: server.started or running.done())
+            assert server.started, running.exception()
             yield mount
         finally:
             server.should_exit = True

@@ -7,6 +7,7 @@ import agents
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 
+from converge.app import tool
 from converge.extensions.llm import Blocked, LLMAgent, OpenAIProvider
 from converge.pydantic_ai import durable
 from tests.agent_contract import conftest  # noqa: F401  # keeps the frameworks offline
@@ -45,7 +46,7 @@ def page():
         for kind in FRAMEWORKS:
             app.add(f"spy-{kind}", desk.build(kind))
         model = OpenAIProvider("none", "gpt-4o-mini", base_url=desk.url)
-        app.add("spy-llm", LLMAgent, model, tools=[refund])
+        app.add("spy-llm", LLMAgent, model, tools=[tool(refund)])
         for kind in KINDS:
             arguments, options = checked(desk, kind)
             app.add(f"spy-checked-{kind}", *arguments, **options)
