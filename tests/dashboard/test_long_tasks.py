@@ -27,6 +27,7 @@ async def test_the_pages_follow_a_running_task_and_read_each_page_of_its_journal
     coder = Coder(store, [*edits(55), *REPEAT, READ, PAUSE, *edits(1), PAUSE])
     with serving(store) as address:
         async with coder.paused() as handle:
+            coder.app.usage()  # stores the last charges, which take up to a second in a store without commits
             reads = count_page_reads(MemoryStore, monkeypatch)
             html = page(address, f"task?id={handle.id}")
             chat = text_of(page(address, "session?name=ann"))

@@ -127,7 +127,7 @@ def test_a_sweep_is_slow_only_while_it_reads_again_what_has_to_stay(store, clock
     while sweeper.step():
         assert not sweeper._may_go_slowly
     clock.advance(HOUR)
-    for _ in range(3):
+    for _ in range(1 + 3):  # in the first, the job that folds the ledger is still open
         assert sweeper.step()
     assert sweeper._may_go_slowly
 
@@ -140,7 +140,7 @@ def test_a_sweep_is_slow_only_while_it_reads_again_what_has_to_stay(store, clock
 def test_a_step_lists_a_page_of_the_other_records(store, clock):
     store.put_many({f"budget:{number}": {"used_at": clock.time() + number % 2 * DAY} for number in range(1_500)})
 
-    steps = steps_after(30.5 * DAY, Sweeper(store, clock=clock), store, clock)
+    steps = steps_after(32.5 * DAY, Sweeper(store, clock=clock), store, clock)
 
     assert most(steps, "keys") <= 500
     assert most(steps, "records") <= 110

@@ -466,7 +466,7 @@ def test_a_rerun_beside_a_run_that_may_still_undo_its_payment_fails(app, bank):
 def test_a_new_key_outlasts_the_restart_of_its_run(app, bank):
     shop = Shop(app, bank, failures=1)
 
-    @app.workflow
+    @app.workflow(on_restart="carry")
     async def order(is_paid: bool = False) -> None:
         if not is_paid:
             await shop.deposit("A")

@@ -8,6 +8,7 @@
 - `client_calls`: what the rest of an app asks of the body that calls it.
 - `decisions`: executes an agent's decision, such as a tool call, as a step.
 - `session_turn`: what an agent shows of its work. `session_access` reads and saves its session.
+- `shown_calls`: what a workflow shows of its agents and steps.
 - `queries`: `set_state` and `answer`. `state_writer` stores the state.
 - `answers`: makes a restart wait for the replies. `dropped_changes` finds those that a restart would make untrue.
 """
