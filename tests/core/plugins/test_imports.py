@@ -14,7 +14,6 @@ HEAVY = (
     "click",
     "hmac",
     "importlib.metadata",
-    "importlib_metadata",
     "pluggy",
     "rich",
     "subprocess",
