@@ -53,6 +53,7 @@ OTHERS = {
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
     *(
         "alerts dismiss",
+        "alerts test",
         "schedules pause",
         "schedules resume",
         "schedules delete",
