@@ -8,7 +8,9 @@ import pytest
 
 from converge.app import App, TaskFailed, emit
 from converge.chat import ChatUser, chat_api
+from converge.chat._turn import _warn_of_bad_source
 from converge.coordination.approvals import Approvals
+from converge.coordination.task_io import TaskStream
 from converge.core.task import TaskState
 from converge.extensions.llm import Blocked, LLMAgent, ScriptedProvider
 from converge.inspection import StoreView
@@ -52,6 +54,14 @@ class TeamShop(Shop):
         async def wire(euros: int) -> None:
             self.record(f"wire {euros}")
 
+        @app.step
+        async def unbook() -> None:
+            self.record("unbook")
+
+        @app.step(compensate=unbook)
+        async def book() -> None:
+            self.record("book")
+
         @app.workflow
         async def team(message: str, history: list[dict[str, str]], files: list[dict], customer: str) -> str:
             self.calls.append({"history": history, "files": files, "customer": customer})
@@ -80,6 +90,9 @@ class TeamShop(Shop):
                     await asyncio.gather(*(pay(int(euros)) for euros in rest.split(",")))
                 except TaskFailed:
                     return "Not paid."
+            if what == "book":
+                await book()
+                return await writer.options(show=True).ask(rest, customer=customer)
             if what == "wire":
                 await wire(int(rest))
             if what == "hidden":
@@ -103,14 +116,15 @@ def shop(tmp_path_factory):
 
 @pytest.fixture
 def page(shop, mount):
-    return mount(shop.team, may_approve=["pay", "cancel"], rewind=True, may_delete=True)
+    return mount(shop.team, may_approve=["pay", "book", "cancel"], rewind=True, may_delete=True)
 
 
 def last_history(shop):
     return [message["content"] for message in shop.calls[-1]["history"]]
 
 
-def test_the_user_gets_progress_live_text_and_sources_and_the_same_after_a_reload(page):
+def test_the_user_gets_progress_live_text_and_sources_and_the_same_after_a_reload(page, caplog):
+    _warn_of_bad_source.cache_clear()
     answer = page.say("research tea,jam")
     *parts, source = [part for part in answer["parts"] if part["type"] != "step-start"]
     assert shown({"parts": parts}) == ["tool-Searching output-available"] * 2 + ["Reply 1."]
@@ -118,6 +132,7 @@ def test_the_user_gets_progress_live_text_and_sources_and_the_same_after_a_reloa
     assert (parts[0]["input"], parts[0]["output"]) == ({}, "done")
     assert source == {"type": "source-url", "sourceId": "source-0", "url": TEA["url"], "title": "Oolong"}
     assert shown(page.history()[1]) == shown(answer)
+    assert caplog.text.count("leaves out a source of team") == 1
 
 
 @pytest.mark.parametrize(
@@ -250,6 +265,64 @@ def test_a_step_that_had_begun_at_a_stop_may_have_been_done(shop, page):
     assert page.history()[1]["parts"][-1]["errorText"].startswith("May have been done")
 
 
+@pytest.mark.parametrize(("rest", "outcome"), [("PAUSE", "undone"), ("GIVE UP", "undone"), ("Hi", "done")])
+def test_a_step_that_is_compensated_is_not_shown_as_done(shop, page, rest, outcome):
+    with page.posting(question(f"book {rest}")) as response:
+        events = events_in(response)
+        if rest == "PAUSE":
+            until_pause(events)
+            page.stop()
+        live = [*events]
+    [card] = [part for part in page.history()[1]["parts"] if part["type"] == "tool-book"]
+    is_undone = outcome == "undone"
+    assert ("Undone" in card.get("errorText", ""), "Undone" in str(live)) == (is_undone, is_undone)
+    wait_until(lambda: shop.effects() == ["book", "unbook"][: 1 + is_undone])
+    page.say("hello")
+    assert f"(Called: book with {{}}. Outcome: {outcome})" in last_history(shop)[1]
+
+
+def test_a_card_ends_with_its_agent_while_the_workflow_is_parked_for_the_others(tmp_path):
+    shop = Shop(tmp_path)
+
+    @shop.app.workflow
+    async def team(message: str) -> None:
+        desk = shop.agent.options(show="Asking")
+        await asyncio.gather(desk.ask("CALL cancel:7", customer="c"), desk.ask("CALL refund:7", customer="c"))
+
+    with serving(shop) as mount, mount(team).posting(question("Hi")) as response:
+        events = events_in(response)
+        task_id = next(events)["messageId"]
+        waiting_request(shop.app, "refund")
+        wait_until(lambda: shop.app.tasks.get_task(task_id).state is TaskState.PENDING)
+        approve_as_staff(shop.app, "cancel")
+        assert any(event["type"] == "tool-output-available" for event in events)
+        assert shop.effects() == ["cancel 7"]
+
+
+def test_a_workflow_that_is_held_waits_for_the_staff_and_no_message_stops_it(tmp_path):
+    shop = Shop(tmp_path)
+
+    @shop.app.step
+    async def unbook() -> None:
+        pass
+
+    @shop.app.step(compensate=unbook)
+    async def book() -> None:
+        pass
+
+    @shop.app.workflow
+    async def team(message: str) -> str:
+        await book()
+        return message.misspelt()
+
+    with serving(shop) as mount:
+        page = mount(team, if_busy="stop")
+        page.headers["converge-waiting"] = "true"
+        with page.posting(question("Hi")) as response:
+            assert any(event.get("data") == {"for": "staff"} for event in events_in(response))
+        assert "waits for our staff" in page.post(question("Hello?")).text
+
+
 def test_stop_withdraws_the_request_of_a_shown_agent_whose_journal_knows_that_it_never_ran(shop, page):
     page.say("write CALL cancel:7")
     page.stop()
@@ -330,6 +403,14 @@ async def no_message(history: list[dict[str, str]]) -> str:
     return ""
 
 
+async def wrong_history(message: str, history: list[str]) -> str:
+    return ""
+
+
+async def wrong_message(order: int) -> str:
+    return ""
+
+
 async def fine(message: str) -> str | None:
     pass
 
@@ -340,6 +421,8 @@ async def fine(message: str) -> str | None:
         ("workflow", no_hint, {}, "declare it as `-> str`"),
         ("workflow", has_state, {}, "declare it as `-> str`"),
         ("workflow", no_message, {}, "first parameter"),
+        ("workflow", wrong_history, {}, "write `history: list"),
+        ("workflow", wrong_message, {}, "write `order: str`"),
         ("task", fine, {}, "use @app.workflow"),
         ("workflow", fine, {"page_tools": ["pick"]}, "remove page_tools"),
     ],
@@ -396,7 +479,7 @@ def test_the_readers_of_a_workflow_get_what_it_shows_and_what_it_emits_afterward
     assert seen == ["tool_call", "done", "turn", "Tea.", "Bye."]
 
 
-@pytest.mark.parametrize(("before", "after"), [(False, True), (False, "Searching"), (True, False), ("Searching", True)])
+@pytest.mark.parametrize(("before", "after"), [(False, True), (False, "Asking"), (True, False), ("Asking", "Looking")])
 def test_a_deploy_can_change_what_is_shown(tmp_path, before, after):
     def deploy(show):
         shop = Shop(tmp_path)
@@ -417,4 +500,6 @@ def test_a_deploy_can_change_what_is_shown(tmp_path, before, after):
     with serving(shop):
         approve_as_staff(shop.app, "cancel")
         assert team.handle(task_id).result(timeout=30) == ["Reply 1.", "Done."]
+        items = [item for _, item in TaskStream(shop.app.tasks, task_id).last(100)]
+        assert sum("progress" in item for item in items) == (2 if isinstance(after, str) else 0)
     assert (shop.effects(), len(shop.model.asked)) == (["cancel 7"], 1)

@@ -42,6 +42,8 @@ class MarkedCall(TypedDict):
     result: NotRequired[Plain]
     may_have_acted: NotRequired[bool]
     """Set if it has failed in a task whose tools make calls of their own, which have no marks."""
+    has_compensation: NotRequired[bool]
+    """Set for a step of a chat's workflow that is undone if the workflow fails or is stopped."""
 
 
 class UnfinishedTurn(TypedDict):

@@ -10,6 +10,7 @@ const STATES = {
   "output-error": "Not completed",
 };
 const UNCERTAIN = "May have been done";  // begins the `errorText` of a call that had begun when its answer ended
+const UNDONE = "Undone";  // begins that of a step which is taken back, since its workflow did not finish
 const FAILURE = /\bfailed\b/i;  // is in the `errorText` of a call that has failed by itself
 const HIDDEN_RESULT = "done";  // what the server sends for a tool that `tool_results` leaves out
 const MAX_DEPTH = 4;  // deeper values are shown as JSON, because each level takes some of the width
@@ -59,6 +60,7 @@ function markUncertain(node) {
 }
 
 function stateLabel(state, part, chat) {
+  if (part.errorText?.startsWith(UNDONE)) return UNDONE;
   if (state === "approval-responded") {
     if (part.isUnsent) return `Your ${part.approval.approved ? "yes" : "no"} is not sent yet`;
     return part.approval.approved ? "Approved" : "Denied";

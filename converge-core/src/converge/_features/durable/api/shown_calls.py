@@ -30,10 +30,7 @@ def wait_and_show[T](agent: str, subtask: Subtask[T], show: bool | str) -> Corou
     if not isinstance(show, str):
         subtask.before_wait = partial(turn.show_agent, agent)
         return subtask._wait()
-    wait: Any = _wait_with_progress(turn, subtask, show)
-    # A journal names a branch after its coroutine.
-    wait.__qualname__ = subtask._wait.__qualname__
-    return wait  # type: ignore[no-any-return]  # the coroutine above
+    return _wait_with_progress(turn, subtask, show)
 
 
 async def _wait_with_progress[T](turn: SessionTurn, subtask: Subtask[T], label: str) -> T:
@@ -56,7 +53,7 @@ async def _wait_with_progress[T](turn: SessionTurn, subtask: Subtask[T], label: 
 async def run_and_show(replay: Replay, call: Call, arguments: Plain, run: Callable[[], Awaitable[Plain]]) -> Plain:
     """Await `run`, which is the step `call`, and show it as a tool call."""
     turn = current_journal()._turn
-    call_id = turn.begin_step(_key_of(call, replay), call.name, arguments)
+    call_id = turn.begin_step(_key_of(call, replay), call.name, arguments, has_compensation=bool(call.compensation))
     try:
         result = await run()
     except StepFailed as failed:
