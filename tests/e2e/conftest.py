@@ -91,9 +91,9 @@ class Audit:
 
     @staticmethod
     def limit_files(process: subprocess.Popen[str], largest: int) -> None:
-        """Let the run write no file beyond that many bytes, as on a disk that is full; -1 ends that."""
+        """Let the run write no file beyond that many bytes, as on a disk that is full; `RLIM_INFINITY` ends that."""
         for pid in children_of(process.pid):
-            resource.prlimit(pid, resource.RLIMIT_FSIZE, (largest, -1))
+            resource.prlimit(pid, resource.RLIMIT_FSIZE, (largest, resource.RLIM_INFINITY))
 
     def finish(self, process: subprocess.Popen[str], code: int = 0) -> str:
         out, err = process.communicate(timeout=DEADLINE_SEC)

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import random
+import resource
 import signal
 import sys
 from typing import TYPE_CHECKING
@@ -150,7 +151,7 @@ def test_a_disk_that_is_full_for_a_while_costs_time_and_nothing_else(audit: Audi
             break
     else:
         raise AssertionError("".join(said))
-    audit.limit_files(process, -1)
+    audit.limit_files(process, resource.RLIM_INFINITY)
     audit.finish(process)
     audit.check_report()
 

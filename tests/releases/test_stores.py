@@ -565,7 +565,7 @@ async def test_the_budget_of_a_user_remembers_what_was_used_on_that_day(upgrade)
         for user in ("hal", "ivy"):
             with pytest.raises(TaskFailed) as failure:
                 await school.submit(user)
-            assert failure.value.reason == declined.value.reason
+            assert failure.value.reason.startswith(f"{declined.value.reason} Your budget starts afresh on ")
 
 
 @since(0, 6)

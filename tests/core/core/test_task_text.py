@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from uuid import uuid6, uuid7
+
 import pytest
 
 from converge.core._task_text import call_text
@@ -35,3 +37,11 @@ def test_ids_are_shortened_wherever_they_are() -> None:
     assert shorten_ids(f"{task}~2 was cancelled by {agent}: 12345678") == (
         "c58d623a~2 was cancelled by 0123abcd: 12345678"
     )
+
+
+def test_only_a_uuid_that_begins_with_a_time_stays_whole():
+    for made_from_time in (str(uuid6()), str(uuid7())):
+        assert shorten_ids(made_from_time) == made_from_time
+    # The ids of subtasks are digests, with any version digit.
+    for version in "167":
+        assert shorten_ids(f"3f2b8c1e-5a6d-{version}e7f-8a9b-0c1d2e3f4a5b") == "3f2b8c1e"

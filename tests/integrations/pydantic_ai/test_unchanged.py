@@ -274,4 +274,6 @@ async def test_a_full_context_drops_whole_turns_and_keeps_the_system_prompt():
     clerk = app.add("clerk", shop.agent).options(session="ann")
     async with app.workers():
         assert [await clerk.ask(text) for text in "abcd"] == [1] * 4
-    assert said(shop.asked[-1]) == ["Be kind.", "c", "final_result", "Final result processed.", "d"]
+    system, notice, _acknowledgement, *turns = said(shop.asked[-1])
+    assert (system, turns) == ("Be kind.", ["c", "final_result", "Final result processed.", "d"])
+    assert "Earlier turns of this conversation are left out" in notice
