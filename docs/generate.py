@@ -114,6 +114,8 @@ def _table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 def _default(value: object) -> str:
     if value is attrs.NOTHING:
         return "required"
+    if getattr(value, "takes_self", False):
+        return "see above"
     value = getattr(value, "factory", lambda: value)()
     if value is None:
         return "not set"
