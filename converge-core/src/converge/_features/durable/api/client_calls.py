@@ -46,7 +46,7 @@ class ClientCalls(Replay):
         """Return the wait for a subtask of `agent`, whose option is `show`."""
         from converge._features.durable.api.shown_calls import wait_and_show
 
-        return wait_and_show(agent, cast("Subtask[_R]", subtask), show)
+        return wait_and_show(current_journal()._turn, agent, cast("Subtask[_R]", subtask), show)
 
     def record_effect(
         self, name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object

@@ -9,7 +9,6 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from converge._features.durable.api.journal import current_journal
 from converge.app._handle import StepFailed, TaskFailed
 from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
@@ -24,9 +23,8 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 
-def wait_and_show[T](agent: str, subtask: Subtask[T], show: bool | str) -> Coroutine[Any, Any, T]:
+def wait_and_show[T](turn: SessionTurn, agent: str, subtask: Subtask[T], show: bool | str) -> Coroutine[Any, Any, T]:
     """Return the wait for a subtask of `agent`. It shows that agent's stream, or only the label `show`."""
-    turn = current_journal()._turn
     if not isinstance(show, str):
         subtask.before_wait = partial(turn.show_agent, agent)
         return subtask._wait()
@@ -50,9 +48,10 @@ async def _wait_with_progress[T](turn: SessionTurn, subtask: Subtask[T], label: 
     return result
 
 
-async def run_and_show(replay: Replay, call: Call, arguments: Plain, run: Callable[[], Awaitable[Plain]]) -> Plain:
+async def run_and_show(
+    turn: SessionTurn, replay: Replay, call: Call, arguments: Plain, run: Callable[[], Awaitable[Plain]]
+) -> Plain:
     """Await `run`, which is the step `call`, and show it as a tool call."""
-    turn = current_journal()._turn
     call_id = turn.begin_step(_key_of(call, replay), call.name, arguments, has_compensation=bool(call.compensation))
     try:
         result = await run()
