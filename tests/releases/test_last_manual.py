@@ -16,6 +16,7 @@ PAGE = "tests/docs/test_examples.py::test_a_reader_gets_what_the_page_shows"
 GUESTS = "tests/guests/test_example.py::test_the_demo_prints_what_its_readme_shows_and_leaves_nothing"
 BROKEN = {
     f"{PAGE}[docs/on-call.md]": "reads `doctor`'s check `release`",
+    f"{PAGE}[docs/spending.md]": "the whole reason of a task that a budget has declined",
     f"{PAGE}[docs/upgrading.md]": "reads `doctor`'s check `release`",
     f"{GUESTS}[False]": "a guest with several functions",
     f"{GUESTS}[True]": "a guest with several functions",
