@@ -24,7 +24,7 @@ PLUGINS, HELP = "converge.plugins", "converge --help"
 PROVIDER = "a provider"
 CASES = {
     BARE: "pass",
-    LIBRARIES: "import attrs, cryptography.hazmat.primitives.asymmetric.ed25519, msgpack, pluggy, importlib.metadata, "
+    LIBRARIES: "import attrs, cryptography.hazmat.primitives.asymmetric.ed25519, msgpack, pluggy, importlib_metadata, "
     "asyncio, logging",
     RUNTIME: "import converge.runtime.loop",
     PLUGINS: "import converge.plugins",

@@ -8,7 +8,7 @@ import pytest
 
 from converge.observability.errors import MetricError, ReplayLogError
 
-HEAVY = ("cattrs", "cryptography", "pluggy", "msgpack", "importlib.metadata", "asyncio", "converge.core.message")
+HEAVY = ("cattrs", "cryptography", "pluggy", "msgpack", "importlib_metadata", "asyncio", "converge.core.message")
 
 
 @pytest.mark.parametrize("module", ["logging", "metrics", "replay", "tracing"])

@@ -14,6 +14,7 @@ HEAVY = (
     "click",
     "hmac",
     "importlib.metadata",
+    "importlib_metadata",
     "pluggy",
     "rich",
     "subprocess",

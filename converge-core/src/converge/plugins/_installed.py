@@ -176,7 +176,7 @@ def _metadata_of(folders: dict[str, _Folder]) -> list[tuple[str, frozenset[tuple
 
 
 def _scan() -> Iterator[PluginInfo]:
-    from importlib.metadata import distribution
+    from importlib_metadata import distribution
 
     kinds = {group: kind for kind, group in GROUPS.items()}
     for name in sorted(_distributions_with_plugins()):
@@ -200,7 +200,7 @@ def _distributions_with_plugins() -> set[str]:
 
     Searching the text is cheap, so the metadata of all other distributions need not be parsed.
     """
-    from importlib.metadata import distributions
+    from importlib_metadata import distributions
 
     names = set()
     for found in distributions():
