@@ -377,6 +377,7 @@ async def test_two_gateways_and_a_seat_never_exceed_the_slots(host):
         async def work(self, task):
             running.add(task.id)
             counts.append(len(running))
+            await until(lambda: max(counts) >= 3, 30)  # on a busy machine, the third may come late
             await asyncio.sleep(0.1)
             running.remove(task.id)
 
