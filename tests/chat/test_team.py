@@ -12,7 +12,7 @@ from converge.chat._turn import _warn_of_bad_source
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_io import TaskStream
 from converge.core.task import TaskState
-from converge.extensions.llm import Blocked, LLMAgent, ScriptedProvider
+from converge.extensions.llm import Blocked, LLMAgent, Reply, ScriptedProvider
 from converge.inspection import StoreView
 from tests.chat import ag_ui_runs
 from tests.chat.pages import (
@@ -279,6 +279,25 @@ def test_a_step_that_is_compensated_is_not_shown_as_done(shop, page, rest, outco
     wait_until(lambda: shop.effects() == ["book", "unbook"][: 1 + is_undone])
     page.say("hello")
     assert f"(Called: book with {{}}. Outcome: {outcome})" in last_history(shop)[1]
+
+
+def test_only_the_citations_of_a_shown_agent_reach_the_user(tmp_path):
+    shop = Shop(tmp_path)
+
+    def cite(messages):
+        return Reply("Tea.", sources=[(f"https://tea.example/{messages[-1].content}", "Tea")])
+
+    scout = shop.app.add("scout", LLMAgent, ScriptedProvider(cite))
+
+    @shop.app.workflow
+    async def team(message: str) -> str:
+        await scout.ask("hidden")
+        await scout.options(show="Searching").ask("labelled")
+        return await scout.options(show=True).ask("shown")
+
+    with serving(shop) as mount:
+        answer = mount(team).say("Hi")
+    assert shown(answer) == ["tool-Searching output-available", "Tea.", "https://tea.example/shown"]
 
 
 def test_a_card_ends_with_its_agent_while_the_workflow_is_parked_for_the_others(tmp_path):
