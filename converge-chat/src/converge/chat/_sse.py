@@ -53,6 +53,7 @@ class EventStream(StreamingResponse):
     def __init__(
         self, turn: ChatTurn, writer: EventWriter, on_close: Callable[[], Awaitable[None]] | None = None
     ) -> None:
+        self._turn = turn
         self._events = _events(turn, writer)
         self._on_close = on_close
         headers = {"x-accel-buffering": "no"}  # or nginx holds the tokens back
@@ -60,8 +61,9 @@ class EventStream(StreamingResponse):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            with suppress(ClientDisconnect):  # as at each reload
-                await super().__call__(scope, receive, send)
+            async with self._turn.showing_drafts():
+                with suppress(ClientDisconnect):  # as at each reload
+                    await super().__call__(scope, receive, send)
         finally:
             await self._events.aclose()
             if self._on_close is not None:

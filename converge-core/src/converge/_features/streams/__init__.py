@@ -3,6 +3,7 @@
 - `handles` has `emit`, and what `Handle.stream`, `send` and `ask` do.
 - `writer` collects emitted items in batches, `pages` stores them, and `reader` follows them.
 - `poll` reads for all readers of an event loop, and `listener` tells it of the store's notices.
+- `drafts` carries a chat's text before it is stored, and `draft_stream` is the reader that takes it.
 - `merger` gives a reader the items of specialists too, and on request the extras of a page.
 - `events` stores events, and `notes` what a server remembers beside them.
 - `unreceived` finds the events that a task has left.

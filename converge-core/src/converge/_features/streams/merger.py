@@ -15,12 +15,23 @@ from typing import TYPE_CHECKING, Any, Final
 from converge._features.streams.pages import HANDOFF, RESULT, numbered, with_extras
 
 if TYPE_CHECKING:
+    from converge._features.streams.drafts import Draft
     from converge._features.streams.pages import Page
     from converge.core.plain import Plain
 
 type Numbered = list[tuple[int, Plain]]
 _OF_A_REPLY: Final = ("turn", "text", "source")
 _OF_AN_AGENT: Final = (*_OF_A_REPLY, "tool_call", "tool_result")
+
+
+@dataclass
+class _OpenBatch:
+    """A batch that a reader knows only from drafts, or from the parts that readers have stored of them."""
+
+    taken: int = 0
+    """How many of its items the reader has got."""
+    stored: int = 0
+    """How many of those it has found in pages."""
 
 
 @dataclass
@@ -41,6 +52,37 @@ class StreamSource:
     """Whether its remaining text only repeats what the reader has got from its specialist's stream."""
     unread: deque[tuple[Any, bool]] = field(default_factory=deque)
     """The items that wait for the end of a specialist's stream, and whether each is an extra."""
+    open_batches: dict[str, _OpenBatch] = field(default_factory=dict)
+    latest_claim: tuple[int, float] = (0, 0.0)
+    """The attempt and the time of its claim, as far as pages and drafts have told them."""
+
+    def lacks_items_of(self, batch_id: str) -> bool:
+        """Return whether the pages so far lack an item that has come in a draft of this batch."""
+        batch = self.open_batches.get(batch_id)
+        return batch is not None and batch.taken > batch.stored
+
+    def queue_page(self, page: Page) -> None:
+        """Add the entries of `page` to `unread`, without those that have come in drafts."""
+        self.latest_claim = max(self.latest_claim, (page["attempt"], 0.0))
+        entries = with_extras(page)
+        batch = self.open_batches.pop(page["batch"], _OpenBatch())
+        self.unread += entries[batch.taken - batch.stored :]
+        if "is_part" in page:
+            stored = batch.stored + len(entries)
+            self.open_batches[page["batch"]] = _OpenBatch(taken=max(batch.taken, stored), stored=stored)
+
+    def queue_draft(self, draft: Draft) -> None:
+        """Add the new items of `draft` to `unread`, if it goes on where the pages so far have ended."""
+        claim = draft.attempt, draft.claimed_at or 0.0
+        # A worker that has lost its task may go on writing for a moment.
+        if claim < self.latest_claim:
+            return
+        if draft.batch not in self.open_batches and draft.pages_before != self.next_page:
+            return
+        self.latest_claim = claim
+        batch = self.open_batches.setdefault(draft.batch, _OpenBatch())
+        self.unread += [(item, False) for item in draft.items[batch.taken :]]
+        batch.taken = max(batch.taken, len(draft.items))
 
 
 class Merger:
@@ -73,8 +115,13 @@ class Merger:
             if self.is_plain:
                 items += numbered(page)
             else:
-                self.source.unread += with_extras(page)
+                self.source.queue_page(page)
         return items + self._take_unread()
+
+    def add_draft(self, draft: Draft) -> Numbered:
+        """Take a draft of `source`, and return its new items. Only for a merger that `shows_all`."""
+        self.source.queue_draft(draft)
+        return self._take_unread()
 
     def leave_specialist(self, *, has_answered: bool) -> Numbered:
         """Go back to the caller of `source`, whose pages have all been added. Return the items that waited."""

@@ -58,6 +58,7 @@ class Reader(Protocol):
 
     @property
     def _source_id(self) -> str: ...
+    def _take_draft(self) -> Items: ...
 
 
 class _ReaderWait(NamedTuple):
@@ -94,18 +95,33 @@ class StreamPoller:
         self._hints = no_hints()
         self._polled_at = -math.inf
         self._hinted_poll_at = -math.inf  # the earliest; a busy store has hints all the time
+        self._wakes_at = math.inf  # for the next poll
+        self._being_read: set[Reader] = set()  # another thread changes these
 
     def add(self, reader: Reader, timeout: float) -> asyncio.Future[Items | None]:
         """Return the reader's next items; none after `timeout` seconds, or when its progress has changed."""
         now = self.loop.time()
         wait = self._waits[reader] = _ReaderWait(self.loop.create_future(), now + timeout, reader.progress)
         self._due[reader] = now + reader._pause_sec
-        self._changed.set()
+        # A reader of drafts comes back after each token, and mostly leaves the next poll where it is.
+        if self._due_at(reader) < self._wakes_at:
+            self._changed.set()
         if timeout > 0:
             self._start_listener()
         if self._job is None or self._job.done():
             self._job = asyncio.Task(self._follow(), name="converge-streams", context=Context())  # never eager
         return wait.answer
+
+    def offer_draft(self, reader: Reader, *, is_ahead: bool) -> None:
+        """End the wait of a reader that has heard a draft. If that `is_ahead` of its pages, read those first."""
+        wait = self._waits.get(reader)
+        if wait is None or wait.answer.done() or reader in self._being_read:
+            return
+        if is_ahead:
+            self._due[reader] = self.loop.time()
+            self._changed.set()
+        elif items := reader._take_draft():
+            self._deliver(reader, items)
 
     def note_own_page(self, task_id: str) -> None:
         """Take the hint that this event loop has stored a page of a task."""
@@ -150,7 +166,8 @@ class StreamPoller:
         try:
             while self._waits:
                 self._changed.clear()
-                if (pause := self._next_poll_at() - self.loop.time()) > 0:
+                self._wakes_at = self._next_poll_at()
+                if (pause := self._wakes_at - self.loop.time()) > 0:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(pause):
                             await self._changed.wait()
@@ -163,6 +180,9 @@ class StreamPoller:
         if self._has_few_readers:
             return min(map(self._due_with_hints, self._waits))
         return min(self._due.values())
+
+    def _due_at(self, reader: Reader) -> float:
+        return self._due_with_hints(reader) if self._has_few_readers else self._due[reader]
 
     def _due_with_hints(self, reader: Reader) -> float:
         due = self._due[reader]
@@ -185,15 +205,17 @@ class StreamPoller:
         readers = self._take_due()
         self._expect_writes()
         hints = self._hints.copy()  # one that comes during the read needs another read
+        self._being_read = {*readers}
         try:
             results = await self.call(self._read, readers, now, may_skip=not follows_hints) if readers else []
         except Exception as error:  # noqa: BLE001  # raised in each of the readers
             results = [error] * len(readers)
+        self._being_read = set()
         for reader, result in zip(readers, results, strict=True):
             reader._hints_seen[STREAM] = hints[STREAM]
             if reader._has_read_state:  # a read that finds pages does not see that the task has ended
                 reader._hints_seen[PREFIX] = hints[PREFIX]
-            self._deliver(reader, result)
+            self._deliver(reader, reader._take_draft() if result == [] else result)
         # Meanwhile those who have got items come back for more.
         await asyncio.sleep(len(readers) * _REST_SEC if len(readers) > _MANY else 0)
 

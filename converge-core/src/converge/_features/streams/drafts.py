@@ -1,0 +1,122 @@
+"""Passing a model's text to the readers of a chat before it is stored.
+
+A *draft* is the next page of a stream, as far as it is filled. Each draft replaces the one before, so a lost one does
+no harm. The gains are the delay of a token and the durable writes in benchmarks/chat_race.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from converge.coordination._tasks.rules import IN_CHAT
+from converge.core._lineage import digest
+from converge.core.plain import repack, unpack_own
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
+
+MAX_DRAFT_BYTES: Final = 4_800  # of its items; with its other fields, it fits the limit of `VersionedStore.announce`
+# The more streams write, the longer their tokens are gathered. A lone stream need not wait, and 20 wait the longest.
+_GATHER_SEC_PER_STREAM: Final = 0.0025
+_MAX_GATHER_SEC: Final = 0.05
+
+
+class Draft(NamedTuple):
+    """The first `items` of `batch`. The attempt will store that batch after the first `pages_before` of its stream."""
+
+    attempt: int
+    claimed_at: float | None
+    batch: str
+    pages_before: int
+    items: list[Plain]
+
+
+def channel_of(tasks: TaskManager, task_id: str) -> str | None:
+    """Return the channel of a task's drafts. None if it has none, or if this process has not read the task yet."""
+    known = tasks._tasks.last_known(task_id)
+    if known is None:
+        return None
+    record, _version = known
+    # Any role of a database may listen on any channel, so the name comes from the task's random token.
+    return digest("drafts", record.token) if record.token and IN_CHAT in record.constraints else None
+
+
+class DraftExchange:
+    """Carries the drafts that one event loop writes or reads. Use it from that loop."""
+
+    def __init__(self, store: VersionedStore) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._store = store
+        self._readers: dict[str, list[Callable[[Draft], None]]] = {}  # by channel
+        self._writers: set[Callable[[], None]] = set()  # how each writer that has a draft sends it
+        self._unsent: set[Callable[[], None]] = set()  # those of them whose draft has grown
+        self._sent_at = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
+
+    @classmethod
+    def of(cls, tasks: TaskManager) -> DraftExchange:
+        """Return the exchange of the running event loop. It lasts as long as somebody holds it."""
+        return tasks._shared((cls, asyncio.get_running_loop()), partial(cls, tasks._tasks.store))
+
+    def note_growth(self, send_draft: Callable[[], None]) -> None:
+        """Call `send_draft`: at once for a new draft, and else when the next tokens of other streams have gathered."""
+        if send_draft not in self._writers:
+            self._writers.add(send_draft)
+            send_draft()
+            return
+        self._unsent.add(send_draft)
+        if self._timer is not None:
+            return
+        send_at = self._sent_at + min(len(self._writers) * _GATHER_SEC_PER_STREAM, _MAX_GATHER_SEC)
+        if send_at <= self._loop.time():
+            self._send_gathered()
+        else:
+            self._timer = self._loop.call_at(send_at, self._send_gathered, context=Context())
+
+    def note_end(self, send_draft: Callable[[], None]) -> None:
+        """Call `send_draft` no more, since its items are about to be stored."""
+        self._writers.discard(send_draft)
+        self._unsent.discard(send_draft)
+
+    def send(self, channel: str, draft: Draft) -> bool:
+        """Pass `draft` to the readers on this event loop, or else to those elsewhere. False if there is no way."""
+        readers = self._readers.get(channel)
+        if not readers:
+            return self._store.announce(channel, repack([*draft]))
+        for hear in readers:
+            hear(draft)
+        return True
+
+    def follow(self, channel: str, hear: Callable[[Draft], None]) -> Callable[[], None]:
+        """Call `hear` on this event loop with each draft, until the returned function is called."""
+
+        def hear_announced(data: bytes) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(hear, Draft(*unpack_own(data)))
+
+        def stop() -> None:
+            stop_listening()
+            readers.remove(hear)
+            if not readers:
+                del self._readers[channel]
+
+        readers = self._readers.setdefault(channel, [])
+        readers.append(hear)
+        stop_listening = self._store.listen(channel, hear_announced)
+        return stop
+
+    def _send_gathered(self) -> None:
+        self._timer = None
+        self._sent_at = self._loop.time()
+        while self._unsent:
+            send_draft = self._unsent.pop()
+            send_draft()
