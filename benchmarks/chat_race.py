@@ -18,7 +18,7 @@ token      the median delay of a token
 end        from the model's last token until the response ends
 PROCESSOR  for each chat: the web server, the workers, and the database's backends
 net        the same, less what these processes use in that time while idle
-writes     for each chat: the commits that have changed a table. It is a count, from `pg_walinspect`
+writes     for each chat: the commits that have changed Converge's store. It is a count, from `pg_walinspect`
 
 Figures are medians of the rounds. Linux only. The last line is JSON.
 """
@@ -39,6 +39,7 @@ from statistics import median
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+import psycopg
 from _figures import Figure, header, report, summary
 from _rig import HERE, HOST, Entrant, free_port, own_cpu, postgres, show, sources, tree, wait_for_port
 
@@ -72,10 +73,11 @@ RATIOS = (
     ("ms before the first token, try_chat / previous", "alone", "BEFORE", "try_chat", "previous try_chat"),
     ("processor time while idle / previous", "idle", "processor a second", "split", "previous"),
 )
-# A block is named like "rel 1663/16384/16500", whose second number is the database. Reading alone logs no `Heap` record.
+# The log names a block like "rel 1663/16384/16392 fork main blk 2": by its tablespace, database and table.
 WRITES = """SELECT count(DISTINCT xid::text) FROM pg_get_wal_records_info(%s::pg_lsn, %s::pg_lsn)
-    WHERE resource_manager = 'Heap'
-    AND block_ref LIKE (SELECT '%%/' || oid || '/%%' FROM pg_database WHERE datname = %s)"""
+    WHERE resource_manager = 'Heap' AND record_type <> 'LOCK' AND strpos(block_ref, %s) > 0"""
+ENTRIES = """SELECT '/' || oid || '/' || pg_relation_filenode('converge.entries') || ' '
+    FROM pg_database WHERE datname = current_database()"""
 
 
 def medians(rows: Sequence[Measures]) -> Measures:
@@ -143,17 +145,17 @@ class Side:
         return sum(seconds - before.get(pid, 0.0) for pid, seconds in self.clocks().items())
 
     def log_position(self) -> str | None:
-        """Return the end of PostgreSQL's write-ahead log."""
-        if not self._entrant.server:
+        """Return the end of the write-ahead log, if this side is Converge on PostgreSQL."""
+        if not self._entrant.server or self._entrant.name != "converge_chat":
             return None
         return str(self._entrant.admin.execute("SELECT pg_current_wal_flush_lsn()").fetchall()[0][0])
 
-    def writes_since(self, start: str | None) -> int:
-        """Return how many transactions have changed a table of this side's database since that position."""
-        end = self.log_position()
-        if end == start:
-            return 0
-        return int(self._entrant.admin.execute(WRITES, [start, end, self._entrant.database]).fetchall()[0][0])
+    def writes_since(self, start: str) -> int:
+        """Return how many commits have changed this side's store since that position."""
+        with psycopg.connect(self._entrant.store) as connection:
+            ((table,),) = connection.execute(ENTRIES)
+        ((count,),) = self._entrant.admin.execute(WRITES, [start, self.log_position(), table])
+        return int(count)
 
     def run_round(self, users: int, tokens: int) -> Measures:
         """Have each user send a message, and return all columns, in milliseconds."""
@@ -168,7 +170,9 @@ class Side:
         net = used - self.idle_share * (time.monotonic() - began_at)
         row = medians(delays) | {"PROCESSOR": used / users, "net": net / users}
         row = {column: 1000 * seconds for column, seconds in row.items()}
-        return row | {"writes": self.writes_since(position) / users}
+        if position is not None:
+            row["writes"] = self.writes_since(position) / users
+        return row
 
     async def _send_messages(self, users: int, tokens: int) -> list[Measures]:
         """Spread the messages over the time that the model thinks, so that all chats are open together."""
