@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from bisect import bisect_left, insort
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -31,6 +32,49 @@ class BranchWait(NamedTuple):
     subtask: str | None = None
 
 
+class PossibleEnds:
+    """The earliest Unix time at which each wait of a body may have ended. A wait has a key, mostly its asyncio task.
+
+    A wait *holds back* the outcomes that were due after that time, except while it rests: it has read from the store
+    that it has not ended. The times are kept sorted, so that an outcome costs the same among any number of waits.
+    """
+
+    def __init__(self) -> None:
+        self._times: dict[object, float] = {}
+        self._holding: set[object] = set()
+        self._holding_times: list[float] = []
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._times
+
+    def note(self, key: object, earliest_end: float) -> None:
+        """Add a wait, or change its time. It then holds back later outcomes."""
+        self.rest(key)
+        self._times[key] = earliest_end
+        self.hold(key)
+
+    def remove(self, key: object) -> None:
+        """Forget a wait that is over."""
+        self.rest(key)
+        del self._times[key]
+
+    def hold(self, key: object) -> None:
+        """Let the wait with this key, if there is one, hold back later outcomes."""
+        if key in self._times and key not in self._holding:
+            self._holding.add(key)
+            insort(self._holding_times, self._times[key])
+
+    def rest(self, key: object) -> None:
+        """Let the wait with this key, if there is one, hold back nothing until `hold`."""
+        if key in self._holding:
+            self._holding.remove(key)
+            del self._holding_times[bisect_left(self._holding_times, self._times[key])]
+
+    def holds_back(self, due: float) -> bool:
+        """Return whether a branch is still reading the state of a wait that may have ended before the time `due`."""
+        return bool(self._holding_times) and self._holding_times[0] < due
+
+
 class Body:
     """The asyncio tasks and the timers of one attempt. `owner` is the value of `current_replay` in them."""
 
@@ -47,13 +91,9 @@ class Body:
         self.working: set[asyncio.Task[Any]] = set()
         self.awaiting: dict[asyncio.Task[Any], Call] = {}
         """The tasks that want the outcome of a call which is not stored yet."""
-        self.looking: dict[Any, float] = {}
-        """The tasks in a wait, with the earliest Unix time at which the wait may have ended."""
+        self.possible_ends = PossibleEnds()
         self.readers: defaultdict[str, dict[asyncio.Task[Any], asyncio.Task[Any]]] = defaultdict(dict)
-        """By kind of call and waiting task: the reader, a task that learns of the end of the wait with some delay.
-
-        Cancelling a reader makes the waiting task read the store at once.
-        """
+        """By kind of call and waiting task: the reader, a task that learns of the end of the wait with some delay."""
         self.changed = asyncio.Event()
         self._starting: Branch | None = None
 
@@ -97,32 +137,25 @@ class Body:
         """
         task = this_task()
         self.suspended[task] = why
+        self.possible_ends.rest(task)
         if why is not None:
             self.changed.set()
         try:
             return await until
         finally:
             del self.suspended[task]
+            self.possible_ends.hold(task)
 
     @property
     def is_working(self) -> bool:
         """Whether the effect of a call is under way."""
         return not self.working <= self.suspended.keys()  # some working task is not suspended
 
-    def may_have_ended_before(self, due: float) -> bool:
-        """Return whether a branch is still reading the state of a wait that may have ended before the time `due`."""
-        earlier = (task for task, earliest_end in self.looking.items() if earliest_end < due)
-        return not all(self._is_resting(task) for task in earlier)
-
-    def _is_resting(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether `task` is suspended, and no reader is about to wake it.
-
-        A *reader* is an asyncio task that watches for the end of a wait. Cancelling it wakes `task` too.
-        """
-        if task not in self.suspended:
-            return False
-        readers = (by_task[task] for by_task in self.readers.values() if task in by_task)
-        return not any(reader.done() or reader.cancelling() for reader in readers)
+    def read_again(self, kind: str) -> None:
+        """Make the waits for this kind of call read the store at once, and hold back later outcomes until they have."""
+        for task, reader in self.readers[kind].items():
+            reader.cancel()  # see `Replay.wait_or_look`
+            self.possible_ends.hold(task)
 
     def may_be_woken(self, name: str) -> bool:
         """Return whether the branch `name` runs, and awaits something other than the journal."""

@@ -3,6 +3,10 @@
 Each wait is a future in `_waiting`. One background reader (`_read_results`) serves all these waiters: after each change
 in the store, it compares the versions of their tasks, and reads the tasks that differ. A *direct read* skips the
 comparison. A *patient* waiter sits out an outage of the store; an impatient waiter gets the error.
+
+With many awaited tasks, comparing them all would make each result cost more, the more there are. The reader then asks
+the change feed of the lanes, which has no values, which tasks have ended. The feed is in the order of versions, so it
+also reports deletions and late commits, and depends on no clock.
 """
 
 from __future__ import annotations
@@ -14,8 +18,9 @@ from typing import TYPE_CHECKING, Any
 
 from converge.coordination.errors import UnknownTask
 from converge.core._store.notices import NOTIFIED_INTERVAL_SEC, Pace
-from converge.core._store.task_layout import TASK
+from converge.core._store.task_layout import ENDED, TASK
 from converge.core._user_code import FailureStreak
+from converge.core.errors import CursorExpired
 from converge.core.store import versioned
 
 if TYPE_CHECKING:
@@ -24,7 +29,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.task import Task
 
-_MANY = 100  # with more awaited tasks, reads are spaced out so that they leave time for the work
+_MANY = 100  # with more awaited tasks, the reader follows the change feed, and rests between its reads
 _FEW = 8  # with more awaited tasks, there are no direct reads
 _DIRECT_READS = 4  # a short task ends within these, and then its result costs one round trip instead of two
 _REST_PER_READ = 4  # the pause after a read of many tasks, as a multiple of the time that the read took
@@ -33,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 class TaskWaits:
-    """Waits for many tasks with one read of their versions per change. For the event loop in which it is created.
+    """Waits for many tasks with one reader. For the event loop in which it is created.
 
     `call` runs a function that uses the store. The reader reads when the listeners of `tasks` are called, and after
     each of `pauses`. With `watches`, the reader also looks for the writes of other processes itself, and keeps the
@@ -56,6 +61,8 @@ class TaskWaits:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[str, set[asyncio.Future[Task | None]]] = {}
         self._open: dict[str, int] = {}  # the versions at which tasks were seen open
+        self._new_ids: list[str] = []  # the tasks for which a wait has begun since the last read
+        self._cursor = 0  # how far the change feed was read; 0 if the next read has to compare all versions
         self._direct_reads = 0  # how many more reads skip the comparison of versions
         self._changed = asyncio.Event()
         self._job: asyncio.Task[None] | None = None
@@ -80,6 +87,7 @@ class TaskWaits:
         waiters = [(task_id, self._loop.create_future()) for task_id in task_ids]
         for task_id, waiter in waiters:
             self._waiting.setdefault(task_id, set()).add(waiter)
+            self._new_ids.append(task_id)
             if not is_patient:
                 self._impatient.add(waiter)
 
@@ -184,8 +192,13 @@ class TaskWaits:
     async def _deliver(self) -> None:
         """Read the awaited tasks once, and give those that have ended to their waiters."""
         began = self._loop.time()
-        # Just after a wait has begun, its task may well have ended. Reading it directly saves the read of its version.
-        if self._direct_reads and len(self._waiting) <= _FEW:
+        new_ids, self._new_ids = self._new_ids, []
+        # Only a successful read of many tasks sets the cursor again. So an error cannot lose an end, or `new_ids`.
+        cursor, self._cursor = self._cursor, 0
+        if len(self._waiting) > _MANY:
+            self._cursor, ended = await self._read_many(cursor, new_ids)
+        elif self._direct_reads and len(self._waiting) <= _FEW:
+            # Just after a wait has begun, its task may well have ended. A direct read saves the read of its version.
             self._direct_reads -= 1
             self._open = {}  # a direct read notes no versions, so the next comparison has to read all tasks
             ended = await self._call(self._tasks._ended_tasks, self._open_ids())
@@ -196,9 +209,38 @@ class TaskWaits:
             for waiter in self._waiting.get(task_id, ()):
                 if not waiter.done():
                     waiter.set_result(task)
-        if len(self._open) > _MANY:  # rest, so that the reads leave time for the work
+        if len(self._waiting) - len(ended) > _MANY:  # rest, so that the reads leave time for the work
             read_sec = self._loop.time() - began
             await asyncio.sleep(min(_REST_PER_READ * read_sec, NOTIFIED_INTERVAL_SEC))
+
+    async def _read_many(self, cursor: int, new_ids: list[str]) -> tuple[int, dict[str, Task | None]]:
+        """Return a new cursor and the ended tasks: from the change feed if it can tell, or else from all versions."""
+        if cursor and (found := await self._call(self._ended_after, cursor, new_ids)) is not None:
+            return found
+        # The cursor comes first, so that the feed has whatever is written during the comparison.
+        cursor = await self._call(self._tasks._tasks.cursor)
+        return cursor, await self._call(self._ended_among, self._open_ids())
+
+    def _ended_after(self, cursor: int, new_ids: list[str]) -> tuple[int, dict[str, Task | None]] | None:
+        """Like `_ended_among`, for `new_ids` and the awaited tasks that changed after `cursor`. Adds the next cursor.
+
+        Returns None if the feed no longer reaches back so far, or if comparing all versions costs less than reading it.
+        """
+        limit = max(len(self._waiting), _MANY)  # in a store thread, this may run after the waiters have left
+        try:
+            cursor, changes = self._tasks._tasks.lanes.changes(cursor, limit)
+        except CursorExpired:
+            return None
+        if len(changes) == limit:
+            return None
+
+        task_ids = [*new_ids]  # they may have ended before the cursor
+        for change in changes:
+            may_have_ended = not change.lane or change.lane.startswith(ENDED)  # a deleted task has no lane
+            if may_have_ended and change.key.startswith(TASK):
+                task_ids.append(change.key.removeprefix(TASK))
+        awaited = [task_id for task_id in task_ids if task_id in self._waiting]
+        return cursor, self._tasks._ended_tasks(awaited) if awaited else {}
 
     def _ended_among(self, task_ids: Sequence[str]) -> dict[str, Task | None]:
         """Return the tasks that have ended, and None for those that do not exist.
