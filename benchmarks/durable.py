@@ -6,6 +6,8 @@ step       1,000 steps in a row that take 200 bytes and wait for 1 ms, timed ins
 step_cpu   processor time of such steps, in turn with DBOS: that of the process which runs them, and the database's
 workflow   processor time of 300 workflows at once, of three such steps each, in turn with DBOS. One process submits
            them, runs them and reads their results; its time and the database's are added
+fan_out    processor time of a worker and the database for a workflow that gathers 10,000 subtasks, beside 50 workflows
+           in a row that gather 200 each
 resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
 replay     the rise of a new worker's peak memory when it resumes 10,000 steps, with results of 200 bytes or 10 kB
 restarted  from the claim of a parked task to its next step, after 1,000 restarts or none; 25 times in each round
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 RESUMES = 25  # of one task: a single one takes a few milliseconds, and varies by more than a guard allows
+NARROW = 200  # subtasks of one workflow
 
 
 def start(ours: Entrant) -> list[int]:
@@ -91,6 +94,20 @@ def workflow(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     with Entrant("dbos_steps", ours.server) as dbos:
         title = "processor ms a workflow of 3 steps / DBOS"
         yield compare(title, rounds, lambda: cost(ours), lambda: cost(dbos))
+
+
+def fan_out(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+    def cost(width: int) -> float:
+        before = ours.reading(worker)
+        ours.call("fan_outs", size // width, width)
+        used = minus(ours.reading(worker), before)
+        if used["calls"] != size:
+            raise RuntimeError(f"{used['calls']} of {size} subtasks")
+        return 1000 * (used["cpu"] + used["server"]) / size
+
+    worker = start(ours)
+    title = f"processor time for a subtask, among {size:,} / among {NARROW}"
+    yield compare(title, rounds, lambda: cost(size), lambda: cost(NARROW))
 
 
 def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
@@ -198,6 +215,7 @@ def main() -> int:
         "step": (step, 1000, 500, 200),
         "step_cpu": (step_cpu, 1000, 500, 200),
         "workflow": (workflow, 300, 300, 50),
+        "fan_out": (fan_out, 10_000, 10_000, 10_000),  # a smaller one would hide what grows
         "resume": (resume, 10_000, 2000, 1000),
         "replay": (replay, 10_000, 2000, 1000),
         "restarted": (restarted, 1000, 300, 100),

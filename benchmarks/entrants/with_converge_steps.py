@@ -72,6 +72,17 @@ async def three_steps(text: str) -> int:
     return sum([await step(number, text) for number in range(3)])
 
 
+@app.task
+async def subtask(number: int) -> int:
+    mark("")
+    return number
+
+
+@app.workflow
+async def fan_out(width: int) -> int:
+    return sum(await asyncio.gather(*(subtask.submit(number) for number in range(width))))
+
+
 def setup() -> None:
     app.tasks.get_task("none")
 
@@ -95,6 +106,11 @@ async def workflows(n: int) -> None:
 
     async with app.workers():
         await metered(n, run)
+
+
+def fan_outs(count: int, width: int) -> None:
+    for _ in range(count):
+        assert fan_out.submit(width).result() == sum(range(width))
 
 
 def wait_until_parked(handle: Handle[object]) -> None:
