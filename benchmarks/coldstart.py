@@ -1,24 +1,38 @@
-"""What an import costs: the runtime against the libraries that it stands on.
+"""What an import costs beside the libraries that it stands on, and what the start of a chat costs beside an earlier one.
 
-Run: `python benchmarks/coldstart.py [rounds]` (default 15, at least 11). Every round starts one new process for each
+    python benchmarks/coldstart.py [--rounds 15] [--only imports,chat] [--previous ../release-0.9]
+
+Every round starts one new process for each
 case, so that a slow moment of the machine meets all of them alike; the figures are medians over the rounds. The ratio
 is that of what two imports add to a bare interpreter. Ours and the libraries' modules are byte-compiled alike, as pip
 leaves them: into a cache of this run, in a round that is not counted. It also fails when importing the runtime loads a
 module that it must not.
+
+chat  the README's `shop.py` on a new store, beside the same program with the checkout in `--previous`: the processor
+      time until it has served its page, and then the delay of its first answer. Linux only.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
+import os
+import re
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
 
 from _figures import Figure, header, report, summary
+from _rig import HERE, HOST, cpu, sources
 
 FEWEST_ROUNDS = 11
+PARTS = ("imports", "chat")
+TIMEOUT_SEC = 60
 BARE, LIBRARIES, RUNTIME = "bare python", "seven libraries", "converge.runtime.loop"
 PLUGINS, HELP = "converge.plugins", "converge --help"
 PROVIDER = "a provider"
@@ -36,7 +50,34 @@ UNWANTED = ("anthropic", "apsw", "cattrs", "click", "mistralai", "openai", "rich
 
 
 def main() -> int:
-    rounds = max(FEWEST_ROUNDS, int(sys.argv[1])) if len(sys.argv) > 1 else 15
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--only", default=",".join(PARTS))
+    parser.add_argument("--previous", type=Path, metavar="CHECKOUT", help="the part `chat` needs it")
+    options = parser.parse_args()
+    parts = {*options.only.split(",")}
+    if unknown := parts - {*PARTS}:
+        parser.error(f"unknown: {', '.join(unknown)}")
+    if options.previous is None and parts == {"chat"}:
+        parser.error("the part chat needs --previous")
+    if options.previous is not None and not sources(options.previous):
+        parser.error(f"{options.previous} is not a checkout of Converge")
+    rounds = max(FEWEST_ROUNDS, options.rounds)
+
+    figures: list[Figure] = []
+    details: dict[str, Any] = {}
+    if "imports" in parts:
+        figure, details = imports(rounds)
+        figures.append(figure)
+    if "chat" in parts and options.previous is not None:
+        figures += chat(options.previous, rounds)
+    print(header("ms"))
+    code = summary("coldstart", report("coldstart", figures), **details)
+    return 1 if details.get("unwanted") else code
+
+
+def imports(rounds: int) -> tuple[Figure, dict[str, Any]]:
+    """Print what each case costs. Return the figure of the runtime, and the details for the last line."""
     with tempfile.TemporaryDirectory(prefix="converge-coldstart-") as cache:
         python = [sys.executable, "-I", "-X", f"pycache_prefix={cache}", "-c"]
         wall = measure(python, rounds)
@@ -47,14 +88,71 @@ def main() -> int:
     print(f"{'case':24}{'wall ms':>10}{'over bare':>12}{'of libraries':>14}")
     for case, milliseconds in wall.items():
         print(f"{case:24}{milliseconds:10.1f}{added[case]:12.1f}{added[case] / added[LIBRARIES]:13.2f}x")
-    print(f"\n{header('ms')}")
+    print()
     figure = Figure("importing the runtime / its libraries", added[RUNTIME], added[LIBRARIES], ratio)
-    figures = report("coldstart", [figure])
     if unwanted:
         print(f"importing {RUNTIME} loads {', '.join(unwanted)}; import them where they are used", file=sys.stderr)
     over_bare_ms = {case: round(value, 1) for case, value in added.items() if case != BARE}
-    code = summary("coldstart", figures, over_bare_ms=over_bare_ms, modules=len(loaded), unwanted=unwanted)
-    return 1 if unwanted else code
+    return figure, {"over_bare_ms": over_bare_ms, "modules": len(loaded), "unwanted": unwanted}
+
+
+def chat(previous: Path, rounds: int) -> list[Figure]:
+    """Start the README's chat with both checkouts in turn, after one round that compiles their modules."""
+    readme = (HERE.parent / "README.md").read_text()
+    program = readme.partition("```python\n# shop.py\n")[2].partition("```")[0]
+    with tempfile.TemporaryDirectory(prefix="converge-coldstart-") as cache:
+        pairs = [
+            (start_chat(program, HERE.parent, cache), start_chat(program, previous, cache)) for _ in range(rounds + 1)
+        ][1:]
+    figures = []
+    for title in pairs[0][0]:
+        ours = statistics.median(our[title] for our, _ in pairs)
+        theirs = statistics.median(their[title] for _, their in pairs)
+        ratio = statistics.median(our[title] / their[title] for our, their in pairs)
+        figures.append(Figure(f"{title} / previous", ours, theirs, ratio))
+    return figures
+
+
+def start_chat(program: str, checkout: Path, cache: str) -> dict[str, float]:
+    """Run the program until its first answer, and return milliseconds by title."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("CONVERGE_", "PYTHON"))}
+    env |= {"PYTHONPATH": os.pathsep.join(map(str, sources(checkout))), "PYTHONPYCACHEPREFIX": cache}
+    with tempfile.TemporaryDirectory(prefix="converge-coldstart-") as folder:
+        Path(folder, "shop.py").write_text(program)
+        command = [sys.executable, "shop.py"]
+        with subprocess.Popen(command, cwd=folder, env=env, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                address = re.search(r"http://[\d.]+:(\d+)", next(process.stdout or iter(()), ""))
+                if address is None:
+                    raise RuntimeError(f"the chat of {checkout} has printed no address")
+                return first_requests(process.pid, int(address[1]))
+            finally:
+                process.kill()
+
+
+def first_requests(pid: int, port: int) -> dict[str, float]:
+    """Fetch the page, and send a message, which the agent answers with a request for approval."""
+    connection = HTTPConnection(HOST, port, timeout=TIMEOUT_SEC)
+    connection.request("GET", "/")
+    if b"<html" not in connection.getresponse().read():
+        raise RuntimeError("the chat has served no page")
+    until_served = cpu([pid])
+
+    message = {"id": "1", "role": "user", "parts": [{"type": "text", "text": "A refund, please"}]}
+    body = json.dumps({"id": "thread", "messages": [message]})
+    began_at = time.perf_counter()
+    connection.request("POST", "/chat", body, {"content-type": "application/json"})
+    answer = connection.getresponse().read()
+    delay = time.perf_counter() - began_at
+    if b"tool-approval-request" not in answer:
+        raise RuntimeError(f"the chat has answered {answer!r}")
+    until_answered = cpu([pid])
+    connection.close()
+    return {
+        "processor time until the README's chat serves": 1000 * until_served,
+        "processor time until its first answer": 1000 * until_answered,
+        "delay of its first answer": 1000 * delay,
+    }
 
 
 def measure(python: list[str], rounds: int) -> dict[str, float]:
