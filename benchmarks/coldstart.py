@@ -1,15 +1,14 @@
-"""What an import costs beside the libraries that it stands on, and what the start of a chat costs beside an earlier one.
+"""What an import costs beside the libraries that it stands on, and a chat's start beside that of an earlier release.
 
     python benchmarks/coldstart.py [--rounds 15] [--only imports,chat] [--previous ../release-0.9]
 
-Every round starts one new process for each
-case, so that a slow moment of the machine meets all of them alike; the figures are medians over the rounds. The ratio
-is that of what two imports add to a bare interpreter. Ours and the libraries' modules are byte-compiled alike, as pip
-leaves them: into a cache of this run, in a round that is not counted. It also fails when importing the runtime loads a
-module that it must not.
+Every round starts one new process for each case, so that a slow moment of the machine meets all of them alike; the
+figures are medians over at least 11 rounds. Our modules and the libraries' are byte-compiled alike, as pip leaves them:
+into a cache of this run, in a round that is not counted.
 
-chat  the README's `shop.py` on a new store, beside the same program with the checkout in `--previous`: the processor
-      time until it has served its page, and then the delay of its first answer. Linux only.
+imports  what two imports add to a bare interpreter. It also fails if the runtime loads a module that it must not
+chat     the README's `shop.py` on a new store, beside the same program with the checkout in `--previous`: the processor
+         time until it has served its page, and then the delay of its first answer. Linux only
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from converge.inspection import StoreView
+lazy from converge.inspection import StoreView
 
 if TYPE_CHECKING:
     from converge.core.store import Store

@@ -26,7 +26,7 @@ from converge.chat._question import digest
 from converge.chat._refusal import Refusal
 from converge.coordination.task_io import SessionNotes
 from converge.core.task import Task
-from converge.inspection import StoreView
+lazy from converge.inspection import StoreView
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,10 +1,9 @@
 """Agents that let a language model decide, and the providers that call the models.
 
-A vendor's library is imported when its provider is created.
+A vendor's library is imported when its provider is created. A name that an agent itself does not need is imported
+when a program asks for it, which shortens the start (benchmarks/coldstart.py).
 """
 
-from converge.extensions.llm._adapters.changes import StateChanges
-from converge.extensions.llm._adapters.sessions import latest_turns
 from converge.extensions.llm._agent.agent import LLMAgent, LLMAgentOptions
 from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
@@ -18,19 +17,11 @@ from converge.extensions.llm._budgets.reservation import Reservation
 from converge.extensions.llm._budgets.share import OverBudget
 from converge.extensions.llm._guard.call import ModelCall
 from converge.extensions.llm._guard.guard import Guard
-from converge.extensions.llm._guard.http import guarded
-from converge.extensions.llm._guard.inner_calls import InnerCall
-from converge.extensions.llm._providers.anthropic import AnthropicProvider
 from converge.extensions.llm._providers.base import as_chat_provider
 from converge.extensions.llm._providers.blocking_chat import BlockingChat
-from converge.extensions.llm._providers.mistral import MistralProvider
-from converge.extensions.llm._providers.openai import OpenAIProvider
 from converge.extensions.llm._providers.recording import RecordingProvider
 from converge.extensions.llm._providers.retries import FallbackProvider, RetryingProvider, retrying
-from converge.extensions.llm._providers.scripted import ScriptedProvider
 from converge.extensions.llm._providers.vendor_errors import provider_error
-from converge.extensions.llm._relay.block import relay
-from converge.extensions.llm._relay.tools import once
 from converge.extensions.llm.chat import (
     Attachment,
     ChatMessage,
@@ -54,6 +45,16 @@ from converge.extensions.llm.errors import (
     ScriptExhausted,
     SDKMissing,
 )
+lazy from converge.extensions.llm._adapters.changes import StateChanges
+lazy from converge.extensions.llm._adapters.sessions import latest_turns
+lazy from converge.extensions.llm._guard.http import guarded
+lazy from converge.extensions.llm._guard.inner_calls import InnerCall
+lazy from converge.extensions.llm._providers.anthropic import AnthropicProvider
+lazy from converge.extensions.llm._providers.mistral import MistralProvider
+lazy from converge.extensions.llm._providers.openai import OpenAIProvider
+lazy from converge.extensions.llm._providers.scripted import ScriptedProvider
+lazy from converge.extensions.llm._relay.block import relay
+lazy from converge.extensions.llm._relay.tools import once
 
 __all__ = [
     "AgentTool",
