@@ -215,8 +215,10 @@ class TaskWaits:
 
     async def _read_many(self, cursor: int, new_ids: list[str]) -> tuple[int, dict[str, Task | None]]:
         """Return a new cursor and the ended tasks: from the change feed if it can tell, or else from all versions."""
-        if cursor and (found := await self._call(self._ended_after, cursor, new_ids)) is not None:
-            return found
+        if cursor:
+            found: tuple[int, dict[str, Task | None]] | None = await self._call(self._ended_after, cursor, new_ids)
+            if found is not None:
+                return found
         # The cursor comes first, so that the feed has whatever is written during the comparison.
         cursor = await self._call(self._tasks._tasks.cursor)
         return cursor, await self._call(self._ended_among, self._open_ids())
