@@ -159,6 +159,11 @@ def test_crashes_at_random_writes_change_nothing(program, seed):
     check(program, seed, samples=3)
 
 
+def test_a_failed_subtask_is_retried_before_the_call_to_which_it_had_left_its_semaphore(program):
+    plan = ["semaphore", "p", [["flaky subtask", "p0", []], ["subtask", "p1", []]]]
+    check(program, 1, samples=3, plan=plan)
+
+
 @pytest.mark.guarantee("A workflow runs no step")
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(30)])
 def test_nor_in_a_session_with_restarts_and_refused_calls(program, seed):
