@@ -8,6 +8,7 @@ from converge._features.streams.events import send_event
 from converge.adapters import AgentTraits
 from converge.app import App, GiveUp, Member, Retry, Worker, current_journal, receive
 from converge.app._worker import _kind_of
+from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.pool_manager import PoolManager
 from converge.core.identity import Identity
 from converge.core.task import Task, TaskState
@@ -182,3 +183,57 @@ def test_an_llm_agent_that_overrides_decide_resumes_nothing():
             return super().decide(messages, tasks)
 
     assert not Checked(Identity.generate(), ScriptedProvider([])).durable
+
+
+class Chatty(Clerk):
+    """An agent. It records nothing for a turn whose objective is "leave" or "refuse"."""
+
+    converge_traits = AgentTraits()
+    concurrency = 2
+
+    async def work(self, task):
+        if task.objective == "leave":
+            raise Retry(2)
+        if task.objective == "refuse":
+            raise GiveUp("no")
+        return await super().work(task)
+
+
+@virtual
+async def test_a_turn_of_an_agent_stays_with_its_kind_without_a_commit_for_that(app, paid, monkeypatch):
+    monkeypatch.delattr(TaskRecord, "begin_journal")
+    async with desk(app, paid, Chatty).workers():
+        turn = submit(app, session="chat")
+        await asyncio.sleep(1)
+    send_event(app.tasks, turn, "go", True)
+    async with desk(app, paid, NotDurable).workers():
+        await asyncio.sleep(3)
+        assert "an agent of the kind `worker` can resume it" in why(app, turn)
+    await work(desk(app, paid, Chatty))
+    assert (app.tasks.get_task(turn).result, paid) == ("Chatty", ["Chatty"])
+
+
+@pytest.mark.parametrize("objective", ["wait", "leave", "refuse"])
+@virtual
+async def test_a_turn_for_which_an_agent_has_recorded_nothing_is_free_for_any_kind(app, paid, objective):
+    async with desk(app, paid, Chatty).workers():
+        earlier = [submit(app, session="chat")] if objective == "wait" else []
+        turn = submit(app, objective, session="chat")
+        await asyncio.sleep(1)
+    assert app.tasks.get_task(turn).attempt == 1
+    for task in earlier:
+        app.tasks.cancel_task(task)
+    if objective == "refuse":
+        turn = app.tasks.requeue(turn)
+    await work(desk(app, paid, NotDurable), 3)
+    assert app.tasks.get_task(turn).result == "NotDurable"
+
+
+@virtual
+async def test_a_turn_that_was_claimed_ahead_and_put_back_is_free_for_any_kind(app, paid):
+    turn = submit(app, session="chat")
+    app.tasks._terms.add("chatty", [], "worker")
+    assert app.tasks.claim("chatty", turn)
+    app.tasks._put_back("chatty", [turn])
+    await work(desk(app, paid, NotDurable))
+    assert app.tasks.get_task(turn).result == "NotDurable"

@@ -1,0 +1,48 @@
+"""The first claim of an agent's turn stores the kind of its journal. No I/O.
+
+The kind keeps a task for the workers that can replay its journal. An agent begins that journal at once, and would
+store the kind in a commit of its own while its user waits for the first token (benchmarks/chat_race.py).
+
+A worker that gives up the turn before it has recorded anything takes the kind off again. So a turn that has only
+waited stays free for any kind of agent, such as the one that a deploy puts in the place of this one.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.core._lineage import WORKFLOW_KIND
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import Fence, TaskRecord
+
+
+def with_kind_of_agent(claimed: TaskRecord, kind: str | None) -> TaskRecord:
+    """Return a task that a worker of this `kind` has just claimed, with that kind if the claim is to store it."""
+    # The kind that a workflow stores depends on its task.
+    is_agent = kind is not None and not kind.startswith(WORKFLOW_KIND)
+    return claimed.relabelled(journal_kind=kind) if is_agent and _is_first_claim_of_turn(claimed) else claimed
+
+
+def has_kind_from_claim(record: TaskRecord) -> bool:
+    """Return whether the claim has stored the kind of a task, given that its attempt has recorded nothing."""
+    return record.journal_kind is not None and _is_first_claim_of_turn(record)
+
+
+def drop_kind(record: TaskRecord, agent_id: str, attempt: Fence, now: float) -> TaskRecord:
+    """Renew the lease of a task without a journal, and let any kind of worker claim it after this attempt."""
+    return record.renew(agent_id, attempt, now).relabelled(journal_kind=None)
+
+
+def put_back(record: TaskRecord, agent_id: str, attempt: Fence, now: float) -> TaskRecord:
+    """Like `TaskRecord.put_back`, without the kind that the claim has stored."""
+    released = record.put_back(agent_id, attempt, now)
+    return released.relabelled(journal_kind=None) if has_kind_from_claim(record) else released
+
+
+def _is_first_claim_of_turn(record: TaskRecord) -> bool:
+    """Return whether a task is a turn that is held now, and whose journal was empty when it was claimed."""
+    constraints = record.constraints
+    has_journal_of_other_task = "resumes" in constraints or "cleans_up" in constraints
+    is_first_claim = record.is_assigned and record.attempt == 1
+    return is_first_claim and "session" in constraints and not has_journal_of_other_task
