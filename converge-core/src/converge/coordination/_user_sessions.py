@@ -1,6 +1,6 @@
 """Which sessions have turns of a user. A history outlives its tasks, so `forget_user` cannot find it by those.
 
-`grant-session:<user>:<session>` has both names as digests. It is written before the history, and deleted after it.
+`grant-session:<user>:<session>` has both names as digests. It exists before the history, and is deleted after it.
 A task with a note adds `grant-session:<mark>:<session>` for each user in that note, who does not own the history.
 """
 
