@@ -199,11 +199,12 @@ class Chatty(Clerk):
         return await super().work(task)
 
 
+@pytest.mark.parametrize("options", [{}, {"claim_ttl_sec": 30}])
 @virtual
-async def test_a_turn_of_an_agent_stays_with_its_kind_without_a_commit_for_that(app, paid, monkeypatch):
+async def test_a_turn_of_an_agent_stays_with_its_kind_without_a_commit_for_that(app, paid, options, monkeypatch):
     monkeypatch.delattr(TaskRecord, "begin_journal")
     async with desk(app, paid, Chatty).workers():
-        turn = submit(app, session="chat")
+        turn = submit(app, session="chat", **options)
         await asyncio.sleep(1)
     send_event(app.tasks, turn, "go", True)
     async with desk(app, paid, NotDurable).workers():
