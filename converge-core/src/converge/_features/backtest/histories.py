@@ -26,7 +26,7 @@ from converge.coordination._unfinished_turns import TURN_MARK, UnfinishedTurn, a
 from converge.core._lineage import journal_id
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Collection, Coroutine
 
     from converge._features.backtest.past import PastReader, PastTask
     from converge._features.backtest.trial import Trial
@@ -217,7 +217,7 @@ class PastSession:
         self._notes: dict[str, Plain] = {}
         self._unfinished_exchanges: Plain = None
 
-    async def load(self, *, takes_snapshots: bool) -> Session:
+    async def load(self, *, takes_snapshots: bool, note_names: Collection[str]) -> Session:
         if self.is_of_workflow:
             self._trial.skip("it reads the state of its session, of which only the latest is kept")
             raise asyncio.CancelledError

@@ -9,7 +9,7 @@ from converge.coordination._sessions import load_session, load_state, notes_of, 
 from converge.coordination._snapshots import SnapshotTaker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from converge._features.durable.attempt.journal_writer import JournalWriter
     from converge.coordination._sessions import Session
@@ -25,10 +25,11 @@ class SessionAccess(Protocol):
     def keeps_turn(self) -> bool:
         """Whether a later turn will see what this attempt saves."""
 
-    async def load(self, *, takes_snapshots: bool) -> Session:
+    async def load(self, *, takes_snapshots: bool, note_names: Collection[str]) -> Session:
         """Return what the earlier turns have left. Raises `TaskConflict` if they have worked for another user.
 
         If the agent `takes_snapshots`, what the turn finds is now and then copied for backtests.
+        The notes with the `note_names` may be read at the same time, each for its next `load_note`.
         """
 
     async def load_other(self, task: Task) -> Plain:
@@ -59,13 +60,16 @@ class StoredSession:
         self._writer = writer
         self._task = writer.attempt.task
         self._taker: SnapshotTaker | None = None
+        self._notes_read_ahead: dict[str, Plain] = {}
 
-    async def load(self, *, takes_snapshots: bool) -> Session:
-        return await self._writer.on_store(self._load, takes_snapshots)
+    async def load(self, *, takes_snapshots: bool, note_names: Collection[str]) -> Session:
+        session = await self._writer.on_store(self._load, takes_snapshots, note_names)
+        self._notes_read_ahead = {**session.notes}
+        return session
 
-    def _load(self, takes_snapshots: bool) -> Session:
+    def _load(self, takes_snapshots: bool, note_names: Collection[str]) -> Session:
         tasks = self._writer.tasks
-        session = load_session(tasks, self._task, self._writer.attempt.agent._replaces_history)
+        session = load_session(tasks, self._task, self._writer.attempt.agent._replaces_history, note_names)
         if takes_snapshots and not session.has_own_turn:
             self._taker = SnapshotTaker(tasks, self._task, session)
             self._taker.begin()
@@ -75,7 +79,10 @@ class StoredSession:
         return await self._writer.on_store(load_state, self._writer.tasks, task)
 
     async def load_note(self, name: str) -> Plain:
-        note: Plain = await self.read(lambda tasks: notes_of(tasks, self._task).get(name))
+        if name in self._notes_read_ahead:
+            note = self._notes_read_ahead.pop(name)
+        else:
+            note = await self.read(lambda tasks: notes_of(tasks, self._task).get(name))
         if note and self._taker is not None and self._taker.snapshot is not None:
             await self._writer.on_store(self._taker.add_note, name, note)
         return note

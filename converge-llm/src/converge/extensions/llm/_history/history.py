@@ -64,7 +64,8 @@ class History:
         """
         if not self._has_session:
             return None
-        session = await self._turn.load_session(for_backtests=for_backtests)
+        note_names = [FILES_NOTE] if self._window.files else []
+        session = await self._turn.load_session(for_backtests=for_backtests, note_names=note_names)
         self._unfinished = msgspec.convert(session.unfinished, list[Unfinished])
         self._past_said = session.past_said
         if session.replacement is not None:
