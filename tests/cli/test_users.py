@@ -405,3 +405,28 @@ def test_retention_keeps_the_way_to_a_history_as_long_as_that_history(tasks):
     sweep(days=51)
     sweep(days=52)
     assert tasks.store.list("grant-session:") + tasks.store.list("agent-session:") == []
+
+
+@pytest.mark.parametrize("raced", [None, "grant-session", "agent-session"])
+def test_a_history_follows_its_new_listing_and_later_shares_a_commit_with_it(tasks, raced, monkeypatch):
+    store = tasks._tasks.store
+    write = tasks._tasks._write
+    commits = []
+
+    def watched_write(writes):
+        kinds = [write.key.partition(":")[0] for write in writes]
+        if "task" not in kinds:
+            commits.append(kinds)
+        if raced and kinds == ["grant-session", "agent-session"]:
+            key = writes[kinds.index(raced)].key
+            store.put(key, store.get(key) | {"of another writer": True})
+        return write(writes)
+
+    monkeypatch.setattr(tasks._tasks, "_write", watched_write)
+    turns = [submit(tasks, ANN, session="chat") for _ in range(2)]
+    finish(tasks, *turns, state="Mulberry")
+    repeats = [[raced]] if raced else []
+    assert commits == [["grant-session"], ["agent-session"], ["grant-session", "agent-session"], *repeats]
+    for kind in ("grant-session", "agent-session"):
+        [key] = store.list(f"{kind}:")
+        assert (store.get(key)["turns"], "of another writer" in store.get(key)) == (turns, kind == raced)

@@ -35,6 +35,8 @@ class Archiver:
         try:
             while is_open:
                 await asyncio.sleep(pause)
+                if answer_id in thread.archived_ids:  # as usual, since the response has read it to its end
+                    return
                 pause = min(2 * pause, _MAX_PAUSE_SEC)
                 try:
                     is_open = answer_id in await asyncio.to_thread(thread.archive)
