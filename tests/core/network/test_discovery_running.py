@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import pytest
@@ -137,11 +137,11 @@ async def test_the_heartbeat_goes_on_when_the_store_was_away(caplog: pytest.LogC
     class Flaky(MemoryStore):
         failures = 0
 
-        def put(self, key: str, value: Plain) -> None:
+        def put_many(self, items: Mapping[str, Plain]) -> None:
             if self.failures:
                 self.failures -= 1
                 raise StoreError("away")
-            super().put(key, value)
+            super().put_many(items)
 
     store = Flaky()
     discovery = DiscoveryService(store)
@@ -157,10 +157,10 @@ async def test_a_start_that_could_not_store_the_heartbeat_can_be_repeated() -> N
     class Full(MemoryStore):
         full = True
 
-        def put(self, key: str, value: Plain) -> None:
+        def put_many(self, items: Mapping[str, Plain]) -> None:
             if self.full:
                 raise StoreError("no space left")
-            super().put(key, value)
+            super().put_many(items)
 
     store = Full()
     discovery = DiscoveryService(store)
