@@ -145,6 +145,22 @@ def test_a_changed_row_refuses_only_its_write_and_pauses_the_attempts(server, sc
     assert not was_locked_first(server, schema)
 
 
+def test_a_batch_is_not_undone_by_a_short_wait_for_a_lock(server, schema, store):
+    # The trigger stands for a lock that another writer holds for 20 ms, as when it extends the table.
+    execute(
+        server,
+        f"""CREATE FUNCTION {schema}.wait_20_ms() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_setting('lock_timeout')::interval < '20 ms' THEN
+                RAISE lock_not_available;
+            END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER wait BEFORE UPDATE ON {schema}.entries EXECUTE FUNCTION {schema}.wait_20_ms()""",
+    )
+    assert None not in replace_all(store, 1)
+    assert not was_locked_first(server, schema)
+
+
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_batch_waits_for_a_busy_row_without_holding_up_other_writers(server, schema, store, commits):
     with ThreadPoolExecutor(1) as threads, psycopg.connect(server.url) as slow:

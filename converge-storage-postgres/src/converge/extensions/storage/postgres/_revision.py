@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from converge.extensions.storage.postgres._address import Address
     from converge.extensions.storage.postgres._connection import PostgresConnection
 
-_REVISION = 1
+_REVISION = 2
 """Raise it with each change of `_APPLY_WRITES`. A process replaces only a lower revision."""
 
 _APPLY_WRITES = """
@@ -80,9 +80,10 @@ BEGIN
     IF tries_one_statement THEN BEGIN
         SELECT * INTO ticket, newest FROM draw(queue, cardinality(keys));
         before := newest - cardinality(keys);
-        -- Later writers wait for this ticket, so it must not wait for a row.
+        -- Later writers wait for this ticket, so it must not wait long for a row. The limit also applies while another
+        -- writer extends the table, which takes some milliseconds on a busy server.
         usual_lock_timeout := current_setting('lock_timeout');
-        ignored := set_config('lock_timeout', '1ms', true);
+        ignored := set_config('lock_timeout', '50ms', true);
         -- `|| ''` and `- 0` keep the planner from the other indexes. The version and the tag are compared again,
         -- because another writer can commit between the search for a row and its update.
         WITH updated AS (
