@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
+from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.store import Write
 from converge.extensions.storage.postgres import PostgresStore, _schema
 from tests.e2e.conftest import wait_for
@@ -130,6 +131,25 @@ def test_hosts_that_start_together_all_write(server, url, schema):
     with ThreadPoolExecutor(8) as hosts:
         assert all(hosts.map(write, KEYS[:8]))
     assert "-- revision" in routine_text(server, schema)
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_only_a_write_of_nothing_but_journal_pages_notifies_nobody(server, url, schema, is_new):
+    if not is_new:
+        create_as_released(server, schema)
+    page = owned(JOURNAL, "a task")
+    with PostgresStore(url) as store, psycopg.connect(server.url, autocommit=True) as listener:
+        store.put("first", 1)
+        cursor, _ = store.changes()
+        listener.execute(f"LISTEN {schema}")
+        store.put_many({f"{page}0": 1, f"{page}1": 1})
+        assert store.changes()[0] == cursor + 2, "the feed has moved on"
+        store.put_many({f"{page}2": 1, "task:a": 1})
+        store.put("journal:of a program", 1)
+
+        heard = [notice.payload for notice in listener.notifies(timeout=30, stop_after=2)]
+    families = [{bytes.fromhex(family) for family in payload.split(",")[1:]} for payload in heard]
+    assert families == [{b"jour", b"task"}, {b"jour"}]
 
 
 def test_a_changed_row_refuses_only_its_write_and_pauses_the_attempts(server, schema, store):

@@ -1,9 +1,11 @@
-"""The present text of the routine `apply_writes`, which replaces the one that the migration to format 3 creates.
+"""The present texts of the routines `apply_writes` and `publish`, which replace those of the migration to format 3.
 
-It updates a batch of known versions in one statement, and locks no row beforehand. That saves the server almost a fifth
-of its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is undone and takes the
-way of format 3. Both texts take, store and return the same, so the format keeps its number, and processes of older
-releases call whichever text is there.
+`apply_writes` updates a batch of known versions in one statement, and locks no row beforehand. That saves the server
+almost a fifth of its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is
+undone and takes the way of format 3. `publish` notifies nobody of a write whose payload is `SILENT`.
+
+The old and the new texts take, store and return the same. So the format keeps its number, and processes of older
+releases call whichever texts are there.
 """
 
 from __future__ import annotations
@@ -18,7 +20,10 @@ if TYPE_CHECKING:
     from converge.extensions.storage.postgres._connection import PostgresConnection
 
 _REVISION = 2
-"""Raise it with each change of `_APPLY_WRITES`. A process replaces only a lower revision."""
+"""Raise it with each change of `_APPLY_WRITES` or `_PUBLISH`. A process replaces only a lower revision."""
+
+SILENT = b"-"
+"""The payload of a write that nobody waits for. The `publish` of format 3 sends it, and listeners ignore it."""
 
 _APPLY_WRITES = """
 -- An empty value deletes its key, and an empty lane or tag is none. A result is NULL where nothing was written.
@@ -218,7 +223,48 @@ BEGIN
 END $$;
 """
 
-# Returns a row if the routine is outdated, and this role owns it. A later format brings its own routine.
+_PUBLISH = """
+-- Move the end of the feed past a write that is committed, and tell the listeners.
+CREATE OR REPLACE FUNCTION {schema}.publish(
+    name text, keys bytea[], payload text, own_ticket bigint, newest bigint, remembered bigint
+) RETURNS void LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    queue CONSTANT integer := 'entries'::regclass::oid::integer # {lock_class};
+    mark record;
+    ignored text;
+BEGIN
+    SELECT version, ticket INTO STRICT mark FROM marks ORDER BY version DESC LIMIT 1;
+    IF mark.ticket + 1 < own_ticket THEN
+        PERFORM await_writers(queue, mark.ticket + 1, own_ticket - 1);
+    END IF;
+    INSERT INTO marks VALUES (newest, own_ticket, clock_timestamp());
+    IF payload <> '{silent}' THEN
+        ignored := pg_notify(name, payload);
+        IF EXISTS (SELECT FROM resting) THEN
+            PERFORM wake_teams(payload);
+            PERFORM pg_notify(
+                'cvrg' || left(encode(sha256(convert_to(name || ',' || family, 'UTF8')), 'hex'), 32), payload
+            ) FROM (SELECT DISTINCT encode(substr(key, 1, 4), 'hex') FROM unnest(keys) AS key) AS families (family);
+        END IF;
+    END IF;
+    IF newest / 1000 > mark.version / 1000 AND pg_try_advisory_xact_lock(queue, -2) THEN
+        DELETE FROM marks WHERE version < mark.version;
+        PERFORM fold_tally();
+        DELETE FROM receipts WHERE session IN (
+            SELECT session FROM receipts WHERE written_at < now() - interval '1 day' FOR UPDATE SKIP LOCKED
+        );
+        WITH gone AS (
+            DELETE FROM entries WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM entries WHERE value IS NULL AND -version > remembered - newest FOR UPDATE SKIP LOCKED
+            )) RETURNING version
+        )
+        UPDATE meta SET floor = (SELECT max(version) FROM gone) WHERE floor < (SELECT max(version) FROM gone);
+    END IF;
+END $$;
+"""
+
+# Returns a row if the routines are outdated, and this role owns them. A later format brings its own routines.
+# They are replaced together, so the revision of `apply_writes` stands for both.
 FIND_OUTDATED = """
 SELECT true FROM pg_proc, {schema}.meta
 WHERE pg_proc.oid = to_regproc('{schema}.apply_writes') AND format = 3 AND pg_has_role(proowner, 'USAGE')
@@ -233,16 +279,19 @@ DO $replace$ BEGIN
     IF pg_try_advisory_xact_lock({lock_class}, 0) THEN
         IF EXISTS ({find_outdated}) THEN  -- the last holder of the lock may have stored a later text
             {apply_writes}
+            {publish}
         END IF;
     END IF;
 END $replace$
 """.replace("{find_outdated}", FIND_OUTDATED)
     .replace("{apply_writes}", _APPLY_WRITES)
+    .replace("{publish}", _PUBLISH)
+    .replace("{silent}", SILENT.decode())
     .replace("{add_to_tally}", ADD_TO_TALLY)
     .replace("{revision}", str(_REVISION))
 )
 
 
 def revise_routine(connection: PostgresConnection, address: Address) -> None:
-    """Replace an older text of `apply_writes`. Raises `psycopg.Error`."""
+    """Replace older texts of `apply_writes` and `publish`. Raises `psycopg.Error`."""
     connection.script(statement(_REPLACE, address.schema))
