@@ -152,6 +152,22 @@ def test_only_a_write_of_nothing_but_journal_pages_notifies_nobody(server, url, 
     assert families == [{b"jour", b"task"}, {b"jour"}]
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_batch_of_new_keys_is_refused_only_for_the_key_that_exists(store, is_deleted):
+    new_keys = [f"task:new:{number:02}" for number in range(20)]
+    store.put(new_keys[-1], "old")
+    if is_deleted:
+        store.delete(new_keys[-1])
+    cursor, _ = store.changes()
+
+    versions = store.compare_and_set_many(Write(key, {"_lane": ["ready/a", 0]}, 0) for key in new_keys)
+
+    stored = [(key, version) for key, version in zip(new_keys, versions, strict=True) if version is not None]
+    assert [key for key, _ in stored] == (new_keys if is_deleted else new_keys[:-1])
+    assert [(change.key, change.version) for change in store.changes(cursor)[1]] == stored
+    assert [*store.check()] == []
+
+
 def test_a_changed_row_refuses_only_its_write_and_pauses_the_attempts(server, schema, store):
     cursor, _ = store.changes()
     versions = replace_all(store, 1, **{KEYS[-1]: 1})

@@ -2,7 +2,10 @@
 
 `apply_writes` updates a batch of known versions in one statement, and locks no row beforehand. That saves the server
 almost a fifth of its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is
-undone and takes the way of format 3. `publish` notifies nobody of a write whose payload is `SILENT`.
+undone and takes the way of format 3. A batch of new keys is inserted without a search for them, which saves a fifth
+too (the bulk submits of benchmarks/race.py).
+
+`publish` notifies nobody of a write whose payload is `SILENT`.
 
 The old and the new texts take, store and return the same. So the format keeps its number, and processes of older
 releases call whichever texts are there.
@@ -41,6 +44,7 @@ DECLARE
     is_continuous boolean;
     is_serial boolean;
     tries_one_statement boolean;
+    assumes_new_keys boolean;
     is_written boolean := false;
     usual_lock_timeout text;
     mark record;
@@ -124,6 +128,10 @@ BEGIN
             ON CONFLICT (session) DO UPDATE SET written_at = now();
     END; END IF;
 
+    -- A large batch that only creates keys, such as new tasks, does not look for them first. The primary key refuses
+    -- the round if one exists.
+    assumes_new_keys := cardinality(keys) >= 16 AND cardinality(ends) = 1 AND 0 = ALL (expected) AND '' <> ALL (vals);
+
     WHILE NOT is_written LOOP BEGIN
         results := NULL;
         ticket := NULL;
@@ -159,21 +167,26 @@ BEGIN
         END IF;
         low := 1;
         FOREACH high IN ARRAY ends LOOP
-            SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n), count(place)
-            INTO addresses, places, old_tags, accepted FROM (
-                SELECT n, address, tag, CASE WHEN is_accepted
-                    THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
-                FROM (
-                    SELECT key, value = '' AS deletes, wanted, n
-                    FROM unnest(keys[low:high], vals[low:high], expected[low:high])
-                        WITH ORDINALITY AS item (key, value, wanted, n) ORDER BY key
-                ) AS item LEFT JOIN LATERAL (
-                    SELECT ctid AS address, tag, CASE WHEN value IS NOT NULL THEN version END AS present
-                    FROM entries WHERE key = item.key AND (wanted <= 0 OR version - 0 = wanted) LIMIT 1 FOR UPDATE
-                ) AS locked ON true, LATERAL (
-                    SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
-                ) AS verdict (is_accepted)
-            ) AS decided;
+            IF assumes_new_keys THEN
+                accepted := high;
+                places := ARRAY(SELECT generate_series(1, accepted));
+            ELSE
+                SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n), count(place)
+                INTO addresses, places, old_tags, accepted FROM (
+                    SELECT n, address, tag, CASE WHEN is_accepted
+                        THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
+                    FROM (
+                        SELECT key, value = '' AS deletes, wanted, n
+                        FROM unnest(keys[low:high], vals[low:high], expected[low:high])
+                            WITH ORDINALITY AS item (key, value, wanted, n) ORDER BY key
+                    ) AS item LEFT JOIN LATERAL (
+                        SELECT ctid AS address, tag, CASE WHEN value IS NOT NULL THEN version END AS present
+                        FROM entries WHERE key = item.key AND (wanted <= 0 OR version - 0 = wanted) LIMIT 1 FOR UPDATE
+                    ) AS locked ON true, LATERAL (
+                        SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
+                    ) AS verdict (is_accepted)
+                ) AS decided;
+            END IF;
             IF ticket IS NOT NULL THEN  -- since an earlier run, a writer with later versions may have created a key
                 IF (SELECT max(version - 0) FROM entries WHERE key = ANY (keys[low:high])) > newest THEN
                     RAISE serialization_failure;
@@ -185,9 +198,10 @@ BEGIN
             WITH items AS (
                 SELECT key, nullif(value, '') AS value, nullif(lane, '') AS lane, rank, nullif(tag, '') AS tag, old_tag,
                     address, before + place AS version
-                FROM unnest(
-                    keys[low:high], vals[low:high], lanes[low:high], ranks[low:high], tags[low:high], old_tags,
-                    addresses, places
+                FROM (  -- in a FROM clause, `unnest` would first copy each array into a table
+                    SELECT unnest(keys[low:high]), unnest(vals[low:high]), unnest(lanes[low:high]),
+                        unnest(ranks[low:high]), unnest(tags[low:high]), unnest(old_tags), unnest(addresses),
+                        unnest(places)
                 ) AS item (key, value, lane, rank, tag, old_tag, address, place)
             ), updated AS (
                 UPDATE entries SET version = items.version, value = items.value, lane = items.lane, rank = items.rank,
@@ -210,7 +224,8 @@ BEGIN
         END LOOP;
         EXIT;
     EXCEPTION WHEN unique_violation OR deadlock_detected OR serialization_failure THEN
-        -- Another writer has created one of the keys. The next round finds it.
+        -- One of the keys exists, perhaps because another writer has just created it. The next round finds it.
+        assumes_new_keys := false;
         IF SQLSTATE = '23505' AND SQLERRM NOT LIKE '%entries_pkey%' THEN  -- another index would refuse every round
             RAISE;
         END IF;
