@@ -171,7 +171,8 @@ BEGIN
                 accepted := high;
                 places := ARRAY(SELECT generate_series(1, accepted));
             ELSE
-                SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n), count(place)
+                SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n),
+                    count(place)
                 INTO addresses, places, old_tags, accepted FROM (
                     SELECT n, address, tag, CASE WHEN is_accepted
                         THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
@@ -276,7 +277,7 @@ BEGIN
         UPDATE meta SET floor = (SELECT max(version) FROM gone) WHERE floor < (SELECT max(version) FROM gone);
     END IF;
 END $$;
-"""
+""".replace("{silent}", SILENT.decode())
 
 # Returns a row if the routines are outdated, and this role owns them. A later format brings its own routines.
 # They are replaced together, so the revision of `apply_writes` stands for both.
@@ -293,15 +294,12 @@ DO $replace$ BEGIN
     -- The lock of migrations. A write does not wait for it: the next process that starts tries again.
     IF pg_try_advisory_xact_lock({lock_class}, 0) THEN
         IF EXISTS ({find_outdated}) THEN  -- the last holder of the lock may have stored a later text
-            {apply_writes}
-            {publish}
+            {routines}
         END IF;
     END IF;
 END $replace$
 """.replace("{find_outdated}", FIND_OUTDATED)
-    .replace("{apply_writes}", _APPLY_WRITES)
-    .replace("{publish}", _PUBLISH)
-    .replace("{silent}", SILENT.decode())
+    .replace("{routines}", _APPLY_WRITES + _PUBLISH)
     .replace("{add_to_tally}", ADD_TO_TALLY)
     .replace("{revision}", str(_REVISION))
 )
