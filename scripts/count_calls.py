@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from converge.app import TaskFunction
 
 # Half a call above the figures of Python 3.15. Lower a bar when you can; raise one only with a reason in the commit.
-BARS = {"submit": 38.7, "coroutine": 52.4, "plain": 92.6}
+BARS = {"submit": 37.7, "coroutine": 52.4, "plain": 92.6}
 PATIENCE_SEC = 120
 MAX_BYTES = 2**20  # of the answers to one batch
 TEXT = "x" * 200

@@ -293,3 +293,9 @@ def test_tasks_are_the_same_whatever_the_order_of_keys_and_the_kind_of_sequence(
     assert one.same_task_as(TaskRecord.of(Task(id="t", inputs={"b": (1, nan), "a": 1}), NOW + 5))  # type: ignore[dict-item]  # a tuple is taken as a list
     assert not one.same_task_as(TaskRecord.of(Task(id="t", inputs={"a": 1, "b": [1, 2.0]}), NOW))
     assert not one.same_task_as(TaskRecord.of(Task(id="t", inputs=dict(one.inputs), priority=1), NOW))
+
+
+def test_a_bytearray_is_refused_also_after_a_task_with_equal_bytes() -> None:
+    assert TaskRecord.of(Task(objective=b"x"), NOW).objective == b"x"
+    with pytest.raises(TypeError, match=r"objective.*bytearray is not plain data"):
+        TaskRecord.of(Task(objective=bytearray(b"x")), NOW)

@@ -21,6 +21,14 @@ if TYPE_CHECKING:
     from converge.core.task import Task
 
 
+class _Reference(weakref.ref["Task"]):
+    """A weak reference that still names its task once the object is gone. `weakref.KeyedRef` is slower to create."""
+
+    __slots__ = ("task_id",)
+
+    task_id: str
+
+
 class _Followed:
     """The submitted objects of one task, and the version that they show."""
 
@@ -28,7 +36,7 @@ class _Followed:
 
     def __init__(self) -> None:
         self.version = 0
-        self.objects: list[weakref.KeyedRef[str, Task]] = []
+        self.objects: list[_Reference] = []
         self.submitting = 0  # how many submissions of this id are in progress
         self.newest: TaskRecord | None = None  # the latest state that arrived during one
         self.ended = False
@@ -44,7 +52,7 @@ class TaskMirror:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._followed: dict[str, _Followed] = {}
-        self._dropped: deque[weakref.KeyedRef[str, Task]] = deque()  # by callbacks, which can take no lock
+        self._dropped: deque[_Reference] = deque()  # by callbacks, which can take no lock
 
     def begin_submit(self, tasks: Sequence[Task]) -> None:
         """Keep the states of these tasks that arrive between their write and `end_submit`."""
@@ -55,13 +63,16 @@ class TaskMirror:
 
     def end_submit(self, tasks: Sequence[Task], stored: Mapping[str, Changed]) -> None:
         """Undo `begin_submit`, and start to update those of `tasks` that are `stored`."""
+        note_dropped = self._dropped.append  # one object for all references, which keep their callback
         with self._lock:
             for task in tasks:
                 followed = self._followed[task.id]
                 if (found := stored.get(task.id)) is not None:
-                    is_new = not followed.objects or all(reference() is not task for reference in followed.objects)
+                    is_new = not followed.objects or all(known() is not task for known in followed.objects)
                     if is_new:
-                        followed.objects.append(weakref.KeyedRef(task, self._dropped.append, task.id))
+                        reference = _Reference(task, note_dropped)
+                        reference.task_id = task.id
+                        followed.objects.append(reference)
                     if found.version >= followed.version:
                         self._update(followed, found.record, found.version)
                     elif followed.newest is not None:  # a later state has overtaken the submission
@@ -114,7 +125,7 @@ class TaskMirror:
     def _remove_dead_references(self) -> None:
         """Remove the references to objects that their callers have dropped. Hold the lock."""
         while self._dropped:
-            task_id = self._dropped.popleft().key
+            task_id = self._dropped.popleft().task_id
             if (followed := self._followed.get(task_id)) is not None:
                 followed.objects = [reference for reference in followed.objects if reference() is not None]
                 self._drop_unneeded(task_id)
