@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
+from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.store import Write
 from converge.extensions.storage.postgres import PostgresStore, _schema
 from tests.e2e.conftest import wait_for
@@ -132,6 +133,41 @@ def test_hosts_that_start_together_all_write(server, url, schema):
     assert "-- revision" in routine_text(server, schema)
 
 
+@pytest.mark.parametrize("is_new", [True, False])
+def test_only_a_write_of_nothing_but_journal_pages_notifies_nobody(server, url, schema, is_new):
+    if not is_new:
+        create_as_released(server, schema)
+    page = owned(JOURNAL, "a task")
+    with PostgresStore(url) as store, psycopg.connect(server.url, autocommit=True) as listener:
+        store.put("first", 1)
+        cursor, _ = store.changes()
+        listener.execute(f"LISTEN {schema}")
+        store.put_many({f"{page}0": 1, f"{page}1": 1})
+        assert store.changes()[0] == cursor + 2, "the feed has moved on"
+        store.put_many({f"{page}2": 1, "task:a": 1})
+        store.put("journal:of a program", 1)
+
+        heard = [notice.payload for notice in listener.notifies(timeout=30, stop_after=2)]
+    families = [{bytes.fromhex(family) for family in payload.split(",")[1:]} for payload in heard]
+    assert families == [{b"jour", b"task"}, {b"jour"}]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_batch_of_new_keys_is_refused_only_for_the_key_that_exists(store, is_deleted):
+    new_keys = [f"task:new:{number:02}" for number in range(20)]
+    store.put(new_keys[-1], "old")
+    if is_deleted:
+        store.delete(new_keys[-1])
+    cursor, _ = store.changes()
+
+    versions = store.compare_and_set_many(Write(key, {"_lane": ["ready/a", 0]}, 0) for key in new_keys)
+
+    stored = [(key, version) for key, version in zip(new_keys, versions, strict=True) if version is not None]
+    assert [key for key, _ in stored] == (new_keys if is_deleted else new_keys[:-1])
+    assert [(change.key, change.version) for change in store.changes(cursor)[1]] == stored
+    assert [*store.check()] == []
+
+
 def test_a_changed_row_refuses_only_its_write_and_pauses_the_attempts(server, schema, store):
     cursor, _ = store.changes()
     versions = replace_all(store, 1, **{KEYS[-1]: 1})
@@ -142,6 +178,22 @@ def test_a_changed_row_refuses_only_its_write_and_pauses_the_attempts(server, sc
     assert was_locked_first(server, schema)
     execute(server, f"UPDATE {schema}.receipts SET written_at = now() - interval '11 s'")
     replace_all(store, 3)
+    assert not was_locked_first(server, schema)
+
+
+def test_a_batch_is_not_undone_by_a_short_wait_for_a_lock(server, schema, store):
+    # The trigger stands for a lock that another writer holds for 20 ms, as when it extends the table.
+    execute(
+        server,
+        f"""CREATE FUNCTION {schema}.wait_20_ms() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_setting('lock_timeout')::interval < '20 ms' THEN
+                RAISE lock_not_available;
+            END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER wait BEFORE UPDATE ON {schema}.entries EXECUTE FUNCTION {schema}.wait_20_ms()""",
+    )
+    assert None not in replace_all(store, 1)
     assert not was_locked_first(server, schema)
 
 

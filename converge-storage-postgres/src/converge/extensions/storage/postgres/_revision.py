@@ -1,9 +1,14 @@
-"""The present text of the routine `apply_writes`, which replaces the one that the migration to format 3 creates.
+"""The present texts of the routines `apply_writes` and `publish`, which replace those of the migration to format 3.
 
-It updates a batch of known versions in one statement, and locks no row beforehand. That saves the server almost a fifth
-of its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is undone and takes the
-way of format 3. Both texts take, store and return the same, so the format keeps its number, and processes of older
-releases call whichever text is there.
+`apply_writes` updates a batch of known versions in one statement, and locks no row beforehand. That saves the server
+almost a fifth of its time for such a batch (benchmarks/batches.py). If a row has changed or is busy, the batch is
+undone and takes the way of format 3. A batch of new keys is inserted without a search for them, which saves a fifth
+too (the bulk submits of benchmarks/race.py).
+
+`publish` notifies nobody of a write whose payload is `SILENT`.
+
+The old and the new texts take, store and return the same. So the format keeps its number, and processes of older
+releases call whichever texts are there.
 """
 
 from __future__ import annotations
@@ -17,8 +22,11 @@ if TYPE_CHECKING:
     from converge.extensions.storage.postgres._address import Address
     from converge.extensions.storage.postgres._connection import PostgresConnection
 
-_REVISION = 1
-"""Raise it with each change of `_APPLY_WRITES`. A process replaces only a lower revision."""
+_REVISION = 2
+"""Raise it with each change of `_APPLY_WRITES` or `_PUBLISH`. A process replaces only a lower revision."""
+
+SILENT = b"-"
+"""The payload of a write that nobody waits for. The `publish` of format 3 sends it, and listeners ignore it."""
 
 _APPLY_WRITES = """
 -- An empty value deletes its key, and an empty lane or tag is none. A result is NULL where nothing was written.
@@ -36,6 +44,7 @@ DECLARE
     is_continuous boolean;
     is_serial boolean;
     tries_one_statement boolean;
+    assumes_new_keys boolean;
     is_written boolean := false;
     usual_lock_timeout text;
     mark record;
@@ -80,9 +89,10 @@ BEGIN
     IF tries_one_statement THEN BEGIN
         SELECT * INTO ticket, newest FROM draw(queue, cardinality(keys));
         before := newest - cardinality(keys);
-        -- Later writers wait for this ticket, so it must not wait for a row.
+        -- Later writers wait for this ticket, so it must not wait long for a row. The limit also applies while another
+        -- writer extends the table, which takes some milliseconds on a busy server.
         usual_lock_timeout := current_setting('lock_timeout');
-        ignored := set_config('lock_timeout', '1ms', true);
+        ignored := set_config('lock_timeout', '50ms', true);
         -- `|| ''` and `- 0` keep the planner from the other indexes. The version and the tag are compared again,
         -- because another writer can commit between the search for a row and its update.
         WITH updated AS (
@@ -117,6 +127,10 @@ BEGIN
         INSERT INTO receipts VALUES (~session_id, 0, ARRAY[]::bigint[], now())
             ON CONFLICT (session) DO UPDATE SET written_at = now();
     END; END IF;
+
+    -- A large batch that only creates keys, such as new tasks, does not look for them first. The primary key refuses
+    -- the round if one exists.
+    assumes_new_keys := cardinality(keys) >= 16 AND cardinality(ends) = 1 AND 0 = ALL (expected) AND '' <> ALL (vals);
 
     WHILE NOT is_written LOOP BEGIN
         results := NULL;
@@ -153,21 +167,27 @@ BEGIN
         END IF;
         low := 1;
         FOREACH high IN ARRAY ends LOOP
-            SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n), count(place)
-            INTO addresses, places, old_tags, accepted FROM (
-                SELECT n, address, tag, CASE WHEN is_accepted
-                    THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
-                FROM (
-                    SELECT key, value = '' AS deletes, wanted, n
-                    FROM unnest(keys[low:high], vals[low:high], expected[low:high])
-                        WITH ORDINALITY AS item (key, value, wanted, n) ORDER BY key
-                ) AS item LEFT JOIN LATERAL (
-                    SELECT ctid AS address, tag, CASE WHEN value IS NOT NULL THEN version END AS present
-                    FROM entries WHERE key = item.key AND (wanted <= 0 OR version - 0 = wanted) LIMIT 1 FOR UPDATE
-                ) AS locked ON true, LATERAL (
-                    SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
-                ) AS verdict (is_accepted)
-            ) AS decided;
+            IF assumes_new_keys THEN
+                accepted := high;
+                places := ARRAY(SELECT generate_series(1, accepted));
+            ELSE
+                SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n),
+                    count(place)
+                INTO addresses, places, old_tags, accepted FROM (
+                    SELECT n, address, tag, CASE WHEN is_accepted
+                        THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
+                    FROM (
+                        SELECT key, value = '' AS deletes, wanted, n
+                        FROM unnest(keys[low:high], vals[low:high], expected[low:high])
+                            WITH ORDINALITY AS item (key, value, wanted, n) ORDER BY key
+                    ) AS item LEFT JOIN LATERAL (
+                        SELECT ctid AS address, tag, CASE WHEN value IS NOT NULL THEN version END AS present
+                        FROM entries WHERE key = item.key AND (wanted <= 0 OR version - 0 = wanted) LIMIT 1 FOR UPDATE
+                    ) AS locked ON true, LATERAL (
+                        SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
+                    ) AS verdict (is_accepted)
+                ) AS decided;
+            END IF;
             IF ticket IS NOT NULL THEN  -- since an earlier run, a writer with later versions may have created a key
                 IF (SELECT max(version - 0) FROM entries WHERE key = ANY (keys[low:high])) > newest THEN
                     RAISE serialization_failure;
@@ -179,9 +199,10 @@ BEGIN
             WITH items AS (
                 SELECT key, nullif(value, '') AS value, nullif(lane, '') AS lane, rank, nullif(tag, '') AS tag, old_tag,
                     address, before + place AS version
-                FROM unnest(
-                    keys[low:high], vals[low:high], lanes[low:high], ranks[low:high], tags[low:high], old_tags,
-                    addresses, places
+                FROM (  -- in a FROM clause, `unnest` would first copy each array into a table
+                    SELECT unnest(keys[low:high]), unnest(vals[low:high]), unnest(lanes[low:high]),
+                        unnest(ranks[low:high]), unnest(tags[low:high]), unnest(old_tags), unnest(addresses),
+                        unnest(places)
                 ) AS item (key, value, lane, rank, tag, old_tag, address, place)
             ), updated AS (
                 UPDATE entries SET version = items.version, value = items.value, lane = items.lane, rank = items.rank,
@@ -204,7 +225,8 @@ BEGIN
         END LOOP;
         EXIT;
     EXCEPTION WHEN unique_violation OR deadlock_detected OR serialization_failure THEN
-        -- Another writer has created one of the keys. The next round finds it.
+        -- One of the keys exists, perhaps because another writer has just created it. The next round finds it.
+        assumes_new_keys := false;
         IF SQLSTATE = '23505' AND SQLERRM NOT LIKE '%entries_pkey%' THEN  -- another index would refuse every round
             RAISE;
         END IF;
@@ -217,7 +239,48 @@ BEGIN
 END $$;
 """
 
-# Returns a row if the routine is outdated, and this role owns it. A later format brings its own routine.
+_PUBLISH = """
+-- Move the end of the feed past a write that is committed, and tell the listeners.
+CREATE OR REPLACE FUNCTION {schema}.publish(
+    name text, keys bytea[], payload text, own_ticket bigint, newest bigint, remembered bigint
+) RETURNS void LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    queue CONSTANT integer := 'entries'::regclass::oid::integer # {lock_class};
+    mark record;
+    ignored text;
+BEGIN
+    SELECT version, ticket INTO STRICT mark FROM marks ORDER BY version DESC LIMIT 1;
+    IF mark.ticket + 1 < own_ticket THEN
+        PERFORM await_writers(queue, mark.ticket + 1, own_ticket - 1);
+    END IF;
+    INSERT INTO marks VALUES (newest, own_ticket, clock_timestamp());
+    IF payload <> '{silent}' THEN
+        ignored := pg_notify(name, payload);
+        IF EXISTS (SELECT FROM resting) THEN
+            PERFORM wake_teams(payload);
+            PERFORM pg_notify(
+                'cvrg' || left(encode(sha256(convert_to(name || ',' || family, 'UTF8')), 'hex'), 32), payload
+            ) FROM (SELECT DISTINCT encode(substr(key, 1, 4), 'hex') FROM unnest(keys) AS key) AS families (family);
+        END IF;
+    END IF;
+    IF newest / 1000 > mark.version / 1000 AND pg_try_advisory_xact_lock(queue, -2) THEN
+        DELETE FROM marks WHERE version < mark.version;
+        PERFORM fold_tally();
+        DELETE FROM receipts WHERE session IN (
+            SELECT session FROM receipts WHERE written_at < now() - interval '1 day' FOR UPDATE SKIP LOCKED
+        );
+        WITH gone AS (
+            DELETE FROM entries WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM entries WHERE value IS NULL AND -version > remembered - newest FOR UPDATE SKIP LOCKED
+            )) RETURNING version
+        )
+        UPDATE meta SET floor = (SELECT max(version) FROM gone) WHERE floor < (SELECT max(version) FROM gone);
+    END IF;
+END $$;
+""".replace("{silent}", SILENT.decode())
+
+# Returns a row if the routines are outdated, and this role owns them. A later format brings its own routines.
+# They are replaced together, so the revision of `apply_writes` stands for both.
 FIND_OUTDATED = """
 SELECT true FROM pg_proc, {schema}.meta
 WHERE pg_proc.oid = to_regproc('{schema}.apply_writes') AND format = 3 AND pg_has_role(proowner, 'USAGE')
@@ -231,17 +294,17 @@ DO $replace$ BEGIN
     -- The lock of migrations. A write does not wait for it: the next process that starts tries again.
     IF pg_try_advisory_xact_lock({lock_class}, 0) THEN
         IF EXISTS ({find_outdated}) THEN  -- the last holder of the lock may have stored a later text
-            {apply_writes}
+            {routines}
         END IF;
     END IF;
 END $replace$
 """.replace("{find_outdated}", FIND_OUTDATED)
-    .replace("{apply_writes}", _APPLY_WRITES)
+    .replace("{routines}", _APPLY_WRITES + _PUBLISH)
     .replace("{add_to_tally}", ADD_TO_TALLY)
     .replace("{revision}", str(_REVISION))
 )
 
 
 def revise_routine(connection: PostgresConnection, address: Address) -> None:
-    """Replace an older text of `apply_writes`. Raises `psycopg.Error`."""
+    """Replace older texts of `apply_writes` and `publish`. Raises `psycopg.Error`."""
     connection.script(statement(_REPLACE, address.schema))
