@@ -121,6 +121,25 @@ def test_each_token_is_shown_and_stored_once(seed):
     run_in_virtual_time(main())
 
 
+@pytest.mark.parametrize("has_asked", [True, False])
+def test_a_second_tab_beside_the_worker_does_not_take_the_drafts_from_the_first(has_asked):
+    store = LossyStore(random.Random(0))
+    worker = TaskManager(store)
+
+    async def main():
+        task_id = worker.submit(chat_task())
+        writer = begin_attempt(worker, task_id)
+        beside = DraftStream(worker, task_id)
+        beside.start_drafts(has_asked=has_asked)
+        writer.add({"type": "text", "text": "Hello"})
+        assert await beside.read_async() == [(1, {"type": "text", "text": "Hello"})]
+        assert not stored(worker, task_id)
+        await writer.flush()
+
+    run_in_virtual_time(main())
+    assert store.announcements == (0 if has_asked else 1)
+
+
 @pytest.mark.parametrize(("streams", "sends_per_stream"), [(1, 300), (20, 130)])
 def test_six_seconds_of_text_take_few_pages_and_a_crowd_gathers_its_tokens(streams, sends_per_stream):
     store = LossyStore(random.Random(0))

@@ -29,13 +29,19 @@ class DraftStream(TaskStream):
     def __init__(self, tasks: TaskManager, task_id: str, *, results: bool = False) -> None:
         super().__init__(tasks, task_id, all=True, results=results)
         self._exchange: DraftExchange | None = None
+        self._has_asked = False
         self._followed: StreamSource | None = None  # the stream whose drafts it hears
         self._stop_hearing: Callable[[], None] = lambda: None
         self._draft: Draft | None = None  # the latest of `_followed`
         self._shown: dict[str, tuple[StreamSource, Draft]] = {}  # the latest draft that it has returned, by task
 
-    def start_drafts(self) -> None:
-        """Take drafts on the running event loop. Afterwards, call `stop_drafts` and `store_shown`."""
+    def start_drafts(self, *, has_asked: bool = False) -> None:
+        """Take drafts on the running event loop. Afterwards, call `stop_drafts` and `store_shown`.
+
+        Say `has_asked` for the request that has submitted the task. A worker on its event loop then sends the drafts
+        to no other process.
+        """
+        self._has_asked = has_asked
         self._exchange = DraftExchange.of(self._tasks)
         self._follow_source()
 
@@ -84,13 +90,16 @@ class DraftStream(TaskStream):
 
         def hear(draft: Draft) -> None:
             # A draft from another thread may have been on its way when the source changed.
-            if source is self._followed:
-                self._draft = draft
-                if self._poll is not None:
-                    self._poll.offer_draft(self, is_ahead=draft.pages_before > source.next_page)
+            if source is not self._followed:
+                return
+            if self._draft is not None and draft.order <= self._draft.order:
+                return
+            self._draft = draft
+            if self._poll is not None:
+                self._poll.offer_draft(self, is_ahead=draft.pages_before > source.next_page)
 
         self._followed = source
-        self._stop_hearing = self._exchange.follow(channel, hear)
+        self._stop_hearing = self._exchange.follow(channel, hear, has_asked=self._has_asked)
 
     def _follow_nothing(self) -> None:
         if self._followed is not None:

@@ -39,6 +39,16 @@ class Draft(NamedTuple):
     pages_before: int
     items: list[Plain]
 
+    @property
+    def order(self) -> tuple[int, int, int]:
+        """A later draft of a stream has a greater value."""
+        return self.attempt, self.pages_before, len(self.items)
+
+
+class _Reader(NamedTuple):
+    hear: Callable[[Draft], None]
+    has_asked: bool
+
 
 def channel_of(tasks: TaskManager, task_id: str) -> str | None:
     """Return the channel of a task's drafts. None if it has none, or if this process has not read the task yet."""
@@ -56,7 +66,7 @@ class DraftExchange:
     def __init__(self, store: VersionedStore) -> None:
         self._loop = asyncio.get_running_loop()
         self._store = store
-        self._readers: dict[str, list[Callable[[Draft], None]]] = {}  # by channel
+        self._readers: dict[str, list[_Reader]] = {}  # by channel
         self._writers: set[Callable[[], None]] = set()  # how each writer that has a draft sends it
         self._unsent: set[Callable[[], None]] = set()  # those of them whose draft has grown
         self._sent_at = -math.inf
@@ -65,7 +75,7 @@ class DraftExchange:
     @classmethod
     def of(cls, tasks: TaskManager) -> DraftExchange:
         """Return the exchange of the running event loop. It lasts as long as somebody holds it."""
-        return tasks._shared((cls, asyncio.get_running_loop()), partial(cls, tasks._tasks.store))
+        return tasks._shared((DraftExchange, asyncio.get_running_loop()), partial(cls, tasks._tasks.store))
 
     def note_growth(self, send_draft: Callable[[], None]) -> None:
         """Call `send_draft`: at once for a new draft, and else when the next tokens of other streams have gathered."""
@@ -88,16 +98,20 @@ class DraftExchange:
         self._unsent.discard(send_draft)
 
     def send(self, channel: str, draft: Draft) -> bool:
-        """Pass `draft` to the readers on this event loop, or else to those elsewhere. False if there is no way."""
-        readers = self._readers.get(channel)
-        if not readers:
-            return self._store.announce(channel, repack([*draft]))
-        for hear in readers:
-            hear(draft)
-        return True
+        """Pass `draft` to the readers on this event loop, and to those elsewhere. Return False if there is no way."""
+        readers = self._readers.get(channel, [])
+        for reader in readers:
+            reader.hear(draft)
+        # Usually the response to the message is the only reader, and an announcement would double a token's cost.
+        if any(reader.has_asked for reader in readers):
+            return True
+        return self._store.announce(channel, repack([*draft])) or bool(readers)
 
-    def follow(self, channel: str, hear: Callable[[Draft], None]) -> Callable[[], None]:
-        """Call `hear` on this event loop with each draft, until the returned function is called."""
+    def follow(self, channel: str, hear: Callable[[Draft], None], *, has_asked: bool) -> Callable[[], None]:
+        """Call `hear` on this event loop with each draft, until the returned function is called.
+
+        A reader `has_asked` if its own request has submitted the task. A draft may come twice, or after a later one.
+        """
 
         def hear_announced(data: bytes) -> None:
             with suppress(RuntimeError):  # the loop is closed
@@ -105,12 +119,13 @@ class DraftExchange:
 
         def stop() -> None:
             stop_listening()
-            readers.remove(hear)
+            readers.remove(reader)
             if not readers:
                 del self._readers[channel]
 
+        reader = _Reader(hear, has_asked)
         readers = self._readers.setdefault(channel, [])
-        readers.append(hear)
+        readers.append(reader)
         stop_listening = self._store.listen(channel, hear_announced)
         return stop
 
