@@ -292,6 +292,7 @@ MAIN_PATHS = {
         "llm/agent/test_agent_stream.py::test_a_page_answers_the_approval_that_the_stream_names",
     ],
     "chat-clients": [
+        "chat/test_drafts.py::test_a_reload_has_each_word_once",
         "chat/test_ai_sdk.py::test_text_and_calls_stream_without_secrets_and_the_history_has_the_same",
         "chat/test_ai_sdk.py::test_a_reload_replays_the_text_in_one_piece_and_follows_it",
         "chat/test_ai_sdk.py::test_a_file_reaches_the_model_and_the_history",
