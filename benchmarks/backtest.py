@@ -150,7 +150,7 @@ def measure_chat(turns: int) -> Iterator[Figure]:
 def without_digests() -> ExitStack:
     """Return a block in which a turn computes and stores nothing for backtests."""
     stack = ExitStack()
-    stack.enter_context(patch("converge._features.durable.attempt.replay.fields_for_backtests", lambda *_: {}))
+    stack.enter_context(patch("converge.app._workflows.attempt.replay.fields_for_backtests", lambda *_: {}))
     stack.enter_context(patch("converge.extensions.llm._agent.model.digest_of", lambda *_: ""))
     return stack
 

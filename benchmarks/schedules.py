@@ -22,8 +22,8 @@ from tempfile import TemporaryDirectory
 from _figures import Figure, Measurement, header, report, summary
 from _rig import cpu, memory
 
-from converge._features.schedules.runs import BATCH_SIZE, DueSchedules
 from converge.app import App
+from converge.coordination._schedules.runs import BATCH_SIZE, DueSchedules
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoredSchedules

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from converge._features.http.task_api import _openapi
 from converge.application import config
+from converge.application._http.task_api import _openapi
 from converge.coordination.retention import Retention
 from converge.plugins import default_manager
 from converge.policy.limits import Limit, Limits

@@ -26,11 +26,11 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Self
 from unittest.mock import patch
 
-from converge._features.processes import worker
-from converge._features.processes.frames import take_frame
 from converge.app import App
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.runtime._processes import worker
+from converge.runtime._processes.frames import take_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable

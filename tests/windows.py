@@ -17,19 +17,19 @@ NEEDS = {
         core/app/test_app.py::test_a_script_without_a_main_guard_*
         core/app/test_app.py::test_plain_functions_run_in_processes_*
         core/app/test_hooks.py::test_hooks_run_in_the_process_*
-        core/features/processes/test_processes.py::test_functions_take_turns_*
-        core/features/processes/test_processes.py::test_a_backlog_does_not_starve_*
+        core/runtime/processes/test_processes.py::test_functions_take_turns_*
+        core/runtime/processes/test_processes.py::test_a_backlog_does_not_starve_*
         core/app/test_programs.py::test_a_script_runs_a_wrapped_function_*
-        core/features/streams/test_streams.py::test_a_plain_function_emits_from_its_process
-        core/features/processes/test_task_processes.py
-        core/features/http/test_endpoint.py::test_many_processes_*
-        core/features/http/test_endpoint.py::test_a_task_is_counted_once_*
-        core/features/http/test_endpoint.py::test_a_process_that_hangs_*
+        core/coordination/streams/test_streams.py::test_a_plain_function_emits_from_its_process
+        core/runtime/processes/test_task_processes.py
+        core/application/http/test_endpoint.py::test_many_processes_*
+        core/application/http/test_endpoint.py::test_a_task_is_counted_once_*
+        core/application/http/test_endpoint.py::test_a_process_that_hangs_*
         core/application/test_own_tools.py::test_a_rule_for_tools_that_the_executor_never_sees_*process*
         core/application/test_plugins.py::test_*the_process_executor*
-        core/features/supervisor/test_supervisor.py::test_a_process_that_*
-        core/features/supervisor/test_supervisor.py::test_a_stop_ends_the_other_processes_*
-        core/features/processes/test_child_processes.py
+        core/application/supervisor/test_supervisor.py::test_a_process_that_*
+        core/application/supervisor/test_supervisor.py::test_a_stop_ends_the_other_processes_*
+        core/runtime/processes/test_child_processes.py
         core/runtime/test_executor_contract.py::TestProcessExecutor::*
         core/runtime/test_tools_page.py::test_the_contract_on_the_page_*
         core/runtime/test_traces.py::test_a_tool_sees_the_span_of_its_call_wherever_*
@@ -63,7 +63,7 @@ NEEDS = {
         storage_sqlite/test_processes.py::test_a_read_only_folder_*
     """,
     "to delete or replace an open file": """
-        core/features/supervisor/test_runs.py::test_a_run_ends_when_its_store_is_deleted
+        core/application/supervisor/test_runs.py::test_a_run_ends_when_its_store_is_deleted
         core/observability/test_logging.py::test_a_file_gets_whole_lines_and_a_new_one_*
         core/observability/test_logging.py::test_a_file_that_can_no_longer_be_written_*
     """,
@@ -95,7 +95,7 @@ NEEDS = {
         storage_sqlite/test_sqlite_store.py::test_asking_for_changes_costs_microseconds
     """,
     "the packages that `make wine` does not install": """
-        core/features/durable/test_kinds.py::test_the_stored_names_*
+        core/app/workflows/test_kinds.py::test_the_stored_names_*
         core/test_public_names.py::test_all_is_*[converge.acp]
         core/test_public_names.py::test_all_is_*[converge.langgraph]
         core/test_public_names.py::test_all_is_*[converge.extensions.otel]

@@ -15,7 +15,7 @@ from tests.agent_contract.test_called_again import LOOK, look_up
 from tests.agent_contract.test_grants import PYDANTIC_AI, Model, refunds
 from tests.agent_contract.test_reused_replies import LLM_AGENT
 from tests.agent_contract.test_ways_to_a_tool import FRAMEWORKS
-from tests.core.features.durable.paying import NEW, SAME, Bank
+from tests.core.app.workflows.paying import NEW, SAME, Bank
 from tests.mcp.conftest import eventually
 
 any_answer = pytest.mark.parametrize("answer", [SAME, NEW], ids=["same", "new"])
@@ -238,7 +238,7 @@ async def test_a_node_that_a_rerun_reaches_on_another_path_stops(app, model, ban
 
 async def test_the_answer_same_is_refused_if_the_earlier_node_has_left_no_key(app, bank, monkeypatch):
     # A worker that is killed inside a step notes nothing of its payments.
-    monkeypatch.setattr("converge._features.durable.api.journal.note_payments", lambda *_: None)
+    monkeypatch.setattr("converge.app._workflows.api.journal.note_payments", lambda *_: None)
 
     async def charge(_order: Order) -> None:
         bank.book("A")

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from converge._features.durable.api.session_access import StoredSession
+from converge.app._workflows.api.session_access import StoredSession
 from converge.chat import ChatUser, _archiver, _turn
 from converge.coordination.task_io import SessionNotes, TaskStream
 from converge.core.errors import StoreUnavailable

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from converge._features.durable.attempt.journal_writer import JournalWriter
 from converge.app import GiveUp, Worker
+from converge.app._workflows.attempt.journal_writer import JournalWriter
 from converge.chat import _thread_list, chat_api
 from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._retention.sweep import Sweep

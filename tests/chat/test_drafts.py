@@ -6,11 +6,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from converge._features.durable.attempt.journal_writer import JournalWriter
-from converge._features.streams import writer
-from converge._features.streams.pages import Appender, Pages
+from converge.app._workflows.attempt.journal_writer import JournalWriter
+from converge.coordination._streams.pages import Appender, Pages
 from converge.coordination.task_io import TaskStream
 from converge.extensions.llm.testing._completions import Completion, events
+from converge.runtime._work import stream_writer as writer
 from tests.agent_contract import conftest  # noqa: F401  # keeps the frameworks offline
 from tests.agent_contract.desk import FRAMEWORKS
 from tests.chat import ag_ui_runs

@@ -255,7 +255,7 @@ def test_a_specialist_behind_a_handoff_asks_the_page(page, shop):
 
 
 def test_a_waiting_call_holds_no_worker_and_why_names_its_tool(page, shop, caplog):
-    caplog.set_level("INFO", "converge._features.durable.api.waits")
+    caplog.set_level("INFO", "converge.app._workflows.api.waits")
     task_id = say(page, "CALL pick:A")["id"]
 
     def why():

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from langgraph.types import interrupt
 
-from converge._features.durable.api import waits
 from converge.app import tool
+from converge.app._workflows.api import waits
 from converge.chat import ChatUser
 from converge.coordination.approvals import Approvals
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall

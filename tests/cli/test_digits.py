@@ -12,14 +12,14 @@ import msgspec
 import pydantic
 import pytest
 
-from converge._features.http.server import Address, HttpServer
-from converge._features.http.task_api import TaskApi
 from converge.app import App, answer, receive
+from converge.application._http.task_api import TaskApi
 from converge.core.plain import parse_json
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import TaskSubmitter
-from tests.core.features.http.test_task_api import TOKEN, call
+from converge.observability._http.server import Address, HttpServer
+from tests.core.application.http.test_task_api import TOKEN, call
 
 LONG = "1.234567890123456789"
 NUMBERS = [LONG, "1.10", "1.00000000000000000001", "1E-400", "12345678901234567890.5", "-0.50", "1E+2", "0.1"]

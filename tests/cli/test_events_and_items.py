@@ -6,7 +6,7 @@ import pytest
 
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.core.features.streams.test_task_io import append, events
+from tests.core.coordination.streams.test_task_io import append, events
 
 
 @pytest.fixture

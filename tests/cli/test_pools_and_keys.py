@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 from click.shell_completion import ShellComplete
 
-from converge._features.topics.subscriptions import Subscription
 from converge.cli.main import cli
+from converge.coordination._topics.subscriptions import Subscription
 from converge.coordination.approvals import Approvals
 from converge.core.decisions import InvokeTool, Vote
 from converge.core.message import Message

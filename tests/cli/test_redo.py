@@ -16,8 +16,8 @@ from converge.coordination._redo import Redo
 from converge.coordination._tasks.ends.retries import Retries
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
-from tests.core.features.durable.durable_programs import MODULE, program
-from tests.core.features.durable.workflow_shop import BOOKING, WorkflowShop
+from tests.core.app.workflows.durable_programs import MODULE, program
+from tests.core.app.workflows.workflow_shop import BOOKING, WorkflowShop
 
 slow = pytest.mark.slow
 

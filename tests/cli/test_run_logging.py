@@ -256,7 +256,7 @@ handler.setFormatter(ProcessorFormatter(processors=last, foreign_pre_chain=[*sha
 
 @pytest.mark.parametrize("has_twin", [True, False], ids=["in both processes", "only in the run"])
 def test_structlog_gets_the_same_from_a_plain_task_as_from_a_coroutine(run, tmp_path, has_twin):
-    condition = "True" if has_twin else "'converge._features.processes.call_server' not in sys.modules"
+    condition = "True" if has_twin else "'converge.runtime._processes.call_server' not in sys.modules"
     setup = f"{STRUCTLOG}\nif {condition}:\n    logging.basicConfig(handlers=[handler], level='INFO')"
     output = run(setup, body=STRUCTLOG_TASKS, tasks=["coroutine", "plain", "later"])
     text = re.sub(r"0x\w+", "", (tmp_path / "shop.log").read_text())

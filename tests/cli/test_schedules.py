@@ -6,7 +6,7 @@ import pytest
 
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.ops import read_audit
-from tests.core.features.schedules.test_stored import Office
+from tests.core.app.schedules.test_stored import Office
 
 
 @pytest.fixture

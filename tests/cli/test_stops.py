@@ -9,7 +9,7 @@ import pytest
 from converge.app import App
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
-from tests.core.features.durable.paying import Bank
+from tests.core.app.workflows.paying import Bank
 
 
 class Shop:

@@ -9,13 +9,13 @@ from urllib.parse import urlencode
 
 import pytest
 
-from converge._features.http.server import Address, HttpServer
-from converge._features.http.task_api import TaskApi
 from converge.app._options import CallOptions
+from converge.application._http.task_api import TaskApi
 from converge.coordination._task_options import STORED_OPTIONS, TaskOptions
 from converge.inspection import Selector, StoreView
+from converge.observability._http.server import Address, HttpServer
 from tests.cli import option_jobs as jobs
-from tests.core.features.http.test_task_api import TOKEN, call
+from tests.core.application.http.test_task_api import TOKEN, call
 from tests.core.runtime.conftest import until
 
 OPTIONS = [*(TaskOptions.__annotations__ | CallOptions.__annotations__)]

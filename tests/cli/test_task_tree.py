@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from converge._features.streams.pages import Appender, Item
 from converge.coordination._journal import JournalLog
+from converge.coordination._streams.pages import Appender, Item
 from converge.coordination._tasks.moves import ReleaseMove
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task

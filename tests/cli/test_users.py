@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from converge._features.polls.calls import Call, Calls
 from converge.app import App, remember, tool
 from converge.coordination._grants import Asker
-from converge.coordination._sessions import save_state
+from converge.coordination._polls.calls import Call, Calls
+from converge.coordination._sessions.history import save_state
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.core._grants.chain import Use

@@ -7,7 +7,7 @@ import pytest
 from converge.dashboard._access import Rights
 from converge.dashboard._pages import Pages
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.core.features.schedules.test_stored import Office
+from tests.core.app.schedules.test_stored import Office
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving
 from tests.dashboard.test_api import client

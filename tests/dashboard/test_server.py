@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from click.testing import CliRunner
 
-from converge._features.supervisor.dashboard import serve_dashboard
+from converge.application._supervisor.dashboard import serve_dashboard
 from converge.application.config import Config
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager

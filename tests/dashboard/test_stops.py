@@ -7,7 +7,7 @@ import pytest
 from converge.app import App, TaskFailed
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.cli.test_stops import Shop
-from tests.core.features.durable.paying import Bank
+from tests.core.app.workflows.paying import Bank
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving
 

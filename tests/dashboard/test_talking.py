@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 from click.testing import CliRunner
 
-from converge._features.http.server import Address, HttpServer
-from converge._features.http.task_api import TaskApi
 from converge.app import App, answer, set_state
+from converge.application._http.task_api import TaskApi
 from converge.cli.main import cli
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.observability._http.server import Address, HttpServer
 from converge.ops import read_audit
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving

@@ -7,15 +7,15 @@ from urllib.parse import quote
 
 import pytest
 
-from converge._features.http.server import Address, HttpServer
-from converge._features.http.task_api import TaskApi
+from converge.application._http.task_api import TaskApi
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import InvokeTool
 from converge.dashboard._pages import Pages
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.observability._http.server import Address, HttpServer
 from tests.cli.test_users import finish, refund, submit
-from tests.core.features.http.test_task_api import call
+from tests.core.application.http.test_task_api import call
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving
 from tests.dashboard.test_api import client

@@ -11,7 +11,7 @@ import pytest
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.core.features.http.test_endpoint import running
+from tests.core.application.http.test_endpoint import running
 
 pytestmark = pytest.mark.soak
 

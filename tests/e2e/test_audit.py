@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from converge._features.supervisor.supervisor import run
+from converge.application._supervisor.supervisor import run
 from converge.application.config import load_config
 from tests.e2e.conftest import children_of, is_alive, wait_for
 

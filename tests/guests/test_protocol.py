@@ -13,7 +13,6 @@ import pytest
 from click.testing import CliRunner
 from jwt.utils import base64url_decode
 
-from converge._features.http import pace, server
 from converge.app import App
 from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.guests import (
@@ -33,6 +32,7 @@ from converge.guests import (
 from converge.guests._command import guests
 from converge.guests._terms import auction_terms, ballot_terms
 from converge.guests._tokens import GuestError, open_token, payload_of
+from converge.observability._http import pace, server
 from tests.guests import vectors
 from tests.guests.checks import get_of, put_of
 

@@ -14,9 +14,9 @@ from starlette.applications import Starlette
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import Response
 
-from converge._features.http.server import Address
 from converge.extensions.mcp import MCPServerUnavailable, MCPTool, MCPToolError, MCPTools
 from converge.mcp_server._http import serve_http
+from converge.observability._http.server import Address
 
 SEEN: list[str | None] = []
 

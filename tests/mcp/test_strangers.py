@@ -14,8 +14,6 @@ from typing import Any
 import httpx2
 import pytest
 
-from converge._features.http import asgi as _asgi
-from converge._features.http.server import Address
 from converge.application.tools import ToolRunner
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -29,6 +27,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import _client_tasks
 from converge.mcp_server import TaskTools, _http, _registry_server, _task_tools, server_of
+from converge.observability._http import asgi as _asgi
+from converge.observability._http.server import Address
 from converge.observability.http import read_tokens
 from tests.mcp.conftest import Fake, eventually
 from tests.websocket.test_hub import write_certificate

@@ -18,7 +18,6 @@ import mcp
 import pytest
 from attrs import evolve
 
-from converge._features.http.server import Address
 from converge.application.config import ApprovalsConfig, Config
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import PoolBallots
@@ -34,6 +33,7 @@ from converge.mcp_server._work.remote import TeamServer
 from converge.mcp_server._work.session import MemberSession
 from converge.mcp_server._work.settings import check_enforceable
 from converge.mcp_server._work.worker import MAX_HELD, Team
+from converge.observability._http.server import Address
 from converge.policy.limits import Limit, Limits
 from converge.runtime.errors import ConfigError
 from tests.mcp.conftest import eventually

@@ -35,7 +35,7 @@ def start_trace():
 
 
 def races():
-    from tests.core.features.durable.test_durable_races import verdict
+    from tests.core.app.workflows.test_durable_races import verdict
 
     with tempfile.TemporaryDirectory() as folder:
         return [verdict(seed, folder) for seed in range(SEEDS)]

@@ -18,11 +18,11 @@ EXCEPTIONS = [line.split(" -> ") for line in settings()["contracts"][0]["ignored
 FRONTS = {module for module, target in EXCEPTIONS if "*" in target and "*" not in module}
 LAZY = {(module, target) for module, target in EXCEPTIONS if "*" not in target}
 ONLY_FOR_TYPES = {
-    ("converge.runtime.executor", "converge._features.negotiation.delegations"),
-    ("converge.runtime.executor", "converge._features.negotiation.sessions"),
-    ("converge.runtime.executor", "converge._features.polls.bidding"),
-    ("converge.runtime.loop", "converge._features.approvals.approvals"),
-    ("converge.runtime.node", "converge._features.approvals.approvals"),
+    ("converge.runtime.executor", "converge.coordination._negotiation.delegations"),
+    ("converge.runtime.executor", "converge.coordination._negotiation.sessions"),
+    ("converge.runtime.executor", "converge.coordination._polls.bidding"),
+    ("converge.runtime.loop", "converge.coordination._approvals.approvals"),
+    ("converge.runtime.node", "converge.coordination._approvals.approvals"),
 }
 """Public signatures of the kernel name these classes. import-linter does not see such imports."""
 LAZY_FRONTS = {"converge.app", "converge.application", "converge.observability.http"}
@@ -73,7 +73,7 @@ def test_each_folder_has_an_entry_point_and_names_its_files():
     expected = {folder.name: f"{FEATURES}{folder.name}:feature" for folder in folders}
     del expected["backtest"]  # each run imports the registered features, and none may import this one
     assert manifest["project"]["entry-points"]["converge.features"] == expected
-    sorted_folders = [SOURCE / "converge/_features/durable", SOURCE / "converge/coordination/_tasks"]
+    sorted_folders = [SOURCE / "converge/app/_workflows", SOURCE / "converge/coordination/_tasks"]
     parts = [file.parent for folder in sorted_folders for file in folder.glob("*/__init__.py")]
     for folder in {*folders, *sorted_folders, *parts}:
         named = re.findall(r"`(\w+)`", ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes())))

@@ -29,7 +29,7 @@ FORBIDDEN = [
     ("converge-core", "converge.network.transport.base", "converge.coordination.errors"),
     ("converge-core", "converge.extensions.storage.memory", "converge.policy.trust"),
     ("converge-core", "converge.runtime._inbox", "converge.testing.store._model"),
-    ("converge-core", "converge.runtime.scheduler", "converge._features.polls.ballots"),
+    ("converge-core", "converge.runtime.scheduler", "converge.coordination._polls.ballots"),
     ("converge-cli", "converge.cli._progress", "converge.testing.store._model"),
     ("converge-storage-sqlite", "converge.extensions.storage.sqlite._rows", "converge.coordination.consensus"),
     ("converge-storage-sqlite", "converge.extensions.storage.sqlite._database", "converge.extensions.storage.memory"),

@@ -19,7 +19,7 @@ from converge.extensions.llm import LLMAgent, OpenAIProvider, Reply, ScriptedPro
 from converge.extensions.llm.errors import ContextFull
 from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
-from tests.core.features.durable.stand_in_tracers import tracing
+from tests.core.app.workflows.stand_in_tracers import tracing
 from tests.releases.agent_kinds import ADD_AGENT, add_llm_agent, add_pydantic_ai
 from tests.releases.durable_programs import Program
 from tests.releases.programs_0_5 import Threads, call_tool, chunks_of

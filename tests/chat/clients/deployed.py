@@ -8,8 +8,8 @@ from typing import Literal
 from fastapi import FastAPI
 from fastapi.staticfiles import StaticFiles
 
-from converge._features.durable.api import waits
 from converge.app import emit, tool
+from converge.app._workflows.api import waits
 from converge.chat import ChatUser, chat_api
 from converge.extensions.llm import Reply, ToolCall, page_tool
 from tests.chat.shop import Shop, asking_late, login, obey_or_hand_over

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from converge._features.processes.worker import ToolWorker
 from converge.core.identity import Identity
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import MetricsCollector
 from converge.observability.tracing import register_span_exporter, unregister_span_exporter
 from converge.plugins import hookimpl
 from converge.policy.safety import ActionPolicy
+from converge.runtime._processes.worker import ToolWorker
 from converge.runtime.lifecycle import Lifecycle
 from tests.core.app.test_worker import Doing, running
 from tests.core.runtime.conftest import until

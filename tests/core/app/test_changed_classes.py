@@ -15,7 +15,7 @@ from converge.core.plain import pack
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import TaskSubmitter
 from converge.testing.simulation import run_in_virtual_time
-from tests.core.features.durable.durable_programs import cases
+from tests.core.app.workflows.durable_programs import cases
 
 HEAD = """\
 import enum, threading, uuid

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from converge._features.processes.worker import ToolWorker
 from converge.app import App, Retry, TaskFailed, Worker, sleep
 from converge.coordination.task_manager import CancelMove, FailMove, TaskManager
 from converge.core.agent import Agent
@@ -25,6 +24,7 @@ from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection._attempts import describe_attempts
 from converge.observability.logging import JsonFormatter
+from converge.runtime._processes.worker import ToolWorker
 from converge.runtime._work.origins import origin_of_timeout
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.app import failing_places

@@ -8,7 +8,7 @@ import pytest
 
 from converge.app import App, Limit
 from converge.coordination.controls import Control
-from tests.core.features.durable.durable_programs import virtual
+from tests.core.app.workflows.durable_programs import virtual
 
 ALONE = Limit(running=1)
 ONE_EACH = Limit(running=1, per="tenant")

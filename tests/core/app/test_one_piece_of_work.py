@@ -13,7 +13,7 @@ from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.task import TaskState
 from converge.core.tools import current_call
 from converge.extensions.storage.memory import MemoryStore
-from tests.core.features.durable.durable_programs import virtual
+from tests.core.app.workflows.durable_programs import virtual
 from tests.thorough import examples
 
 MARKER = "private-0042"

@@ -8,7 +8,7 @@ import pytest
 from converge.app import App, Retry
 from converge.coordination.errors import InvalidTransition
 from converge.coordination.retention import Retention, Sweeper
-from tests.core.features.durable.paying import NEW, SAME, Bank, run_and_answer
+from tests.core.app.workflows.paying import NEW, SAME, Bank, run_and_answer
 
 pytestmark = pytest.mark.usefixtures("converge_sandbox")
 AGAIN = {"retries": 1, "backoff": 0}

@@ -7,7 +7,7 @@ import pytest
 from converge.app import App, Memo, current_call
 from converge.app._current_replay import lasting_subtasks
 from converge.extensions.storage.memory import MemoryStore
-from tests.core.features.durable.durable_programs import virtual
+from tests.core.app.workflows.durable_programs import virtual
 
 
 class Till:

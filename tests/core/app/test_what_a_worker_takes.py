@@ -111,7 +111,7 @@ def test_the_tool_of_any_agent_may_ask_for_approval():
 
 
 def test_the_first_wait_for_an_event_is_logged_with_the_way_to_send_it(caplog):
-    caplog.set_level("INFO", "converge._features.durable.api.waits")
+    caplog.set_level("INFO", "converge.app._workflows.api.waits")
     app = App("memory")
 
     @app.workflow

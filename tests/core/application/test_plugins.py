@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from attrs import evolve, field, frozen, validators
 
-from converge._features.processes.executor import ProcessExecutor
 from converge.application.application import Application, check
 from converge.application.config import Config, PluginsConfig, load_config
 from converge.core.agent import Agent, AgentState, Outcome
@@ -19,6 +18,7 @@ from converge.core.decisions import Decision, InvokeTool
 from converge.core.errors import ToolNotImportable
 from converge.core.tools import ToolRegistry, tool
 from converge.plugins import PluginError, default_manager
+from converge.runtime._processes.executor import ProcessExecutor
 from converge.runtime.errors import ConfigError
 from converge.runtime.executor import Refused, StandardExecutor
 

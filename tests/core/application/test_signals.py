@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from converge.application._signals import stop_signals
+from converge.runtime._signals import stop_signals
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SCRIPT = """
 import asyncio, os, signal, sys, time
-from converge.application._signals import stop_signals
+from converge.runtime._signals import stop_signals
 
 
 async def wait(request, early):

@@ -6,7 +6,7 @@ import tracemalloc
 import pytest
 
 from converge.app import App, TaskFailed, current_journal, emit
-from converge.coordination._session_notes import SessionNotes
+from converge.coordination._sessions.notes import SessionNotes
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task

@@ -12,7 +12,7 @@ from attrs import evolve
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from converge._features.approvals.record import ApprovalRecord
+from converge.coordination._approvals.record import ApprovalRecord
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.contract_net import Contract, ContractBid
 from converge.coordination.pool_manager import PoolManager

@@ -8,7 +8,7 @@ import pytest
 
 from converge.app import App, TaskFailed
 from converge.extensions.llm import LLMAgent, ScriptedProvider
-from tests.core.features.durable.durable_programs import virtual
+from tests.core.app.workflows.durable_programs import virtual
 
 SECRET = "hunter2"
 

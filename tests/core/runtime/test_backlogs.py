@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pytest
 from attrs import evolve
 
-from converge._features.polls.calls import Call, Calls
-from converge._features.polls.poll_store import open_ballot
-from converge._features.schedules.record import Found
 from converge.app import App, Member, Worker
+from converge.coordination._polls.calls import Call, Calls
+from converge.coordination._polls.poll_store import open_ballot
+from converge.coordination._schedules.record import Found
 from converge.coordination._tasks.known.lane_heads import HEAD
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from converge._features.processes.executor import ProcessExecutor
 from converge.core.agent import Outcome
 from converge.core.decisions import Decision
 from converge.plugins import default_manager
+from converge.runtime._processes.executor import ProcessExecutor
 from converge.runtime.executor import StandardExecutor
 from converge.testing.executor import ExecutorContract, MakeExecutor
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge._features.approvals.gate import ApprovalGate
 from converge.application._keys import members
 from converge.application.application import Application, limits_of, pool_limiters
 from converge.application.config import load_config
@@ -26,6 +25,7 @@ from converge.observability.metrics import MetricsCollector
 from converge.policy.approval import ApprovalPolicy
 from converge.policy.limits import Limit, Limiter, Limits, SharedLimiter
 from converge.policy.safety import ActionPolicy
+from converge.runtime._approvals.gate import ApprovalGate
 from converge.runtime.errors import ConfigError
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import pytest
 from starlette.responses import JSONResponse, RedirectResponse, Response
 
-from converge._features.streams.events import send_event
 from converge.a2a import A2AOptions, _agent, _turn
 from converge.app import App, TaskFailed, Worker
+from converge.coordination._streams.events import send_event
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task, TaskState

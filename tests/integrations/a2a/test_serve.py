@@ -19,13 +19,13 @@ from a2a.utils import errors
 from click.testing import CliRunner
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from converge._features.streams import notes as _notes
 from converge.a2a import _handler, _server
 from converge.a2a._command import a2a
 from converge.a2a._parts import from_parts, to_parts
 from converge.a2a._skills import Skill, call_of
 from converge.a2a._tasks import Service
 from converge.app import App, Worker, current_journal, emit, receive
+from converge.coordination._streams import notes as _notes
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.extensions.storage.memory import MemoryStore

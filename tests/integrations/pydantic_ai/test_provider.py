@@ -18,7 +18,7 @@ from converge.extensions import llm
 from converge.extensions.llm import Attachment, ChatMessage, LLMAgent, ToolCall
 from converge.pydantic_ai import PydanticAIProvider
 from converge.testing.llm import Answer, Failure
-from tests.core.features.durable.running import finish
+from tests.core.app.workflows.running import finish
 from tests.integrations.pydantic_ai.scripted import Scripted
 from tests.llm.providers.calling import WAYS, calls_allowed
 from tests.llm.providers.loopback import LoopbackVendor

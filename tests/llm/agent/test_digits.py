@@ -11,7 +11,7 @@ from converge.app import App
 from converge.core.tools import tool
 from converge.extensions.llm import LLMAgent, Reply, ToolCall
 from converge.extensions.storage.memory import MemoryStore
-from tests.core.features.durable.running import finish, virtual
+from tests.core.app.workflows.running import finish, virtual
 from tests.llm.agent.conftest import Model
 
 LONG = "1.234567890123456789"

@@ -31,7 +31,7 @@ from converge.extensions.llm import (
 from converge.extensions.llm.adapters import Conversation
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.app.failure_records import attempts_of, record_of
-from tests.core.features.durable.running import finish, virtual, work
+from tests.core.app.workflows.running import finish, virtual, work
 from tests.llm.agent import in_a_process
 from tests.llm.agent.conftest import Model, TextModel, ask, calls
 

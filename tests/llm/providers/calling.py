@@ -29,7 +29,7 @@ from converge.network.transport.local import LocalTransport, LocalTransportRegis
 from converge.runtime.loop import AgentRuntime
 from converge.testing.llm import Answer
 from converge.testing.simulation import run_in_virtual_time
-from tests.core.features.durable.running import finish
+from tests.core.app.workflows.running import finish
 from tests.llm.providers.loopback import LoopbackVendor, Raw
 from tests.llm.providers.wires import Wire
 

@@ -18,7 +18,7 @@ from converge.extensions.llm import (
     retrying,
 )
 from converge.testing.llm import Answer
-from tests.core.features.durable.running import finish
+from tests.core.app.workflows.running import finish
 from tests.llm.providers import in_a_process
 from tests.llm.providers.calling import HELLO, PLAIN, WAYS, asking, calls_allowed, read
 from tests.llm.providers.loopback import Raw

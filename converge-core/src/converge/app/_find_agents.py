@@ -48,7 +48,7 @@ async def find_agents(client: Client, capability: str | None, topic: str | None)
 
 def _read_found_agents(context: AgentContext, capability: str | None, topic: str | None) -> Plain:
     """Return the fields of each `FoundAgent`, as plain data that a journal can record. Blocks on the store."""
-    from converge._features.topics.subscriptions import subscriptions_in  # few programs look for agents
+    from converge.coordination._topics.subscriptions import subscriptions_in  # few programs look for agents
     from converge.network.discovery import DiscoveryQuery
 
     pools = context.pools

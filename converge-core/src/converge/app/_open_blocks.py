@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
     from converge.app._client import Client
     from converge.application._registry import Program
-    from converge.application._signals import StopRequest
     from converge.core.agent import Agent
+    from converge.runtime._signals import StopRequest
 
 
 class _AppRun:

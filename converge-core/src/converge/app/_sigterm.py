@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _POLL_SEC = 0.005
 _STDERR = 2
-_OWN_HANDLERS = "converge.application._signals"  # their processes end in order, and finish their writes then
+_OWN_HANDLERS = "converge.runtime._signals"  # their processes end in order, and finish their writes then
 
 
 class SigtermGuard:

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 from converge.core._imports import on_first_use
 
 if TYPE_CHECKING:
-    from converge._features.supervisor.launch import RunCallbacks, run
     from converge.application._builder import RuntimeBuilder
     from converge.application._import_app import import_app
     from converge.application._keys import reserve_identity
     from converge.application._project import find_config
     from converge.application._services import RunContext
     from converge.application._store_names import NamedStore, named_store
+    from converge.application._supervisor.launch import RunCallbacks, run
     from converge.application._user_imports import import_object
 
 __all__ = [
@@ -34,7 +34,7 @@ if not TYPE_CHECKING:  # a program that only submits tasks does not load the run
         __name__,
         {
             "NamedStore": "converge.application._store_names",
-            "RunCallbacks": "converge._features.supervisor.launch",
+            "RunCallbacks": "converge.application._supervisor.launch",
             "RunContext": "converge.application._services",
             "RuntimeBuilder": "converge.application._builder",
             "find_config": "converge.application._project",
@@ -42,6 +42,6 @@ if not TYPE_CHECKING:  # a program that only submits tasks does not load the run
             "import_object": "converge.application._user_imports",
             "named_store": "converge.application._store_names",
             "reserve_identity": "converge.application._keys",
-            "run": "converge._features.supervisor.launch",
+            "run": "converge.application._supervisor.launch",
         },
     )

@@ -16,7 +16,7 @@ from converge.inspection._steps import read_approval
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from converge._features.approvals.record import ApprovalRecord
+    from converge.coordination._approvals.record import ApprovalRecord
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.store import VersionedStore
     from converge.network.nodes import AgentStatus

@@ -16,7 +16,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
-from converge._features.streams import handles as _streams
+from converge.app._streams import handles as _streams
 from converge.coordination.task_manager import TaskManager
 from converge.testing._anyio_threads import AnyioThreads
 from converge.testing.simulation._loop import _STEP_SEC, SkippingLoop, VirtualLoop

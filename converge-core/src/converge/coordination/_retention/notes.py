@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from converge.coordination._note_layout import history_of, notes_prefix
+from converge.coordination._sessions.note_layout import history_of, notes_prefix
 from converge.core._store.key_search import keys_under
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ import logging
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.coordination._note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._retention.allowance import STEP_UNITS
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
+from converge.coordination._sessions.note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._usage.records import ERASED
 from converge.core._migrations.old_forms import is_state_of_function
 from converge.core._store.key_search import KeyPages

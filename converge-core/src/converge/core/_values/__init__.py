@@ -12,7 +12,7 @@ A stored value arrives as it was sent, or is refused. Its class supplies only wh
 4. A value that was valid stays valid, even if a validator refuses it today. Only a new type or a new declared bound
    refuses it (`hints`).
 5. Any other value does not fit, and the error names its class and field (`merger`, `refusals`). A workflow then waits
-   for other code (`converge._features.durable.deploys.stored_values`).
+   for other code (`converge.app._workflows.deploys.stored_values`).
 6. Classes with code, and unions of classes, store a spare exact form (`spare`).
 7. A row of SQLModel arrives as a copy in no session (`rows`).
 8. A union of classes works in a field too (`converge.core._plain_form`).

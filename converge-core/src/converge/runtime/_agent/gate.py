@@ -1,4 +1,4 @@
-"""What the runtime asks of approvals, which are a feature: `converge._features.approvals.gate` implements it."""
+"""What the runtime asks of approvals, which are a feature: `converge.runtime._approvals.gate` implements it."""
 
 from __future__ import annotations
 

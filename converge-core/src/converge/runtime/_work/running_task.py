@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, TypeVar
 
 from converge.coordination._attachments import attachment_key, update_attachment
-from converge.coordination._session_notes import Notes
+from converge.coordination._sessions.notes import Notes
 from converge.core._lineage import parent_of
 from converge.core._store.task_layout import HANDOFF, TASK, session_name
 

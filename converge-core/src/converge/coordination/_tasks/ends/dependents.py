@@ -382,20 +382,20 @@ class Dependents:
 
     def _report_unreceived_events(self, task_id: str) -> None:
         """Make a need of the events that were sent to an ended task and that it has not received."""
-        from converge._features.streams.unreceived import report_unreceived  # few tasks have any
+        from converge.coordination._streams.unreceived import report_unreceived  # few tasks have any
 
         for record, _ in self._tasks.read_each([task_id]):
             report_unreceived(self._tasks.store, record)
 
     def _withdraw_approval(self, approval_id: str, why: str) -> None:
         """Withdraw an approval for which its task no longer waits."""
-        from converge._features.approvals.approvals import Approvals  # few tasks have any
+        from converge.coordination._approvals.approvals import Approvals  # few tasks have any
 
         Approvals(self._tasks.store, clock=self._clock)._close(approval_id, why)
 
     def _withdraw_poll(self, poll_id: str, state: str) -> None:
         """Withdraw a ballot or an auction if the task that waits for it, now in `state`, is cancelled."""
-        from converge._features.polls.poll_store import withdraw  # as above
+        from converge.coordination._polls.poll_store import withdraw  # as above
 
         if state == "cancelled":  # the retry of a failed task goes on with its poll
             withdraw(self._tasks.store, poll_id, self._clock.time())

@@ -1,0 +1,48 @@
+"""Tells the code of `around_task` from the body that it encloses, so that `--live around_task` frees the hook alone."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from converge._backtest.guards.origins import is_around_task, is_live, setting
+from converge._backtest.guards.patches import wrap
+from converge.app import _hooks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextvars import ContextVar
+
+
+def mark_task_hooks(*, may_act: bool) -> None:
+    """Mark the `around_task` hooks that the program will define."""
+    wrap(_hooks, "_layer_of", partial(_marked_layer, is_live if may_act else is_around_task))
+
+
+def _marked_layer(mark: ContextVar[bool], layer_of: Callable[[object], _hooks._Layer], hook: object) -> _hooks._Layer:
+    layer = layer_of(hook)
+    return layer._replace(make_manager=partial(_MarkedManager, layer.make_manager, mark))
+
+
+class _MarkedManager:
+    """Sets `mark` while it enters and leaves the context manager of a hook."""
+
+    def __init__(self, make_manager: Callable[[], Any], mark: ContextVar[bool]) -> None:
+        self._manager = make_manager()
+        self._mark = mark
+
+    def __enter__(self) -> None:
+        with setting(self._mark, value=True):
+            self._manager.__enter__()
+
+    def __exit__(self, *error: object) -> bool:
+        with setting(self._mark, value=True):
+            return bool(self._manager.__exit__(*error))
+
+    async def __aenter__(self) -> None:
+        with setting(self._mark, value=True):
+            await self._manager.__aenter__()
+
+    async def __aexit__(self, *error: object) -> bool:
+        with setting(self._mark, value=True):
+            return bool(await self._manager.__aexit__(*error))

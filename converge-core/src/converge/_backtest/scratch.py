@@ -1,0 +1,140 @@
+"""The store in memory on which a backtest runs tasks, and the life of one task there."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from converge.app._endings import GiveUp
+from converge.coordination._tasks.rules import PAGE_TOOLS, REPLACES_HISTORY
+from converge.coordination.task_manager import TaskManager
+from converge.core._budgets import INHERITED
+from converge.core._digits import DIGITS
+from converge.core._grants.chain import GRANTS, StoredGrants
+from converge.core._store.memory import MemoryStore
+from converge.core.task import Task
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from converge._backtest.trial import Trial
+    from converge.app._workflows.attempt.interceptor import Interceptor
+    from converge.app._workflows.attempt.replay import Replay
+    from converge.core.plain import Plain
+
+BUDGET_NAME: Final = "backtest"
+"""The task that errors name as the holder of `--budget`."""
+# No time, limit or key of the past applies.
+_KEPT_CONSTRAINTS: Final = ("session", DIGITS, "budget", PAGE_TOOLS, REPLACES_HISTORY)
+_KEPT_OF_GRANTS: Final = ("to", "at", "user", "tenant", "may", "undoes")  # the real store says if a grant has ended
+_LEASE_SEC: Final = 3_600.0
+_LOOK_SEC: Final = 0.2
+
+
+class Owner(Protocol):
+    """What runs a task on the scratch store."""
+
+    trial: Trial
+    attempts: int
+
+    def intercept(self, replay: Replay) -> Interceptor:
+        """Return what answers the calls of an attempt."""
+
+
+class ScratchStore(MemoryStore):
+    """Each `Replay` on this store gets an interceptor, or fails."""
+
+    remembered_deletions = 1_000  # the memory of a backtest must not grow with its tasks (benchmarks/backtest.py)
+
+    def __init__(self, interceptor_for: Callable[[Replay], Interceptor]) -> None:
+        super().__init__()
+        self._interceptor_for = interceptor_for
+
+
+class Scratch:
+    """Runs tasks under the `budget` of the backtest. `stranger` makes the owner of a task that live code submits."""
+
+    stranger: Callable[[Trial | None], Owner]
+
+    def __init__(self, budget: dict[str, Plain]) -> None:
+        self.store = ScratchStore(self._interceptor_for)
+        self.tasks = TaskManager(self.store)
+        self.budgets: dict[str, Plain] = {BUDGET_NAME: budget}
+        self.started_names: Collection[str] = ()
+        """The capabilities of the workers that run."""
+        self._owners: dict[str, Owner] = {}
+
+    def copy_of(self, task: Task, *, once_key: str, retries: int = 0) -> Task:
+        """Return a new task that asks for the same as `task`. Its id is new, as the keys of calls follow from it."""
+        constraints = {name: task.constraints[name] for name in _KEPT_CONSTRAINTS if name in task.constraints}
+        constraints |= {INHERITED: self.budgets, "once_key": once_key, "claim_ttl_sec": _LEASE_SEC}
+        if retries:
+            constraints |= {"max_retries": retries, "retry_backoff_sec": 0}
+        if grants := cast("StoredGrants | None", task.constraints.get(GRANTS)):
+            constraints[GRANTS] = [*map(_without_end, grants)]
+        return Task(
+            id=f"backtest-{os.urandom(12).hex()}",
+            objective=task.objective,
+            inputs=task.inputs,
+            outputs=task.outputs,
+            constraints=constraints,
+            evaluator=task.evaluator,
+            required_capabilities=task.required_capabilities,
+        )
+
+    async def run(self, task: Task, owner: Owner) -> Task:
+        """Submit `task`, and return it once it has ended. By then the store has forgotten it."""
+        self._owners[task.id] = owner
+        try:
+            self.tasks.submit(task)
+            while True:
+                with suppress(TimeoutError):
+                    return await self.tasks.wait_async(task.id, _LOOK_SEC)
+                self._skip_if_stuck(task.id, owner)
+                if owner.trial.is_stopped:
+                    self.tasks.cancel_task(task.id)
+        finally:
+            del self._owners[task.id]
+            self.tasks.cancel_task(task.id)
+            self.tasks.forget_work([task.id])
+
+    def fail_strays(self) -> None:
+        """Cancel the tasks that live code or the evaluator has submitted to a worker that is not started."""
+        for task in self.tasks.list_pending_tasks():
+            if not task.required_capabilities or not {*task.required_capabilities} <= {*self.started_names}:
+                name = ", ".join(task.required_capabilities) or "an agent for any task"
+                problem = f"code that really runs has asked {name}, which a backtest does not start"
+                self.tasks.cancel_task(task.id, problem)
+                if (trial := self._trial_above(task)) is not None:
+                    trial.skip(problem)
+
+    def trial_of(self, task_id: str) -> Trial | None:
+        """Return the trial that a running task is part of."""
+        owner = self._owners.get(task_id)
+        return self._trial_above(self.tasks.get_task(task_id)) if owner is None else owner.trial
+
+    def _skip_if_stuck(self, task_id: str, owner: Owner) -> None:
+        record, _ = self.tasks._tasks.read_existing(task_id)
+        ended_attempts = owner.attempts - 1 if record.is_assigned else owner.attempts
+        if record.is_open and ended_attempts > record.failures:
+            owner.trial.skip("it has raised Retry, and no recorded call would change for a later attempt")
+
+    def _interceptor_for(self, replay: Replay) -> Interceptor:
+        task = replay.attempt.task
+        is_forgotten = task.id.startswith("backtest-") and task.id not in self._owners  # or it is a cleanup
+        if is_forgotten or "cleans_up" in task.constraints:
+            raise GiveUp("a backtest runs no cleanup")
+        owner = self._owners.get(task.id) or self.stranger(self._trial_above(task))
+        return owner.intercept(replay)
+
+    def _trial_above(self, task: Any) -> Trial | None:  # noqa: ANN401  # a task, or None once it is forgotten
+        while task is not None and task.parent_id is not None:
+            if (owner := self._owners.get(task.parent_id)) is not None:
+                return owner.trial
+            task = self.tasks.get_task(task.parent_id)
+        return None
+
+
+def _without_end(grant: dict[str, Plain]) -> Plain:
+    return {name: grant[name] for name in _KEPT_OF_GRANTS if name in grant}

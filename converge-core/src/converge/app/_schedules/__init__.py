@@ -1,0 +1,75 @@
+"""Functions that run on a schedule: `App.every`, and the schedules that a program stores while it runs.
+
+- `times` is the `Schedule`, with its options: it says when a function is due. `misreadings` has its warnings.
+- `timetable` submits the task of each period.
+- `removed` notices that a deploy has removed a schedule.
+- `record` is a stored schedule, and `runs` submits the tasks of those that are due.
+- `overlap` says for both kinds when a time is skipped, and logs that.
+- `missed` records the times that got no task, until a person runs or dismisses them.
+- `reader` reads the schedules of both kinds, and `late` finds those that have stopped.
+- `check` finds the stored schedules that new code could not run.
+
+Hooks: records, a service, needs.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import asynccontextmanager
+from functools import cache
+from typing import TYPE_CHECKING
+
+from converge.core._store.schedule_layout import MISSED, NEXT_RUNS, SCHEDULE, SCHEDULE_LINK
+from converge.plugins import Feature, RecordKind
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterable
+
+    from converge.application._services import RunContext
+    from converge.coordination._schedules.runs import DueSchedules
+    from converge.inspection import Need, StoreView
+
+
+@asynccontextmanager
+async def _serve(run: RunContext, _options: None) -> AsyncIterator[None]:
+    from converge.app._schedules.removed import retire_removed_schedules
+
+    await run._node.caller(run.store)(retire_removed_schedules, run._config, run.store)
+    _follow_stored(run)
+    yield
+
+
+def _follow_stored(run: RunContext) -> None:
+    from converge.runtime._lane_alarm import LaneAlarm  # a command that only checks records needs no runtime
+
+    @cache
+    def schedules() -> DueSchedules:
+        from converge.coordination._schedules.runs import DueSchedules  # most stores have no such schedule
+
+        return DueSchedules(run.tasks)
+
+    def submit_due() -> float:
+        has_workers = bool(run.tasks._terms.limits())  # a web process that only asks leaves this work to them
+        return schedules().submit_batch() if has_workers else math.inf
+
+    alarm = LaneAlarm(run.tasks, NEXT_RUNS, submit_due, run._node.caller(run.tasks))
+    run._on_agents.append(alarm.wake)
+    run._after_start(lambda: run._start_job(alarm.follow()))
+
+
+def _needs(view: StoreView) -> Iterable[Need]:
+    from converge.app._schedules.late import late_schedules  # every run imports this module
+
+    return late_schedules(view)
+
+
+feature = Feature(
+    records=[
+        RecordKind("schedule:", "converge.app._schedules.timetable:Period"),
+        RecordKind(MISSED, "converge.coordination._schedules.missed:Missed"),
+        RecordKind(SCHEDULE, "converge.coordination._schedules.record:ScheduleRecord"),
+        RecordKind(SCHEDULE_LINK, "converge.coordination._schedules.record:Link"),
+    ],
+    service=_serve,
+    needs=_needs,
+)

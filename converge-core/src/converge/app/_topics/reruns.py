@@ -1,0 +1,222 @@
+"""The keys of the events of a task, a step or a tool, which may start over and publish again.
+
+The task of each subscriber is a detached subtask of the publisher. Its `once_key` follows from the publisher's key and
+the event, so an equal event has the same key in each run. A later run looks up the subscribers' earlier tasks, and puts
+a new one in doubt:
+
+- if the event differs from an earlier one that this run has not repeated;
+- if the event is equal, but the publisher has raised since. It may then be meant as a second event.
+
+Two other publishers have no such subtasks. The events of a workflow's body are steps, which have their own doubts. A
+subscriber with `each="machine"` has no task, so its earlier events are known only in its process.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Protocol, Self, cast
+
+from converge.app._workflows.reruns.search import RunSearch
+from converge.coordination._migrations.payments import has_unkeyed_events
+from converge.coordination._payments.stops import Stops
+from converge.coordination._payments.unrepeated import (
+    MAX_LISTED,
+    EarlierCall,
+    Unrepeated,
+    function_in,
+    most_similar_first,
+)
+from converge.coordination._tasks.record import TaskRecord
+from converge.core._doubts import Doubt, Payment, inherit
+from converge.core._exact_form import plain_part
+from converge.core._lineage import DOUBT, PUBLISHER, RUNS_AGAIN, digest
+from converge.core._task_text import show_task
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.coordination._tasks.store import TaskStore
+    from converge.coordination._topics.subscriptions import Subscription
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.core.tools import ToolCall
+
+
+current_tries: ContextVar[Tries | None] = ContextVar("converge_tries_of_subscriber", default=None)
+"""Set while a subscriber with `each="machine"` handles an event."""
+
+
+class Origin(Protocol):
+    """Where one event comes from."""
+
+    def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
+        """Add their keys and doubts to the `tasks` of the `subscriptions`. Blocks."""
+
+
+class Tries:
+    """The events that a subscriber with `each="machine"` has published, in all its tries at one message."""
+
+    def __init__(self) -> None:
+        self._earlier: defaultdict[str, list[Payment]] = defaultdict(list)  # by subscriber
+        self._present: list[Task] = []
+
+    def note_failure(self) -> None:
+        """End a try that has raised."""
+        while self._present:
+            task = self._present.pop(0)
+            if DOUBT not in task.constraints:
+                payment = Payment(task.id, show_task(task), task.id, is_certain=False, within="subtask")
+                self._earlier[task.required_capabilities[0]].append(payment)
+
+    def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
+        """See `Origin`."""
+        for task in tasks:
+            if earlier := self._earlier.get(task.required_capabilities[0]):
+                shown = show_task(task)
+                listed = tuple(most_similar_first(earlier, shown)[:MAX_LISTED])
+                doubt = Doubt("differs", task.id, shown, task.id, (task.id,), listed, len(earlier) > MAX_LISTED)
+                task.constraints[DOUBT] = doubt.to_plain()
+        self._present += tasks
+
+
+class StepEvent:
+    """The event of the step `call`, whose key is the id of the event."""
+
+    def __init__(self, call: ToolCall) -> None:
+        self._call = call
+
+    def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
+        """See `Origin`."""
+        call = self._call
+        call._use_key(is_payment=False)
+        doubt = Doubt.from_plain(call._doubt)
+        if doubt is None or Stops(store, str(call.task_id)).answers().dismissed.issuperset(doubt.batches):
+            return
+        events = [payment for payment in doubt.earlier if function_in(payment.call) == call.tool]
+        for subscription, task in zip(subscriptions, tasks, strict=True):
+            earlier_ids = [subscription.task_id(event.key) for event in events]
+            earlier = [_as_payment(store, record) for record, _version in store.read_each(earlier_ids)]
+            # Within a callee in doubt, nothing leads to the events of the earlier run. So a person has to look.
+            if earlier or doubt.is_inherited:
+                listed = tuple(most_similar_first(earlier, show_task(task)))
+                own = Doubt("differs", task.id, show_task(task), task.id, (task.id,), listed, doubt.has_more)
+                task.constraints[DOUBT] = own.to_plain()
+
+
+class CallEvent:
+    """One event that the task, step or tool `call` publishes to `topic`. Create it in the order of publishing."""
+
+    def __init__(self, call: ToolCall, topic: str, value: Plain) -> None:
+        self._call = call
+        self._topic = topic
+        self._key = call._next_key(f"publish to {topic}", plain_part(value))
+
+    def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
+        """See `Origin`. The tasks become subtasks of the publisher."""
+        call = self._call
+        # The topic may belong to an app with another store, where no task can have this parent.
+        is_publisher_here = store.last_known(str(call.task_id)) or store.read(str(call.task_id))
+        for task in tasks:
+            task.constraints["once_key"] = digest(self._key, task.objective)
+            if not is_publisher_here:
+                continue
+            task.constraints |= {
+                "parent": [call.task_id, call.epoch],
+                "detached": True,
+                PUBLISHER: digest(call._once_key),
+            }
+            doubt = inherit(call._doubt, show_task(task)) if call._doubt else None
+            if call._runs_again is not None:
+                task.constraints[RUNS_AGAIN] = []
+                doubt = _EarlierEvents.of(call, self._topic).doubt_about(store, task) or doubt
+            if doubt is not None:
+                task.constraints[DOUBT] = doubt
+
+
+class _EarlierEvents:
+    """What earlier runs of `call` have published to `topic`. Thread-safe. It blocks."""
+
+    def __init__(self, call: ToolCall, topic: str) -> None:
+        assert call._runs_again is not None  # it runs again
+        self._call = call
+        self._topic = topic
+        _first_try_at, self._began_at, *failures = call._runs_again
+        self._is_after_own_error = bool(failures)  # an earlier try of the step has raised
+        self._run = digest(call._call_id, self._began_at)
+        self._lock = threading.Lock()
+        self._search: RunSearch | None = None
+        self._unrepeated: dict[str, Unrepeated] = {}  # by subscriber
+        self._is_unkeyed = False
+
+    @classmethod
+    def of(cls, call: ToolCall, topic: str) -> Self:
+        """Return the one that `call` keeps for `topic`. Its next run has a new `ToolCall`."""
+        return cast("Self", call._memos.setdefault(f"published to {topic}", cls(call, topic)))
+
+    def doubt_about(self, store: TaskStore, task: Task) -> Plain:
+        """Return the doubt of the task of one subscriber, or None."""
+        with self._lock:
+            if self._search is None:
+                self._search = self._read(store, task)
+            subscriber = task.required_capabilities[0]
+            key = str(task.constraints["once_key"])
+            shown = show_task(task)
+            unrepeated = self._unrepeated.get(subscriber)
+
+            equal = [run for run in self._search.executions_of(task.constraints) if run.id != task.id]
+            if equal:
+                latest = max(equal, key=lambda run: run.submitted_at)
+                if unrepeated is not None:
+                    unrepeated.repeat(_as_call(store, latest))
+                return self._doubt_about_equal(store, self._search, latest, shown)
+
+            doubt = None if unrepeated is None else unrepeated.doubt_about(subscriber, shown, key, key)
+            if unrepeated is not None:
+                unrepeated.note_doubt(key, doubt)
+            if doubt is None and self._is_unkeyed:  # each event needs an answer of its own, since none is known
+                doubt = Doubt("unrecorded", key, shown, self._run, (key,))
+            return None if doubt is None else doubt.to_plain()
+
+    def _read(self, store: TaskStore, task: Task) -> RunSearch:
+        """Read the earlier tasks of all subscribers, and return the search around the publisher."""
+        search = RunSearch(store, TaskRecord.of(task, self._began_at))
+        stops = Stops(store, str(self._call.task_id))
+        self._answers = stops.answers()
+        self._is_unkeyed = has_unkeyed_events(store.store, stops.line[0], self._call._once_key, self._topic)
+        # After `Retry`, another event is other work. So a publisher that polls need not read all its earlier events.
+        if search.has_parent_just_raised_retry:
+            return search
+
+        earlier = [run for run in search.siblings() if run.constraints.get(PUBLISHER) == task.constraints[PUBLISHER]]
+        for run in sorted(earlier, key=lambda run: run.submitted_at):
+            if not search.has_caller_raised_retry(run.submitted_at, self._began_at):
+                subscriber = run.required_capabilities[0]
+                self._unrepeated.setdefault(subscriber, Unrepeated((), self._answers, self._run))
+                self._unrepeated[subscriber].add(_as_call(store, run))
+        return search
+
+    def _doubt_about_equal(self, store: TaskStore, search: RunSearch, earlier: TaskRecord, shown: str) -> Plain:
+        """Return the doubt of an event that equals the one of the task `earlier`."""
+        is_same_attempt = earlier.rules.parent == (self._call.task_id, self._call.epoch)
+        has_raised = self._is_after_own_error or is_same_attempt
+        has_raised = has_raised or search.has_caller_raised(earlier.submitted_at, self._began_at)
+        payment = _as_call(store, earlier).as_payment(self._answers)
+        # After a crash, the event takes the place of the earlier one. So it does if that one still waits for an answer.
+        if not has_raised or payment is None:
+            return earlier.constraints.get(DOUBT)
+        return Doubt("equal event", self._run, shown, self._run, (self._run,), (payment,)).to_plain()
+
+
+def _as_payment(store: TaskStore, task: TaskRecord) -> Payment:
+    return Payment(task.id, show_task(store.one_whole(task)), task.id, is_certain=False, within="subtask")
+
+
+def _as_call(store: TaskStore, task: TaskRecord) -> EarlierCall:
+    """Return the task of a subscriber as a call of its publisher's run."""
+    key = str(task.constraints["once_key"])
+    batch = digest(task.constraints["parent"], task.constraints[PUBLISHER], [*task.required_capabilities])
+    shown = show_task(store.one_whole(task))
+    doubt = task.constraints.get(DOUBT)
+    return EarlierCall(task.required_capabilities[0], key, batch, task.id, shown=shown, within="subtask", doubt=doubt)

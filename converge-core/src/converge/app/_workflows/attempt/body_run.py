@@ -1,0 +1,530 @@
+"""One replay of a durable body against its journal, until its end: a result, an error, parking or a restart.
+
+A `Replay` answers the calls of the body from the journal. A `BodyRun` starts the body, watches it, and records what the
+next attempt has to know.
+
+- When the body only waits, the task is parked: the attempt ends, and a later one replays the body.
+- When the body fails, the journal is prepared for a retry (`failures`).
+- In a cleanup, the body is cancelled where the journal ends, so that its `finally` blocks run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+
+from converge.app._current_replay import current_replay
+from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
+from converge.app._workflows.api.answers import is_binding
+from converge.app._workflows.api.client_calls import ClientCalls
+from converge.app._workflows.attempt.log_filter import filter_handlers
+from converge.app._workflows.concurrency.branch_scheduler import CANCEL
+from converge.app._workflows.concurrency.branch_states import Body, BranchWait, this_task
+from converge.app._workflows.concurrency.facts import SEEN
+from converge.app._workflows.concurrency.idleness import branches_of, gather_of
+from converge.app._workflows.concurrency.loop_events import follow_branches
+from converge.app._workflows.concurrency.timers import follow_timers
+from converge.app._workflows.deploys.mismatch import Held, JournalMismatch
+from converge.app._workflows.undo.compensations import owed, to_carry
+from converge.app._workflows.undo.slips import is_slip
+from converge.app._workflows.undo.unbegun import has_never_begun
+from converge.coordination._journal import WARNING, drop_facts_since
+from converge.coordination._refunds import is_retry_by_person, possible_refunds, question_about
+from converge.coordination._streams.questions import store_reply
+from converge.core._digits import DIGITS
+from converge.core._holds import Hold
+from converge.core._user_code import call_user_code
+from converge.core.errors import CallFailed
+from converge.core.tools import calling, current_call
+from converge.observability._error_copy import copy_error, stand_for
+from converge.runtime._work.origins import origin_of, with_origin
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from converge.app._workflows.attempt.journal_writer import JournalWriter
+    from converge.app._workflows.identity.call_sites import Project
+    from converge.app._workflows.undo.cleanup import Cleanup
+    from converge.app._workflows.undo.compensations import Compensation
+    from converge.coordination._journal import Fields, JournalLog
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+# The shortest and the longest pause between looks at a body that waits.
+_CHECK_SEC = 0.02
+_MAX_CHECK_SEC = 1.0
+_SHORT_SLEEP_SEC = 1.0
+_SUBTASK_LINGER_SEC = 2.0
+_LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
+_DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
+_CLEANUP_SEC = 5.0
+_log = logging.getLogger(__name__)
+
+
+class BodyRun:
+    """Runs a body against the journal that `writer` has opened. Use it once, on the event loop of the worker."""
+
+    replay_class = ClientCalls
+    _replay: ClientCalls
+
+    def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
+        self._attempt = attempt
+        self._writer = writer
+        self._project = project
+        self._loop = asyncio.get_running_loop()
+        self._has_begun = False
+        self.slip: Exception | None = None
+        """The error with which the body has ended, if that is one in its code."""
+
+    async def run(self, work: Callable[[Task], object]) -> object:
+        """Return the result of `work`. Raises `Parked` if it has to wait, and `JournalMismatch` if it does not fit.
+
+        A restart raises `Parked` too. A cleanup returns None.
+        """
+        writer = self._writer
+        replay = self._new_replay()
+        if replay.cleanup is not None and replay.cleanup.done_mark in writer.log.marks:
+            return None
+
+        self._start(work)
+        try:
+            await self._watch()
+            self._check_end()
+            replay.state.catch_up()  # a retry may end before its recorded facts do
+            await replay.state.stored()
+            if replay.cleanup is not None:
+                self._end_cleanup(replay.cleanup)
+                return None
+            if (restart := restart_in(replay.main.exception())) is None:
+                return await self._return_or_raise()
+        finally:
+            await self._close()
+
+        carried = await self._compensations_to_carry()
+        await self._reply_to_unanswered()
+        if writer.rerun is not None:
+            await writer.on_store(writer.rerun.end_round)
+        await writer.restart(restart.inputs, to_carry(carried))
+        raise Parked(0.0, "its restart")
+
+    async def _reply_to_unanswered(self) -> None:
+        """Before a restart, tell the callers whose questions the body has received and will never answer."""
+        writer = self._writer
+        for entry_key, question in self._replay.answers.unanswered.items():
+            if not is_binding(writer.log.calls[entry_key]):
+                reply = question.cut_off("has restarted")
+                store = writer.tasks._tasks.store
+                await writer.on_store(store_reply, store, writer.id, question.name, question.key, reply)
+
+    async def _compensations_to_carry(self) -> list[Compensation]:
+        """Return those that a restart carries on. Raises `Held` if there are any, and the workflow has not chosen."""
+        choice = getattr(self._attempt.agent, "on_restart", None)
+        is_backtest = self._replay.interceptor is not None  # which compensates nothing
+        if choice == "commit" or is_backtest:
+            return []
+        carried = await self._owed_after_restart()
+        if carried and choice is None:
+            names = ", ".join(dict.fromkeys(compensation.name for compensation in carried))
+            raise Held(Hold.RESTART.reason(names))
+        return carried
+
+    async def _owed_after_restart(self) -> list[Compensation]:
+        """Return the owed compensations. Retention may then delete the subtasks that show what never began."""
+        writer = self._writer
+        carried = []
+        for compensation in owed(writer.log):
+            entry = writer.log.calls.get(compensation.entry_key)
+            may_be_unbegun = entry is not None and compensation.subtask is not None and "result" not in entry
+            if not may_be_unbegun or not await writer.on_store(has_never_begun, writer.tasks, compensation):
+                carried.append(compensation)
+        return carried
+
+    def only_waits(self) -> bool:
+        """Return whether all branches of the body wait for the journal."""
+        if not self._has_begun:
+            return False
+        replay = self._replay
+        if replay.is_closing or not replay.body.suspended or replay.main.done():
+            return False
+        return not replay.order.is_busy and replay.body.is_idle()
+
+    def _new_replay(self) -> ClientCalls:
+        replay = self._replay = self.replay_class(self._attempt, self._writer, self._project)
+        self._writer.on_error = replay.fail
+        self._has_begun = True
+        return replay
+
+    def _start(self, work: Callable[[Task], object]) -> None:
+        """Start the body as the asyncio task `replay.main`, with the inputs of its latest restart, if any."""
+        replay = self._replay
+        task = self._attempt.task
+        log = self._writer.log
+        warning = log.marks.get(WARNING, {}).get("text")  # left for a retry by the attempt that failed
+        if warning and replay.cleanup is None and not replay.is_dry:
+            _log.warning("task %s: %s", task.id, warning)
+            self._writer.note(WARNING, {"text": None})
+        if log.restarted:
+            # `DIGITS` has the exact decimals of the first inputs.
+            rules = {name: value for name, value in task.constraints.items() if name != DIGITS}
+            task = evolve(task, inputs=log.restarted["inputs"], constraints=rules)
+        if replay.interceptor is not None:
+            task = replay.interceptor.task_for_body(task)
+
+        follow_branches(self._loop)
+        follow_timers(self._loop)
+        if replay.is_repeating:
+            filter_handlers()
+
+        context = self._context_of_body()
+        context.run(current_replay.set, replay)
+        body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
+        replay.main = main = asyncio.Task(body, context=context)
+        replay.body.branches[main] = replay.body.root
+        self._attempt.body = main
+        main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]  # its type is unknown
+        if replay.cleanup is not None:
+            replay.order.cancel_at_end(replay.loop_events.cancel_body)
+
+    def _context_of_body(self) -> Context:
+        """Return the context in which the body runs.
+
+        Its `current_call()` has a new `once_key` after a restart. In a retry of the task, or its cleanup, it shows the
+        task id that the recorded calls have seen.
+        """
+        replay = self._replay
+        if not self._writer.log.restarted and replay.shown_id == self._attempt.task.id:
+            return copy_context()
+        own = evolve(current_call(), once_key=replay.once_key())
+        shown = evolve(own, task_id=replay.shown_id)
+        with calling(own, innermost=lambda: shown):  # log lines keep the running task's own id
+            return copy_context()
+
+    async def _clean_up(self, work: Callable[[Task], object], task: Task) -> None:
+        """Run the body, and then cancel the branches that it has left, as they may have their own cleanup."""
+        replay = self._replay
+        assert replay.cleanup is not None  # it is a cleanup
+        try:
+            with suppress(asyncio.CancelledError):
+                await call_user_code(work, task)
+        finally:
+            if not replay.is_ending and (left := replay.body.branches.keys() - {this_task()}):
+                replay.cleanup.has_cancelled.set()
+                await asyncio.sleep(0)  # those that are shielded go on
+                for branch in left - replay.body.awaiting.keys():
+                    if not branch.cancelling():
+                        branch.cancel()
+                await asyncio.wait(left)
+
+    # -- while the body runs
+
+    async def _watch(self) -> None:
+        """Return when the body and its steps have ended. Raises an error that ends the attempt earlier.
+
+        Unless the body has a result, its steps get only `_DRAIN_SEC`. `quiet_sec` is the time since the body last made
+        a call, began a wait or saw an outcome.
+        """
+        replay = self._replay
+        body = self._replay.body
+        while replay.error is None:
+            quiet_sec = self._loop.time() - replay.active_at
+            is_drain_over = quiet_sec > _DRAIN_SEC
+            if replay.put_back is not None and (not body.is_working or is_drain_over):
+                raise replay.put_back  # a step has raised `Retry`
+            if replay.main.done():
+                gives_up_on_steps = body.working and is_drain_over and not _has_result(replay.main)
+                if not body.working or gives_up_on_steps:
+                    return
+
+            body.changed.clear()
+            if not body.suspended and not replay.main.done():
+                await body.changed.wait()
+                continue
+            pause = min(max(quiet_sec / 4, _CHECK_SEC), _MAX_CHECK_SEC)
+            timer = self._loop.call_later(pause, body.changed.set)  # asyncio.timeout would look like a stop
+            await body.changed.wait()
+            timer.cancel()
+
+            quiet_sec = self._loop.time() - replay.active_at
+            is_settled = not replay.order.is_busy and not body.is_working and replay.put_back is None
+            if not replay.is_closing and is_settled and quiet_sec >= _CHECK_SEC:
+                await self._check_progress(quiet_sec)
+        raise replay.error
+
+    async def _check_progress(self, quiet_sec: float) -> None:
+        """Find out why a body has done nothing for `quiet_sec` although no step runs, and unblock it or park it."""
+        replay = self._replay
+        # A worker that stops holds back new calls. The task must not be parked until the waits beside such a call end.
+        if self._attempt.context.is_draining:
+            return
+        waits = [why for why in replay.body.suspended.values() if isinstance(why, BranchWait)]
+        if replay.abandoned:
+            self._release_abandoned_calls()
+        elif replay.held_for_rest:
+            self._release_calls_in_doubt(quiet_sec)
+        elif replay.answers.may_block_restart:
+            self._release_stuck_restart(quiet_sec)
+        elif waits and not replay.main.done():
+            await self._park(waits, quiet_sec)
+
+    def _release_abandoned_calls(self) -> None:
+        """Let the calls run that `Replay.admit` holds back because the body cancelled them in an earlier attempt.
+
+        That waits until the body is idle or has ended. It has then not cancelled them again, so it wants them.
+        """
+        replay = self._replay
+        if replay.body.is_idle() or replay.main.done():
+            while replay.abandoned:
+                is_wanted = replay.abandoned.pop()
+                is_wanted.set()
+
+    def _release_calls_in_doubt(self, quiet_sec: float) -> None:
+        """Let the calls in doubt begin, once no other branch can go on to repeat an earlier payment."""
+        replay = self._replay
+        is_sleeping = any(timer.timeout is None or timer.timeout.is_sleep for timer in replay.body.timers.pending)
+        is_resting = replay.body.waits_or_sleeps() and not is_sleeping
+        # A branch that polls may never rest.
+        if is_resting or quiet_sec > _DRAIN_SEC:
+            while replay.held_for_rest:
+                replay.held_for_rest.pop(0).set()
+
+    def _release_stuck_restart(self, quiet_sec: float) -> None:
+        """Let a `restart()` go on without the answer functions that it waits for, if those get no further.
+
+        They may be waiting for the very branch that restarts, as when that holds a lock.
+        """
+        replay = self._replay
+        if replay.body.is_idle() or quiet_sec > _DRAIN_SEC:
+            replay.answers.release_restarts()
+
+    async def _park(self, waits: list[BranchWait], quiet_sec: float) -> None:
+        """Raise `Parked`, unless the body is busy or may go on so soon that a replay would cost more.
+
+        `quiet_sec` is for how long the body has done nothing. The store is told which subtasks wake the task.
+        """
+        replay = self._replay
+        writer = self._writer
+        has_subtasks = any(wait.subtask is not None for wait in waits)
+        linger_sec = _LINGER_PER_CALL_SEC * len(replay.entries) + (_SUBTASK_LINGER_SEC if has_subtasks else 0.0)
+        left_sec = min(wait.until for wait in waits) - time.time()
+        may_go_on_soon = quiet_sec < linger_sec or left_sec < _SHORT_SLEEP_SEC + linger_sec
+        awaited = self._attempt.awaited_tasks() if has_subtasks else None
+        subtask_ids = [wait.subtask for wait in waits if wait.subtask is not None]
+        if may_go_on_soon or not replay.body.is_idle():
+            if awaited is not None and quiet_sec >= linger_sec and replay.body.waits_or_sleeps():
+                awaited.add_missing(subtask_ids)  # a timer keeps it on its worker, and so in its place under a limit
+            return
+
+        replay.is_closing = replay.is_parking = True
+        filter_handlers()
+        if has_subtasks:
+            replay.note_parked()
+        wake_ups = _wake_ups(replay.body)
+        if awaited is not None:  # an ancestor may have to lend its place, and first to those that wake this task
+            await awaited.close_for_parking()
+            await writer.on_store(awaited.store, list(dict.fromkeys([*wake_ups["wake"], *subtask_ids])))
+        for action, subtasks in wake_ups.items():
+            pairs = [(subtask, self._attempt.task.id) for subtask in subtasks]
+            await writer.on_store(writer.tasks._dependents.add, action, pairs)
+        more = f" and {len(waits) - 1} more" if len(waits) > 1 else ""
+        raise Parked(left_sec, waits[0].text + more)
+
+    # -- when the body has ended
+
+    def _check_end(self) -> None:
+        """Raise `JournalMismatch` if the body has ended before its journal. A failed body's own error says more."""
+        main = self._replay.main
+        error = None if main.cancelled() else main.exception()
+        has_failed = error is not None and restart_in(error) is None
+        if not has_failed and (mismatch := self._missed_call("returns" if error is None else "restarts")):
+            raise mismatch
+
+    def _missed_call(self, ending: str, error: Exception | None = None) -> JournalMismatch | None:
+        """Return the error for a body that has ended before a call that it has to make, if it has."""
+        missed = next((fact for fact in self._replay.facts.unreached() if fact.binds), None)
+        return None if missed is None else JournalMismatch.of_end(missed.entry, ending, error)
+
+    async def _return_or_raise(self) -> object:
+        """Return the result of the body, or prepare the journal for a retry, and raise its error.
+
+        The error becomes a `GiveUp` if a retry cannot help, and a `Retry` if this attempt has only replayed an earlier
+        failure.
+        """
+        replay = self._replay
+        failures = self._replay.failures
+        error = replay.main.exception()
+        if not isinstance(error, Exception):
+            return replay.main.result()
+        # A backtest compensates nothing, and has to report the error.
+        if replay.interceptor is None and is_slip(error):
+            self.slip = error
+
+        escaped = [replay.entries[entry_key] for entry_key in failures.escaped(error)]
+        is_final = any(entry.get("final") for entry in escaped)
+        # A failure is hidden if an earlier attempt has ended with another failure, in the handler of this one.
+        was_hidden = bool(escaped) and all(entry.get("hidden") for entry in escaped)
+        changes = failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error)
+
+        if not isinstance(error, Retry) and failures.is_inherited(error, self._attempt.task.id):
+            error = Retry()  # the error is from before this retry, which has not tried the work yet
+        elif is_final and not isinstance(error, GiveUp | Retry):
+            error = _give_up(reason_of(error), error)
+        elif was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
+            error = Retry()
+
+        self._record_for_retry(changes)
+        if not replay.is_agent and (stop := refund_stop(self._attempt.task, self._writer.log)) is not None:
+            error = _give_up(f"{reason_of(error)}; {stop}", error)
+        raise error
+
+    def _end_cleanup(self, cleanup: Cleanup) -> None:
+        """After the body of a cleanup has ended, raise its failure, or else mark the cleanup as done.
+
+        The journal is also prepared for a retry of the cancelled task.
+        """
+        replay = self._replay
+        failures = self._replay.failures
+        error = None if replay.main.cancelled() else replay.main.exception()
+        failed = (
+            []
+            if error is None
+            else [entry_key for entry_key in replay.failures.escaped(error) if cleanup.is_owed(entry_key)]
+        )
+        is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
+        was_cancelled = self._writer.log.marks.get(CANCEL, {}).get(SEEN)  # an earlier cleanup leaves the mark empty
+        may_have_left_work = failed or is_cut_short or was_cancelled
+        if error is not None and restart_in(error) is None and may_have_left_work:
+            # The retry of the cleanup makes the failed calls again.
+            self._record_for_retry({entry_key: {"again": True} for entry_key in failed if replay.has_failed(entry_key)})
+            raise error
+        has_returned_before_cancel = error is None and not was_cancelled and not cleanup.has_cancelled.is_set()
+        if has_returned_before_cancel:
+            self._cancel_at_last_result()
+
+        changes = failures.after_cleanup(cleanup.reactions)
+        changes[CANCEL] = {"seen": None}
+        changes[cleanup.done_mark] = {}
+        self._record_for_retry(changes)
+
+    def _cancel_at_last_result(self) -> None:
+        """For a cleanup whose body has returned: put the cancel in the place of its last result, and raise `Retry`.
+
+        The task was cancelled after that result, but before it completed. So its `except CancelledError` is still to
+        run, in the next replay.
+        """
+        log = self._writer.log
+        ended = [entry for entry in log.calls.values() if "ended_at" in entry]
+        places = [place for entry in ended if (place := entry.get(SEEN))]
+        if not places:
+            return
+
+        last_place = max(places)
+        for entry_key, entry in [*log.calls.items(), *log.marks.items()]:
+            if fields := drop_facts_since(entry, last_place):
+                self._writer.note(entry_key, fields)
+        self._writer.add(CANCEL, {SEEN: last_place, "kind": "cancel", "branch": ""})
+        raise Retry
+
+    def _record(self, changes: Mapping[str, Fields]) -> None:
+        for entry_key, fields in changes.items():
+            self._writer.add(entry_key, fields)
+
+    def _record_for_retry(self, changes: Mapping[str, Fields]) -> None:
+        """Record `changes`, and have a retry ask other tasks again for what the body has last learned from them."""
+        self._record(changes)
+        self._record(self._replay.others.changes_for_retry(self._replay.failures.binding_calls()))
+
+    async def _close(self) -> None:
+        """Cancel what is left of the body, store the last page of the journal, and free the replay.
+
+        If steps outlast the attempt, the journal says so, and a cleanup waits for them (`step_leases`).
+        """
+        replay = self._replay
+        body = self._replay.body
+        main = self._replay.main
+        has_succeeded = main.done() and _has_result(main) and replay.error is None
+        replay.is_closing = True
+        self._attempt.body = None  # it would form a cycle
+        try:
+            replay.order.close()
+            body.timers.close()
+            if main.cancel():  # first, so that it winds up its own branches
+                await asyncio.wait([main], timeout=_CLEANUP_SEC)
+            if main.done():  # or asyncio reports its error as lost, and keeps a cancellation in a cycle
+                with suppress(asyncio.CancelledError):
+                    main.exception()
+        finally:
+            if left := [*body.suspended, *body.working]:
+                for branch in (*left, *branches_of(replay)):
+                    if not branch.cancelling():
+                        branch.cancel()
+
+            has_failed = main.done() and not main.cancelled() and not has_succeeded
+            has_noted_steps = not has_succeeded and replay.running.note_end(self._writer, may_be_last=has_failed)
+            if not has_succeeded:
+                self._writer.push()
+            await self._writer.close(_CLEANUP_SEC if this_task().cancelling() else None)
+            if has_noted_steps:
+                replay.running.report_in_background(self._writer)
+            replay.close()
+            if self._writer.attempt.is_lost:
+                await self._writer.delete_late_writes()
+
+
+def refund_stop(task: Task, log: JournalLog) -> str | None:
+    """Return why a workflow must not go on until a person has said whether a payment was taken back, or None."""
+    refunds = possible_refunds(log)
+    # A step may have run after a person has retried the task, as in its cleanup. She was then not asked about it.
+    has_earlier_step = any(log.calls[refund.step_key].get("by", task.id) != task.id for refund in refunds)
+    is_unasked = has_earlier_step and is_retry_by_person(task.constraints)
+    if is_unasked or any(refund.is_likely for refund in refunds):
+        return f"it is not resumed, as {question_about(refunds, log, task.id)}"
+    return None
+
+
+def _wake_ups(body: Body) -> dict[str, list[str]]:
+    """Return the subtasks whose ends have to wake a parked body, under "wake" or "wake on failure".
+
+    A `gather` of subtasks goes on when the last has ended, or one has failed. So the end of any one of them is enough
+    to look again, and a slow batch does not cost a replay for each row.
+    """
+    found: defaultdict[str, list[str]] = defaultdict(list)
+    last_of: dict[object, str] = {}  # the last subtask of each `gather`, or of a branch outside of any
+    for task in dict.fromkeys([*body.branches, *body.suspended]):  # in the order in which they began
+        wait = body.suspended.get(task)
+        if not isinstance(wait, BranchWait) or wait.subtask is None:
+            continue
+        gather = gather_of(task)
+        last_of[gather or task] = wait.subtask
+        if gather is not None and gather.raises_at_once:
+            found["wake on failure"].append(wait.subtask)
+    if last_of:
+        found["wake"] = list(last_of.values())
+    return found
+
+
+def _give_up(reason: str, error: Exception) -> GiveUp:
+    """Return a `GiveUp` that keeps the error types and the origin of `error`."""
+    gave_up = with_origin(with_types(GiveUp(reason), types_of(error)), origin_of(error))
+    stand_for(gave_up, copy_error(error))
+    return gave_up
+
+
+def _has_result(main: asyncio.Future[object]) -> bool:
+    return not main.cancelled() and main.exception() is None
+
+
+def restart_in(error: BaseException | None) -> Restart | None:
+    """Return the `Restart` that `error` is or wraps. Return None if `error` holds any other error."""
+    if isinstance(error, CallFailed):  # the wrapper of `call_user_code`
+        return restart_in(error.__cause__)
+    if isinstance(error, BaseExceptionGroup):
+        found = [*map(restart_in, error.exceptions)]
+        return found[0] if all(found) else None
+    return error if isinstance(error, Restart) else None

@@ -1,0 +1,502 @@
+"""Letting the branches of a body go on one at a time: in the order of the recorded facts, and then in that of time.
+
+A fact *binds* if it is a call that the body must make again. Its *age* is how many seconds its attempt had run. The
+age may be missing, and then the facts include no timers or branches.
+
+A branch awaits a `Waiter`, which is a future, before it sees an outcome or ends. A call waits at the *gate* before it
+takes effect. An outcome that is not among the facts ahead is *fresh*. `WaitQueues` keeps all these futures, and one
+background job, `_dispatch`, completes them:
+
+- While there is a head, `_advance_replay` lets only that fact happen. If the body gets no further, `_try_to_unblock`
+  looks for a harmless way on, or else reports that the code does not make the recorded calls.
+- After that, `_advance_live` opens the gate, and hands out the fresh outcomes by the time at which they were due.
+
+In a cleanup, the body is cancelled where the facts end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from typing import TYPE_CHECKING
+
+from converge.app._current_replay import outside_replay
+from converge.app._workflows.concurrency.facts import MADE, SEEN
+from converge.app._workflows.concurrency.wait_queues import Waiter, WaitQueues, finish
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.app._workflows.concurrency.branch_states import Body
+    from converge.app._workflows.concurrency.branches import Branch
+    from converge.app._workflows.concurrency.facts import Fact, Facts
+    from converge.app._workflows.concurrency.timers import Timer
+    from converge.app._workflows.concurrency.wait_queues import NewOutcome
+    from converge.app._workflows.identity.call_identity import Call
+    from converge.coordination._journal import Entry, Mark
+
+CANCEL = "#cancel"
+"""The mark for the place at which a cleanup has cancelled the body."""
+
+# The rounds of the event loop in which a result passes through gather, wait or a queue.
+_TICKS = 4
+_TICKS_PER_LEVEL = 3
+_POLL_SEC = 0.005
+_MAX_POLL_SEC = 0.5
+# How long to wait for a busy body, beyond the time that a fact once took.
+_PATIENCE_SEC = 10.0
+_SAME_CODE_PATIENCE_SEC = 60.0
+_SEEN_BEFORE = -1.0  # as the due time of an outcome that the body has seen before, so that it comes first
+_LOOK_SEC = 5.0  # for reading whether other waits have ended earlier
+REFUSAL_SEC = 3.0
+"""How long to wait for a body that looks idle: a thread may be about to wake it."""
+
+
+class BranchScheduler:
+    """Holds back results, timeouts and effects until the facts before them have recurred.
+
+    `fire` records and fires a timeout, `fail` ends the attempt, and `mismatch` returns the error for a recorded call
+    that the body does not make.
+    """
+
+    def __init__(
+        self,
+        facts: Facts,
+        body: Body,
+        queues: WaitQueues,
+        fire: Callable[[Timer], None],
+        fail: Callable[[Exception], object],
+        mismatch: Callable[[Fact], Exception],
+    ) -> None:
+        self._facts = facts
+        self._body = body
+        self._queues = queues
+        self._fire = fire
+        self._fail = fail
+        self._mismatch: Callable[[Fact], Exception] | None = mismatch
+        self.is_dry = False
+        """Whether this replay only finds out if the code fits: no call takes effect, and no sleep takes time."""
+        self._retried: set[str] = set()  # the failed calls that run again before the recorded facts have ended
+        self._loop = asyncio.get_running_loop()
+        self._began_at = self._loop.time()
+        self._opened_at = time.time()
+        self._read_at: dict[str, float] = {}  # by kind: each wait that had ended by then has been read since
+        self._late: list[Timer] = []  # timeouts that became due while the replay held the body back
+        self._woken: dict[Branch, Fact] = {}  # the head for which a sleep was last ended
+        self._overdue = 0.0  # the seconds spent waiting for facts beyond their ages
+        self._is_resting = False  # whether `_dispatch` can do nothing until the body moves
+        self._is_closed = False
+        self._cancel: Callable[[], bool] | None = None
+        self._wake = asyncio.Event()
+        self._job: asyncio.Task[None] | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a branch is about to go on."""
+        return self._job is not None and not self._is_resting
+
+    @property
+    def age(self) -> int:
+        """The seconds since this attempt began, with those that its timers have skipped."""
+        return int(self._loop.time() - self._began_at)
+
+    def take_if_next(self, entry_key: str) -> bool:
+        """For a body without other branches: let the body see a result at once if nothing comes before it."""
+        head = self._facts.head
+        is_next = head is None or (head.entry_key, head.what) == (entry_key, SEEN)
+        if self._job is not None or not is_next:
+            return False
+        self._facts.recur(entry_key, SEEN)
+        return True
+
+    def waiter(self, entry_key: str, entry: Entry, *, is_optional: bool = False) -> Waiter:
+        """Return a future that is done when the body may see the outcome in `entry`.
+
+        A new outcome waits for the end of the replay, unless its call `is_optional`.
+        """
+        waiter = self._loop.create_future()
+        if self._facts.is_ahead(entry_key, SEEN):
+            self._queues.waiters.setdefault(entry_key, []).append(waiter)
+            self._facts.ask(entry_key, SEEN)
+        else:
+            comes_first = is_optional or entry.get(SEEN)
+            due = _SEEN_BEFORE if comes_first else (entry.get("due") or entry["ended_at"])
+            self._queues.add_outcome(due, entry_key, entry["kind"], waiter)
+        return self._dispatch_soon(waiter)
+
+    def waiter_for_end(self, entry_key: str, branch: Branch, mark: Mark) -> Waiter:
+        """Return a future that is done when `branch` may end. `mark` is what the journal has about that end."""
+        waiter = self._loop.create_future()
+        head = self._facts.head
+        if self._facts.is_ahead(entry_key, SEEN):
+            self._queues.waiters.setdefault(entry_key, []).append(waiter)
+            self._facts.ask(entry_key, SEEN, branch.name)
+            return self._dispatch_soon(waiter)
+
+        is_ordered = head is not None and head.age is not None
+        if not is_ordered or mark.get(SEEN) or self._is_closed:
+            waiter.set_result(None)
+            return waiter
+        self._queues.ends.append(waiter)  # last time, it had not ended before the facts that are left
+        return self._dispatch_soon(waiter)
+
+    def gate(self, call: Call) -> Waiter:
+        """Return a future that is done when `call` may take effect."""
+        waiter = self._loop.create_future()
+        self._queues.gate[waiter] = call
+        return self._dispatch_soon(waiter)
+
+    def time_out(self, timer: Timer) -> None:
+        """Take a timeout that is due, and fire it at its place in the order.
+
+        During a replay it is put aside, because the replay may be what has made the body late.
+        """
+        assert timer.timeout is not None  # other timers fire by themselves
+        if (head := self._facts.head) is None:
+            waiter = self._loop.create_future()
+            waiter.add_done_callback(lambda _: self._fire(timer), context=outside_replay())
+            kind = "step" if timer.timeout.is_sleep else "timeout"  # like a step, a sleep does not wait for other waits
+            self._queues.add_outcome(time.time(), timer.timeout.entry_key, kind, waiter)
+        elif head.age is None:  # facts without an age include no timers
+            self._fire(timer)
+        else:
+            self._late.append(timer)
+        self.wake()
+
+    def cancel_at_end(self, cancel: Callable[[], bool]) -> None:
+        """Call `cancel` where the recorded facts end, until it returns True."""
+        self._cancel = cancel
+        self.wake()
+
+    def wake(self) -> None:
+        """Have `_dispatch` look at once whether a branch can go on. Start that job if it is needed."""
+        if self._job is None and self._has_work() and not self._is_closed:
+            self._job = asyncio.create_task(self._dispatch(), context=outside_replay())
+        self._is_resting = False
+        self._wake.set()
+
+    def close(self) -> None:
+        """Hand out nothing more, and let go of the replay."""
+        self._is_closed = True
+        self._cancel = None
+        if self._job is not None:
+            self._job.cancel()
+        self._fire = self._fail = _ignore
+        self._mismatch = None
+
+    def _dispatch_soon(self, waiter: Waiter) -> Waiter:
+        """Return `waiter`, after waking the job that will complete it."""
+        self.wake()
+        return waiter
+
+    def _has_work(self) -> bool:
+        return bool(self._queues or self._late or self._cancel)
+
+    async def _dispatch(self) -> None:
+        """Let one thing go on at a time, until nothing is held back. While nothing can, poll ever more slowly."""
+        pause = _POLL_SEC
+        waited = 0.0  # the seconds without progress
+        head = self._facts.head
+        has_moved = self._cancel is not None
+        try:
+            while True:
+                if has_moved:  # let the body react first
+                    for _ in range(_TICKS + _TICKS_PER_LEVEL * self._body.depth):
+                        await asyncio.sleep(0)
+                if not self._has_work():
+                    return
+                if has_moved or head is not self._facts.head:
+                    pause = _POLL_SEC
+                    waited = 0.0
+                    head = self._facts.head
+
+                self._is_resting = False
+                has_moved = self._advance_live(waited) if head is None else self._advance_replay(head, waited)
+                if has_moved:
+                    continue
+
+                passed = await self._sleep(pause)
+                pause = min(1.5 * pause, _MAX_POLL_SEC)
+                waited = 0.0 if self._is_resting else waited + passed
+                if head is not None and self._is_overdue(head):
+                    self._overdue += passed
+        except Exception as error:  # noqa: BLE001  # or the body would wait for ever
+            self._fail(error)
+        finally:
+            self._job = None
+
+    async def _sleep(self, at_most: float) -> float:
+        """Wait for `wake`, for at most so many seconds. Return the seconds that have passed."""
+        self._wake.clear()
+        since = self._loop.time()
+        timer = self._loop.call_later(at_most, self._wake.set)
+        await self._wake.wait()
+        timer.cancel()
+        return self._loop.time() - since
+
+    def _is_overdue(self, head: Fact) -> bool:
+        """Return whether the head takes longer than it once did, although no step runs."""
+        return self.age >= (head.age or 0) and not self._body.is_working
+
+    # -- after the recorded facts
+
+    def _advance_live(self, waited: float) -> bool:
+        """Let the next thing go on: held calls and ends first, then fresh outcomes, and last the cancel of a cleanup.
+
+        Returns False if it has to wait. `waited` is for how many seconds nothing has gone on.
+        """
+        queues = self._queues
+        self._resume_late_timers()
+        if queues.open(_select_all) or queues.end():
+            return True
+        if queues.waiters:
+            _entry_key, waiters = queues.waiters.popitem()
+            if finish(waiters):
+                return True
+        if queues.new_outcomes:
+            first = queues.new_outcomes[0]
+            # A waiter that is done was cancelled.
+            is_next = waited >= _LOOK_SEC or first.waiter.done() or self._is_earliest(first)
+            return is_next and finish([heapq.heappop(queues.new_outcomes).waiter])
+
+        if self._cancel is None:
+            return True
+        is_body_busy = not self._body.waits_or_sleeps()
+        if is_body_busy and (self._body.is_working or waited < _PATIENCE_SEC):
+            return False
+        return self._try_cancel()
+
+    def _resume_late_timers(self) -> None:
+        """Of the timers that became due during the replay, end the sleeps, and give the timeouts their time anew."""
+        late, self._late = self._late, []
+        for timer in late:
+            if timer.timeout is not None and timer.timeout.is_sleep:
+                self.time_out(timer)
+            elif timer in self._body.timers.pending:
+                timer.start()
+
+    def _is_earliest(self, new_outcomes: NewOutcome) -> bool:
+        """Return whether no other wait can have ended before this one. If that is not known, have them read again."""
+        if (
+            new_outcomes.kind == "step" or new_outcomes.due < 0
+        ):  # a step is no wait; negative: the body has seen it before
+            return True
+        for kind in self._body.readers:
+            are_both_subtasks = kind == new_outcomes.kind == "task"  # those are noticed in the order of their ends
+            if new_outcomes.due > self._read_at.get(kind, self._opened_at) and not are_both_subtasks:
+                self._read_at[kind] = max(time.time(), new_outcomes.due)
+                self._body.read_again(kind)
+        return not self._body.possible_ends.holds_back(new_outcomes.due)
+
+    def _try_cancel(self) -> bool:
+        """Cancel the body of a cleanup, and return True. If it has to finish a call first, rest and return False."""
+        if self._cancel is not None and self._cancel():
+            self._cancel = None
+            return True
+        self._is_resting = True
+        return False
+
+    # -- while there are recorded facts
+
+    def _advance_replay(self, head: Fact, waited: float) -> bool:
+        """Make the next recorded fact recur, or else try to unblock the body. Return whether anything has gone on."""
+        queues = self._queues
+        facts = self._facts
+        body = self._body
+        if queues.new_outcomes and (
+            queues.new_outcomes[0].due < 0 or queues.new_outcomes[0].waiter.done()
+        ):  # seen before, or not wanted
+            return finish([heapq.heappop(queues.new_outcomes).waiter])
+
+        if head.what == SEEN and head.entry_key in queues.waiters:
+            tied = facts.tied()  # what happened in one instant is handed out together
+            if all(fact.entry_key in queues.waiters for fact in tied) or self._is_stuck():
+                return self._deliver_outcomes([fact.entry_key for fact in tied if fact.entry_key in queues.waiters])
+        elif head.entry_key == CANCEL and self._cancel is not None:
+            return self._try_cancel()
+        elif (timer := self._timer_for(head)) is not None:
+            assert timer.timeout is not None  # it is found by that
+            if timer.is_due or (timer.timeout.can_fire_early and body.waits_or_sleeps()):
+                self._fire(timer)
+                return True
+            return self._skip_sleep(head)
+        elif self._skip_overtaken(head):
+            return True
+        if self._skip_sleep(head):
+            return True
+        return self._help_if_stalled(head, waited)
+
+    def _help_if_stalled(self, head: Fact, waited: float) -> bool:
+        """Step in if the body is stuck, or has been busy for too long. Return whether anything has gone on.
+
+        `waited` is the seconds without progress. Unchanged code has a time limit for each fact, and other code has one
+        limit for all its delays together.
+        """
+        # Other code has to pass a dry run first, so any other replay is of code that fits.
+        is_patience_over = self._overdue > _PATIENCE_SEC if self.is_dry else waited > _SAME_CODE_PATIENCE_SEC
+        is_late = self._is_overdue(head) and is_patience_over
+        is_stuck = self._is_stuck()
+        if not is_stuck and not is_late:
+            return False
+        if not is_stuck and self._fire_late():  # it may be the limit of a request that hangs
+            return True
+        return self._try_to_unblock(head, waited)
+
+    def _deliver_outcomes(self, entry_keys: list[str]) -> bool:
+        """Let the body see the outcomes of these entries, and return True. A cancelled wait repeats no fact."""
+        for entry_key in entry_keys:
+            if not all(waiter.done() for waiter in self._queues.waiters[entry_key]):
+                self._facts.recur(entry_key, SEEN)
+            finish(self._queues.waiters.pop(entry_key))
+        return True
+
+    def _is_stuck(self) -> bool:
+        """Return whether the body gets no further by itself. Its timeouts are left to the order of facts."""
+        head = self._facts.head
+        is_ordered = head is not None and head.age is not None
+        for timer in self._body.timers.pending:
+            if not is_ordered or timer.timeout is None:  # the timer will fire by itself
+                return False
+            if timer.timeout.is_sleep and not timer.is_due:
+                return False
+        return self._body.waits_or_sleeps()
+
+    def _skip_sleep(self, head: Fact) -> bool:
+        """Move the timers of a sleeping body forward, or its replay would take as long as the task has.
+
+        They move no further than the age of the head. Returns whether any time worth mentioning was skipped.
+        """
+        may_skip = self.is_dry or self.age >= _PATIENCE_SEC
+        if head.age is None or not may_skip or not self._body.waits_or_sleeps():
+            return False
+        until_head = head.age + 1 - self._loop.time() + self._began_at  # an age is rounded down to whole seconds
+        skipped = self._body.timers.skip(until_head)
+        self._began_at -= skipped
+        return skipped > _POLL_SEC
+
+    def _timer_for(self, head: Fact) -> Timer | None:
+        """Return the pending timer whose firing is the head, if there is one."""
+        if head.entry.get("kind") not in ("timeout", "pause"):  # a "pause" is an `asyncio.sleep`
+            return None
+        timeouts = self._body.timers.timeouts()
+        return next((timer for timer, timeout in timeouts.items() if timeout.entry_key == head.entry_key), None)
+
+    def _skip_overtaken(self, head: Fact) -> bool:
+        """Go past a head that need not recur, if the body has shown that it will not. Return whether it was skipped."""
+        if head.what == SEEN:
+            is_overtaken = head.entry_key in self._facts.passed  # the body has not made that call
+        else:
+            is_overtaken = not head.binds and self._facts.is_overtaken()
+        return is_overtaken and self._skip()
+
+    def _skip(self) -> bool:
+        """Go past the head, and return True, as that is progress."""
+        self._facts.skip()
+        return True
+
+    def _try_to_unblock(self, head: Fact, waited: float) -> bool:
+        """Help a body that gets no further, without any new effect. Return whether anything has gone on.
+
+        If nothing helps, the body does not make a recorded call, and the attempt ends.
+        """
+        if self._end_sleep(head, is_in_the_way=True):
+            return True
+        if head.entry.get("kind") == "timeout" and self._rename_timeout(head):
+            return True
+        if head.what == MADE and self._end_sleep(head, is_in_the_way=False):
+            return True
+        if not head.binds:
+            return self._skip()
+        if self._queues.end(most=1):  # a deploy may have moved calls into another branch
+            return True
+        if head.entry.get("after_failure") and (has_moved := self._retry_failed(head)) is not None:
+            return has_moved
+
+        # A branch that awaits something else gets a moment, as a thread may be about to wake it.
+        if waited > REFUSAL_SEC or not self._body.may_be_woken(head.entry.get("branch", "")):
+            assert self._mismatch is not None  # it is not closed
+            self._fail(self._mismatch(head))
+            self._is_resting = True
+        return False
+
+    def _retry_failed(self, head: Fact) -> bool | None:
+        """Let failed calls run again before the head, which may need a lock that their failure had freed.
+
+        Returns whether anything has gone on, or None if no failed call is in the way. A dry run may run no call, so
+        it skips the head instead.
+        """
+        queues = self._queues
+        facts = self._facts
+        failed = {call.entry_key for call in queues.calls() if facts.is_reopened(call.entry_key)}
+        branches_with_new_calls = {
+            call.branch.name for call in queues.calls() if not facts.is_recorded(call.entry_key, MADE)
+        }
+        if head.entry.get("branch") in branches_with_new_calls:
+            return None
+        if self.is_dry:
+            return self._skip() if failed else None
+        self._retried |= failed
+        if queues.open(lambda call: call.entry_key in failed):
+            return True
+        if queues.give(lambda new_outcomes: new_outcomes.entry_key in self._retried):
+            return True
+        self._is_resting = any(call.entry_key in self._retried for call in self._body.awaiting.values())
+        return False if self._is_resting else None
+
+    def _rename_timeout(self, head: Fact) -> bool:
+        """Give the entry key of the head, a recorded timeout, to the innermost timeout of its branch, if there is one.
+
+        The entry key of a timeout depends on the text of its statement, which a deploy may have edited.
+        Returns whether a timeout was renamed.
+        """
+        for timer, timeout in reversed(self._body.timers.timeouts().items()):
+            # `others` has the statements of the timeouts that were pending when the recorded one fired.
+            is_other = timeout.statement in head.entry["others"] or self._facts.is_ahead(timeout.entry_key, SEEN)
+            if timeout.branch.name == head.entry["branch"] and not is_other and not timeout.is_sleep:
+                timer.timeout = timeout._replace(entry_key=head.entry_key)
+                return True
+        return False
+
+    def _end_sleep(self, head: Fact, *, is_in_the_way: bool) -> bool:
+        """End one `asyncio.sleep` that is due and is not among the facts ahead. Return whether there was one.
+
+        With `is_in_the_way`, it has to be in the branch of the head, or in an ancestor that is still to start that
+        branch. Otherwise any branch will do, but each only once for one head.
+        """
+        head_branch = head.entry.get("branch", "")
+        is_running = any(branch.name == head_branch for branch in self._body.branches.values())
+        for timer, timeout in self._body.timers.timeouts().items():
+            is_due_sleep = timeout.is_sleep and timer.is_due
+            if not is_due_sleep or self._facts.is_ahead(timeout.entry_key, SEEN):
+                continue
+            branch = timeout.branch
+            if is_in_the_way:
+                is_ancestor = head_branch.startswith(f"{branch.name}/")
+                should_end = branch.name == head_branch or (is_ancestor and not is_running)
+            else:
+                may_help = not self._facts.is_overtaken(by_any_branch=True)
+                should_end = may_help and self._woken.get(branch) is not head
+            if should_end:
+                self._woken[branch] = head
+                self._fire(timer)
+                return True
+        return False
+
+    def _fire_late(self) -> bool:
+        """Fire the first timeout that is due, and has no place among the facts to come."""
+        self._late = [timer for timer in self._late if timer in self._body.timers.pending]
+        for timer in self._late:
+            if timer.timeout is not None and not self._facts.is_ahead(timer.timeout.entry_key, SEEN):
+                self._fire(timer)
+                return True
+        return False
+
+
+def _select_all(_: object) -> bool:
+    """Select every call that is held."""
+    return True
+
+
+def _ignore(_: object) -> None:
+    """Do nothing."""

@@ -1,0 +1,208 @@
+"""The facts of a durable body that are not calls: its branches end, its timers fire, and a cleanup cancels it.
+
+These facts are stored as marks, whose field `SEEN` has their place in the order (`facts`).
+
+The event loop reports new branches through a task factory, and new timers through `timers`. Only those count that the
+project has started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from converge.app._current_replay import current_replay, name_in_journal, outside_replay
+from converge.app._workflows.concurrency.branch_scheduler import CANCEL
+from converge.app._workflows.concurrency.branches import Branch, holding_end, is_call, is_named_after
+from converge.app._workflows.concurrency.facts import SEEN
+from converge.app._workflows.concurrency.idleness import error_of
+from converge.app._workflows.concurrency.timers import Timeout, Timer
+from converge.app._workflows.identity.tracers import is_work_of_tracer, name_under_tracer, without_tracers
+from converge.app._workflows.undo.failures import end_of
+from converge.coordination._journal import MARK
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable
+    from types import CoroutineType
+
+    from converge.app._workflows.attempt.replay import Replay
+
+_MAX_ORDERED_SLEEPS = 1_000  # of one statement in one branch, so that a heartbeat does not fill the journal
+
+
+class _End(NamedTuple):
+    """A child of `parent` has ended, at this place in the order of facts."""
+
+    parent: Branch | None
+    place: list[int] | None
+
+
+class LoopEvents:
+    """Starts the branches and timers of the body of `replay`, and records their ends as marks."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self._last_end: _End | None = None  # only until the next round of the event loop
+        self._recorded_functions: dict[str, bool] = {}
+
+    def start_branch(
+        self,
+        coro: CoroutineType[Any, Any, Any],
+        written: CoroutineType[Any, Any, Any],
+        start: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]],
+    ) -> asyncio.Task[Any]:
+        """Start an asyncio task of the body. If the project starts it, and it is no call, its end is a fact.
+
+        `written` is `coro` without the wrappers of tracers.
+        """
+        replay = self._replay
+        body = self._replay.body
+        cleanup = self._replay.cleanup
+        parent = body.branch() if asyncio.current_task() else body.root
+        stack, is_own = replay.note_stack()
+        function = self._function_to_name_after(coro, written)
+        branch = Branch(parent, function, (*parent.stack, *stack), replay.failures.count)
+        branch.is_cleanup = cleanup is not None and cleanup.has_cancelled.is_set() and cleanup.is_reacting(parent)
+        replay.may_race = True
+
+        is_end_a_fact = is_own and not is_call(written) and not is_work_of_tracer(written)
+        to_run: Coroutine[Any, Any, Any] = coro
+        if is_end_a_fact and replay.facts.head is not None:  # in a replay, the branch has to end in the recorded order
+            to_run = holding_end(coro, partial(self._wait_until_may_end, branch))
+        task = body.start(branch, partial(start, to_run))
+        on_end = partial(self._branch_ended, (coro, written), branch, is_end_a_fact)
+        task.add_done_callback(on_end, context=outside_replay())
+        return task
+
+    def _function_to_name_after(self, coro: CoroutineType[Any, Any, Any], written: CoroutineType[Any, Any, Any]) -> str:
+        """Return the name of `written`, unless the branches of this journal are named after a tracer's wrapper."""
+        own_name = name_in_journal(written)
+        old_name = name_under_tracer(coro)
+        is_old = old_name != own_name and self._has_branch_of(old_name) and not self._has_branch_of(own_name)
+        return old_name if is_old else own_name
+
+    def _has_branch_of(self, function: str) -> bool:
+        """Return whether the journal had a branch that is named after `function`, when this was first asked."""
+        if function not in self._recorded_functions:
+            entries = (*self._replay.entries.values(), *self._replay.marks.values())
+            names = (entry.get("branch", "") for entry in entries)
+            self._recorded_functions[function] = is_named_after(function, names)
+        return self._recorded_functions[function]
+
+    def start_timer(self, seconds: float, run: Callable[[], object], setter: str | None) -> Timer:
+        """Start a timer of the body. `setter` is "sleep", the module whose timeout it is, or None for any other timer.
+
+        The firing of a timeout is a fact. That of a sleep is one only if the sleep races with a branch or a timer.
+        """
+        body = self._replay.body
+        stack, is_own = self._replay.note_stack()
+        timeout = None
+        if setter is not None and is_own:
+            branch = body.branch()
+            statement = stack[-1].statement
+            is_sleep = setter == "sleep"
+            number = branch.count(statement)
+            has_rivals = len(body.branches) > 1 or bool(body.timers.pending)
+            if not is_sleep or (has_rivals and number <= _MAX_ORDERED_SLEEPS):
+                can_fire_early = not is_sleep and not setter.startswith("anyio.")  # anyio checks the time
+                entry_key = f"{MARK}timer:{branch.name}:{statement:x}:{number}"
+                timeout = Timeout(entry_key, branch, statement, is_sleep, can_fire_early)
+        return Timer(body.timers, seconds, run, timeout)
+
+    def fire(self, timer: Timer) -> None:
+        """Let a timer fire. Record that if it is a fact (it has a `timeout`), unless the attempt is ending."""
+        replay = self._replay
+        timers = self._replay.body.timers
+        timeout = timer.timeout if timer in timers.pending and not replay.is_ending else None
+        if timeout is not None and timeout.is_sleep:
+            replay.note_seen(timeout.entry_key, replay.marks, kind="pause", branch=timeout.branch.name)
+        elif timeout is not None:
+            # If a deploy edits its statement, the scheduler can still tell this timeout from the others of its branch.
+            around = (other for other in timers.timeouts().values() if other.branch is timeout.branch)
+            others = [other.statement for other in around if other is not timeout]
+            replay.may_race = True
+            replay.failures.note_error(timeout.entry_key, timeout.branch, None)
+            replay.note_seen(timeout.entry_key, replay.marks, kind="timeout", branch=timeout.branch.name, others=others)
+        timer.fire()
+
+    def cancel_body(self) -> bool:
+        """In a cleanup, cancel the body and return True, unless it has to finish a call first."""
+        replay = self._replay
+        cleanup = self._replay.cleanup
+        assert cleanup is not None  # nothing else asks
+        # If an earlier attempt has recorded the cancel, that keeps its place.
+        if any(map(cleanup.allows, replay.body.awaiting.values())) and not replay.facts.is_ahead(CANCEL, SEEN):
+            return False
+        replay.note_seen(CANCEL, replay.marks, kind="cancel", branch="")
+        replay.main.cancel()
+        cleanup.has_cancelled.set()
+        return True
+
+    async def _wait_until_may_end(self, branch: Branch) -> None:
+        """Wait until the recorded order lets `branch` end."""
+        replay = self._replay
+        entry_key = end_of(branch)
+        if not replay.is_ending:
+            await replay.suspend(replay.order.waiter_for_end(entry_key, branch, replay.marks.get(entry_key, {})))
+
+    def _branch_ended(
+        self, coros: Iterable[Coroutine[Any, Any, Any]], branch: Branch, is_end_a_fact: bool, task: asyncio.Task[Any]
+    ) -> None:
+        """Forget a branch that has ended. If its end is a fact that has no place yet, record it."""
+        replay = self._replay
+        entry_key = end_of(branch)
+        for coro in coros:
+            coro.close()  # inside a wrapper, it has not begun if its task was cancelled at once
+        replay.body.branches.pop(task, None)
+        branch.error = error_of(task)
+
+        is_cut_short = task.cancelled() or replay.is_ending
+        if not is_end_a_fact or is_cut_short or replay.facts.is_ahead(entry_key, SEEN):
+            return
+        is_recorded = replay.marks.get(entry_key, {}).get(SEEN)
+        if is_recorded and not replay.facts.take_skipped(entry_key, SEEN):
+            return
+
+        fact = replay.new_fact(SEEN)
+        if self._last_end is not None and self._last_end.parent is branch.parent:
+            fact[SEEN] = self._last_end.place  # siblings that end together share a place: `asyncio.wait` returns both
+        else:
+            task.get_loop().call_soon(setattr, self, "_last_end", None)
+        self._last_end = _End(branch.parent, fact[SEEN])
+        replay.writer.note(entry_key, fact | {"kind": "end", "branch": branch.name})
+
+
+class _Factory:
+    """A task factory that lets a replay start the asyncio tasks of its body."""
+
+    def __init__(self, inner: Any) -> None:  # noqa: ANN401  # the factory before it
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._inner, name)  # anyio recognises the eager factory by its attributes
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
+        def start(coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+            if self._inner is None:
+                return asyncio.Task(coro, loop=loop, **options)
+            return cast("asyncio.Task[Any]", self._inner(loop, coro, **options))
+
+        context = options.get("context")
+        replay = cast("Replay | None", current_replay.get() if context is None else context.get(current_replay))
+        if replay is None or replay.is_ending:
+            return start(coro)
+        # A tracer's factory may have wrapped this one, and `follow_branches` that one. The branch has started there.
+        if isinstance(outermost := loop.get_task_factory(), _Factory) and outermost is not self:
+            return start(coro)
+        written = without_tracers(coro)
+        if not inspect.iscoroutine(written):
+            return start(coro)
+        return replay.loop_events.start_branch(coro, written, start)
+
+
+def follow_branches(loop: asyncio.AbstractEventLoop) -> None:
+    """Have `loop` report the asyncio tasks that durable bodies start."""
+    if not isinstance(inner := loop.get_task_factory(), _Factory):
+        loop.set_task_factory(_Factory(inner))

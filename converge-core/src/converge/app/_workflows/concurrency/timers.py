@@ -1,0 +1,173 @@
+"""The timers of a durable body, on any event loop. A timeout that fires is a fact, so its replay decides when.
+
+No event loop reports its timers, so `follow_timers` replaces `call_at` and `call_later`. In a body, they then return a
+`Timer`. A timer is *due* when its time has come, and *fires* when its callback runs. `branch_scheduler` decides when a
+`Timeout` fires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextvars import Context, copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from converge.app._current_replay import current_replay, outside_replay
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.app._workflows.attempt.replay import Replay
+    from converge.app._workflows.concurrency.branches import Branch
+
+    _Callback = Callable[..., object]
+
+_SETTERS = ("sleep", "asyncio.tasks", "asyncio.timeouts", "anyio.", "async_timeout")
+
+
+class Timeout(NamedTuple):
+    """A timer whose firing is a fact: a timeout, or an `asyncio.sleep` beside other branches or timers."""
+
+    entry_key: str
+    branch: Branch
+    statement: int
+    is_sleep: bool
+    can_fire_early: bool
+
+
+class Timer:
+    """Stands in for a `TimerHandle`. One without a `timeout` fires when it is due."""
+
+    def __init__(self, owner: Timers, seconds: float, run: Callable[[], object], timeout: Timeout | None) -> None:
+        self.timeout = timeout
+        self.is_due = False
+        self._owner = owner
+        self._seconds = seconds
+        self._run: Callable[[], object] | None = run
+        self._is_cancelled = False
+        self.start()
+
+    def start(self) -> None:
+        """Let the full time of this timer run from now."""
+        self.is_due = False
+        self._owner.pending[self] = None
+        self._set_loop_timer(self._owner.loop.time() + self._seconds)
+
+    def hasten(self, seconds: float) -> None:
+        """Make the timer due so many seconds earlier."""
+        if not self.is_due:
+            self._handle.cancel()
+            self._set_loop_timer(self._when - seconds)
+
+    def fire(self) -> None:
+        """Call the callback, unless the timer has fired or is cancelled."""
+        if (run := self._stop_and_take_callback()) is not None:
+            run()
+
+    def cancel(self) -> None:
+        """Cancel the timer."""
+        self._is_cancelled = True
+        self._stop_and_take_callback()
+
+    def cancelled(self) -> bool:
+        """Return whether the timer was cancelled."""
+        return self._is_cancelled
+
+    def when(self) -> float:
+        """Return when the timer is due, on the clock of the event loop."""
+        return self._when
+
+    def _set_loop_timer(self, when: float) -> None:
+        """Set a real timer of the event loop. It is set outside the replay, or `_TimerHooks` would intercept it too."""
+        self._when = when
+        self._handle = self._owner.loop.call_at(when, self._on_due, context=outside_replay())
+
+    def _on_due(self) -> None:
+        """Fire a plain timer, and leave a timeout to `on_timeout`."""
+        self.is_due = True
+        if self.timeout is None or self._owner.on_timeout is None:
+            self.fire()
+        else:
+            self._owner.on_timeout(self)
+
+    def _stop_and_take_callback(self) -> Callable[[], object] | None:
+        """Stop the timer, and return its callback; None if it had ended before."""
+        run = self._run
+        self._run = None
+        self._owner.pending.pop(self, None)
+        self._handle.cancel()
+        return run
+
+
+class Timers:
+    """The timers of one attempt that have not fired, oldest first. `on_timeout` gets each timeout when it is due."""
+
+    def __init__(self, on_timeout: Callable[[Timer], None]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.on_timeout: Callable[[Timer], None] | None = on_timeout
+        self.pending: dict[Timer, None] = {}
+
+    def timeouts(self) -> dict[Timer, Timeout]:
+        """Return the pending timers that are timeouts."""
+        return {timer: timer.timeout for timer in self.pending if timer.timeout is not None}
+
+    def skip(self, at_most: float) -> float:
+        """Move all timers until the next is due, if that takes no more than `at_most` seconds. Return how far."""
+        next_due = min((timer.when() for timer in self.pending if not timer.is_due), default=0.0)
+        left = next_due - self.loop.time()
+        if not 0 < left <= at_most:
+            return 0.0
+        for timer in [*self.pending]:
+            timer.hasten(left)
+        return left
+
+    def close(self) -> None:
+        """From now on each timer fires when it is due."""
+        self.on_timeout = None
+        overdue = [timer for timer in self.pending if timer.is_due]
+        for timer in overdue:
+            timer.fire()
+
+
+class _TimerHooks:
+    """Stands in for the two methods of an event loop that set timers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._call_at = loop.call_at
+        self._call_later = loop.call_later
+        self._time = loop.time
+
+    def call_at(self, when: float, callback: _Callback, *args: object, context: Context | None = None) -> object:
+        if (replay := _replay_in(context)) is None:
+            return self._call_at(when, callback, *args, context=context)
+        delay = when - self._time()
+        context = context or copy_context()
+        return _start(replay, delay, partial(context.run, callback, *args))
+
+    def call_later(self, delay: float, callback: _Callback, *args: object, context: Context | None = None) -> object:
+        if (replay := _replay_in(context)) is None:
+            return self._call_later(delay, callback, *args, context=context)
+        context = context or copy_context()
+        return _start(replay, delay, partial(context.run, callback, *args))
+
+
+def follow_timers(loop: Any) -> None:  # noqa: ANN401  # its methods are replaced
+    """Have `loop` pass the timers of durable bodies to their replay."""
+    if not isinstance(getattr(loop.call_at, "__self__", None), _TimerHooks):
+        hooks = _TimerHooks(loop)
+        loop.call_at = hooks.call_at
+        loop.call_later = hooks.call_later
+
+
+def _replay_in(context: Context | None) -> Replay | None:
+    """Return the replay whose body runs in `context`, or in the present one. None once its attempt is ending."""
+    replay = cast("Replay | None", current_replay.get() if context is None else context.get(current_replay))
+    return None if replay is None or replay.is_ending else replay
+
+
+def _start(replay: Replay, seconds: float, run: Callable[[], object]) -> Timer:
+    """Start a timer of the body, and tell the replay whether a sleep or a known kind of timeout has set it."""
+    caller = sys._getframe(2)  # that of `call_at` or `call_later`
+    setter = "sleep" if caller.f_code is asyncio.sleep.__code__ else str(caller.f_globals.get("__name__"))
+    return replay.loop_events.start_timer(seconds, run, setter if setter.startswith(_SETTERS) else None)

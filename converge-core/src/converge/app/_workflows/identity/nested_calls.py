@@ -1,0 +1,29 @@
+"""Whether a *nested call*, which is a tool call inside another, has a key of its own.
+
+It has if the task's journal follows the rule `OWN_KEYS`. Otherwise its step is found by its place.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.coordination._attachments import attachment_key
+from converge.core._migrations.journal_rules import OWN_KEYS
+
+if TYPE_CHECKING:
+    from converge.app._workflows.attempt.journal_writer import JournalWriter
+
+
+def has_own_keys(writer: JournalWriter) -> bool:
+    """Return whether the nested calls of the task have own keys. It blocks, and changes nothing."""
+    if writer.log.follows(OWN_KEYS):
+        return True
+    # The attachment says that the task has used own keys. A page without the rule may have come later.
+    return writer.tasks.store.get(attachment_key(writer.attempt.task, "own-keys")) is not None
+
+
+def settle_keys(writer: JournalWriter) -> bool:
+    """Like `has_own_keys`, before a nested call runs. The answer holds for the rest of the attempt."""
+    if writer.own_keys is None:
+        writer.own_keys = has_own_keys(writer)
+    return writer.own_keys

@@ -1,0 +1,101 @@
+"""The doubt of a callee that its caller has submitted before with other arguments. It blocks.
+
+Other arguments give other keys. So if the caller has left out a run that has paid, the whole callee is in doubt.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from converge.app._workflows.reruns.search import RunSearch
+from converge.coordination._attachments import attach
+from converge.coordination._payments.stored_calls import TASK_DOUBT, payments_under
+from converge.coordination._payments.unrepeated import MAX_LISTED, most_similar_first
+from converge.core._doubts import Doubt, Payment
+from converge.core._lineage import RUNS_AGAIN, digest, first_id, once_key_of
+from converge.core._task_text import show_task
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core._doubts import Answers
+    from converge.core.plain import Plain
+
+_MAX_TRIES: Final = 100
+
+
+class _PaidRun(NamedTuple):
+    """A run with other arguments that has paid."""
+
+    payment: Payment
+    batch: str
+    submitted_at: float
+
+
+class LeftOutRuns:
+    """Finds the runs that callers have left out, for all tasks of one worker. Thread-safe."""
+
+    def __init__(self) -> None:
+        # By the try of a caller, and then by task id. Without this, each callee of a batch would read all earlier ones.
+        self._paid_runs: dict[str, dict[str, _PaidRun]] = {}
+
+    def doubt_about(self, tasks: TaskStore, first: TaskRecord, answers: Answers) -> Plain:
+        """Return and store the doubt of the callee whose run `first` has begun, or None if it has none."""
+        parent = first.rules.parent
+        times = first.constraints.get(RUNS_AGAIN)
+        # A durable parent has its subtasks in its journal, and doubts them itself.
+        if parent is None or parent.attempt is None or not times:
+            return None
+        this_try = digest(parent.id, times, [*first.required_capabilities])
+        if (paid_runs := self._paid_runs.get(this_try)) is None:
+            paid_runs = _read_paid_runs(tasks, first, answers)
+            if len(self._paid_runs) >= _MAX_TRIES:
+                self._paid_runs = {}
+            self._paid_runs[this_try] = paid_runs
+        left = {run.payment: run for run in [*paid_runs.values()] if run.batch not in answers.dismissed}
+        if not left:
+            return None
+
+        shown = show_task(tasks.one_whole(first))
+        search = RunSearch(tasks, first)
+        earlier: list[Payment] = []
+        for payment in most_similar_first(left, shown):
+            # The caller may have submitted that run again since it was read.
+            executions = search.executions_of({"once_key": payment.key})
+            if any(run.rules.parent == parent and run.submitted_at > left[payment].submitted_at for run in executions):
+                paid_runs.pop(payment.task_id, None)
+                del left[payment]
+                continue
+            earlier.append(payment)
+            if len(earlier) == MAX_LISTED:
+                break
+        if not earlier:
+            return None
+
+        batches = tuple(sorted({run.batch for run in left.values()}))
+        key = once_key_of(first.id, first.constraints)
+        doubt = Doubt("differs", key, shown, this_try, batches, tuple(earlier), has_more=len(left) > len(earlier))
+        attach(tasks.store, first, TASK_DOUBT, doubt.to_plain())
+        return doubt.to_plain()
+
+
+def _read_paid_runs(tasks: TaskStore, first: TaskRecord, answers: Answers) -> dict[str, _PaidRun]:
+    """Return the runs of the function of `first` that have paid, and that its caller has not submitted again."""
+    first_try_at, this_try_at, *_ = cast("list[float]", first.constraints[RUNS_AGAIN])
+    search = RunSearch(tasks, first)
+    paid_runs = {}
+    for run in search.runs_with_other_arguments(first_try_at, this_try_at):
+        # After `Retry`, other arguments mean other work.
+        is_other_work = search.has_caller_raised_retry(run.submitted_at, first.submitted_at)
+        if not is_other_work and payments_under(tasks, run.id, answers):
+            key = once_key_of(run.id, run.constraints)
+            payment = Payment(key, show_task(tasks.one_whole(run)), run.id, is_certain=False, within="subtask")
+            paid_runs[run.id] = _PaidRun(payment, _batch_of(run), run.submitted_at)
+    return paid_runs
+
+
+def _batch_of(run: TaskRecord) -> str:
+    """Return what all callees of one function have in common that one try of their caller has submitted."""
+    parent = run.rules.parent
+    assert parent is not None  # it is a callee
+    return digest(first_id(parent.id), parent.attempt, run.constraints.get(RUNS_AGAIN), [*run.required_capabilities])

@@ -1,0 +1,107 @@
+"""Running the compensations of a task that has not completed, newest first. The function of the task is not called.
+
+Each is a step of the cleanup, so it has its own retries, approval and `once_key`, and runs until it has ended once.
+`compensations` reads them from the journal. The store submits the cleanup when the task has failed or was cancelled.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING, Literal
+
+from converge.app._endings import Parked, reason_of
+from converge.app._handle import StepFailed
+from converge.app._workflows.api.client_calls import ClientCalls
+from converge.app._workflows.attempt.body_run import BodyRun
+from converge.app._workflows.concurrency.facts import Facts
+from converge.app._workflows.undo.compensations import owed
+from converge.app._workflows.undo.ended_tasks import lease_end, read_with_cleanup
+from converge.app._workflows.undo.unbegun import has_never_begun
+from converge.core.task import TaskState
+
+if TYPE_CHECKING:
+    from converge.app._workflows.attempt.journal_writer import JournalWriter
+    from converge.app._workflows.identity.call_sites import Project
+    from converge.app._workflows.undo.compensations import Compensation
+    from converge.coordination._journal import Entry
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+
+class _Unordered(ClientCalls):
+    """Records steps without a place in the order of facts: a retry of the task must not expect them."""
+
+    def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
+        super().__init__(attempt, writer, project)
+        self.cleanup = None  # there is no body to cancel
+
+    def _recorded_facts(self) -> Facts:
+        return Facts({})
+
+    def new_fact(self, what: Literal["place", "seen"]) -> Entry:
+        return {"place": None} if what == "place" else {"seen": None}
+
+
+class CompensationRun(BodyRun):
+    """Runs the compensations that a journal owes."""
+
+    replay_class = _Unordered
+
+    async def compensate(self) -> None:
+        """Run them all. One that fails holds up no other, and fails the cleanup in the end."""
+        replay = self._new_replay()
+        self._start(self._compensate_all)
+        try:
+            await self._watch()
+            replay.main.result()
+        finally:
+            await self._close()
+
+    async def _compensate_all(self, task: Task) -> None:
+        """Stand in for the body: run each compensation, and mark it as done, or as one for a retry to run again."""
+        reasons = []
+        for compensation in reversed(owed(self._writer.log)):
+            result = await self._result_of(compensation)
+            if result is None and await self._is_for_unbegun_subtask(compensation):
+                continue
+            try:
+                await self._compensate(compensation, result)
+            except Exception as error:  # noqa: BLE001  # raised below
+                self._record({entry_key: {"again": True} for entry_key in self._replay.failures.escaped(error)})
+                reasons.append(reason_of(error))
+            else:
+                self._record({compensation.entry_key: {"compensated": True}})
+        if reasons:
+            raise StepFailed(task.id, TaskState.FAILED, "; ".join(dict.fromkeys(reasons)))
+
+    async def _compensate(self, compensation: Compensation, result: Plain) -> None:
+        """Run the step of one compensation, and offer it the arguments and the `result` of the call to take back."""
+        if (step := self._attempt.agent._steps.get(compensation.name)) is None:
+            raise LookupError(f"no step is named {compensation.name}; give the compensation that name with name=")
+        await step._compensate(compensation.key, compensation.arguments | {"result": result})
+
+    async def _is_for_unbegun_subtask(self, compensation: Compensation) -> bool:
+        if compensation.subtask is None:
+            return False
+        with self._replay.working():
+            return await self._writer.on_store(has_never_begun, self._writer.tasks, compensation)
+
+    async def _result_of(self, compensation: Compensation) -> Plain:
+        """Return the result of the call to compensate. Raises `Parked` while a subtask may still have its effect."""
+        writer = self._writer
+        if compensation.subtask is None or compensation.result is not None:
+            return compensation.result
+        with self._replay.working():
+            subtask, cleanup = await writer.on_store(read_with_cleanup, writer.tasks, compensation.subtask)
+            if subtask is None:
+                return None
+            if (last := cleanup or subtask).is_open:
+                await writer.on_store(writer.tasks._dependents.add, "wake", [(last.id, self._attempt.task.id)])
+                raise Parked(math.inf, f"the end of task {last.id}")
+        if cleanup is None:  # a cleanup would have waited for the running steps itself
+            lease_left = lease_end(subtask) - time.time()
+            if lease_left > 0:
+                raise Parked(lease_left, f"the lease of task {subtask.id}, which was stopped while it ran")
+        return subtask.to_task()._stored_result()

@@ -1,0 +1,112 @@
+"""The times of a function's schedules that got no task, and that a person has to run or dismiss.
+
+Those are all such times of an hourly or rarer schedule, and the times that were skipped for a parked workflow. Each
+deploy makes a more frequent schedule miss times, so `late` reports that one only while it stands still.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, TypedDict, cast
+
+from converge.coordination._schedules.times import Schedule
+from converge.core._store.schedule_layout import MISSED
+from converge.core._store.updates import UNREADABLE, scan
+from converge.core.errors import StoreCorruption, VersionConflict
+from converge.core.store import update
+from converge.core.text import command_text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
+
+_MAX_SPANS: Final = 100
+
+
+class Missed(TypedDict):
+    """The record `schedule-missed:<function>`. It names no stored schedule, since those names are often users'."""
+
+    spans: list[list[float]]
+    """The first and the last time of each series of missed times, in Unix seconds, oldest first."""
+    when: str | None
+    """The `str` of the `@app.every` that has missed exactly those times.
+
+    None if the spans only enclose the missed times: those of stored schedules, of two versions, or of too many series.
+    """
+
+
+def note_missed(store: VersionedStore, function: str, first: float, last: float, times: Schedule | None) -> None:
+    """Record that the times from `first` to `last` got no task. `times` is None for stored schedules. Repeatable."""
+    when = None if times is None else str(times)
+
+    def noted(stored: Plain) -> Plain:
+        missed = cast("Missed | None", stored) or Missed(spans=[], when=when)
+        spans = sorted([*missed["spans"], [first, last]])
+        is_exact = missed["when"] == when and len(spans) <= _MAX_SPANS
+        if times is not None and is_exact:
+            return _record(_join_spans(spans, times), when)
+        return _record([[spans[0][0], max(end for _, end in spans)]], None)
+
+    with suppress(
+        *UNREADABLE, StoreCorruption
+    ):  # a damaged record must not stop the schedule; `store check` reports it
+        update(store, MISSED + function, noted)
+
+
+def note_made_up(store: VersionedStore, function: str, first: float, last: float, times: Schedule) -> None:
+    """Record that each time of an `@app.every` from `first` to `last` has a task now."""
+    key = MISSED + function
+    while (found := store.get_versioned(key)) is not None:
+        missed = cast("Missed", found[0])
+        if missed["when"] != str(times):
+            return
+        before = [[start, min(end, times.preceding(first))] for start, end in missed["spans"] if start < first]
+        after = [[max(start, times.following(last)), end] for start, end in missed["spans"] if end > last]
+        if before or after:
+            with suppress(VersionConflict):  # a worker has added a time
+                store.compare_and_set(key, _record(before + after, missed["when"]), found[1])
+                return
+        elif store.delete_unchanged({key: found[1]}):
+            return
+
+
+def read_missed(store: VersionedStore) -> Iterator[tuple[str, Missed]]:
+    """Yield each function with missed times, and its record. `store check` reports the damaged ones."""
+    for key, stored in scan(store, MISSED):
+        match stored:
+            case {"spans": [[float(), float()], *_], "when": str() | None}:
+                yield key.removeprefix(MISSED), cast("Missed", stored)
+
+
+def describe_missed(function: str, missed: Missed) -> str:
+    """Return a sentence with the oldest missed times, and the commands that end the need."""
+    times = Schedule.parse(missed["when"] or "@daily UTC")  # only for its zone
+    first, last = (times.local(at).isoformat() for at in missed["spans"][0])
+    span = first if first == last else f"{first}..{last}"
+    dismiss = command_text("schedules dismiss", function)
+    if missed["when"] is None:
+        return (
+            f"Schedules of {function} did not run some times in {span}; "
+            f"run those with `converge schedules backfill` or `converge submit --at`, and end this with `{dismiss}`."
+        )
+    submit = command_text(f"submit --at {span}", function)
+    later = " and at later times" if len(missed["spans"]) > 1 else ""
+    return f"The schedule of {function} did not run at {span}{later}; run that with `{submit}`, or else `{dismiss}`."
+
+
+def _join_spans(spans: list[list[float]], times: Schedule) -> list[list[float]]:
+    """Join the sorted spans that have no scheduled time between them."""
+    joined = [spans[0]]
+    for start, end in spans[1:]:
+        earlier_start, earlier_end = joined[-1]
+        if start <= times.following(earlier_end):
+            joined[-1] = [earlier_start, max(earlier_end, end)]
+        else:
+            joined.append([start, end])
+    return joined
+
+
+def _record(spans: list[list[float]], when: str | None) -> Plain:
+    return {"spans": [[float(start), float(end)] for start, end in spans], "when": when}

@@ -1,0 +1,1 @@
+"""The sessions of this layer."""

@@ -1,0 +1,135 @@
+"""The turns of a session that were cancelled or have failed, and so have saved no history.
+
+No code of such a turn may run at its end: it can be parked, or its process dead. So each turn marks its request and its
+tool calls in its journal, in commits that it makes anyway. The next turn, or else retention, copies the marks of an
+unfinished turn into a note. The agent adds the noted turns to its history, and saves them with its next answer.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
+
+from converge.coordination._journal import MARK, read_marks
+from converge.coordination._sessions.notes import Notes
+from converge.coordination._tasks.ends.chat_turns import turn_identity
+from converge.core._grants.chain import GRANTS, user_of
+from converge.core._lineage import first_id, journal_id
+from converge.core._store.task_layout import session_name
+from converge.core._store.updates import UNREADABLE
+from converge.core.plain import Plain, repack
+
+if TYPE_CHECKING:
+    from converge.coordination._journal import Mark
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.store import VersionedStore
+
+UNFINISHED: Final = "$unfinished turns"
+TURN_MARK: Final = MARK + "turn"
+CALL_MARK: Final = MARK + "call:"  # and the id of the call
+HANDOFF_MARK: Final = MARK + "handoff:"  # and the id of the specialist's journal
+_MAX_CALLS: Final = 50
+_MAX_NOTE_BYTES: Final = 2**20  # more than a history holds by default
+_log = logging.getLogger(__name__)
+
+
+class MarkedCall(TypedDict):
+    """A tool call of a turn. Its `status` is "waiting" for a person, "running", or that of its outcome."""
+
+    name: str
+    arguments: Plain
+    status: str
+    result: NotRequired[Plain]
+    may_have_acted: NotRequired[bool]
+    """Set if it has failed in a task whose tools make calls of their own, which have no marks."""
+    has_compensation: NotRequired[bool]
+    """Set for a step of a chat's workflow that is undone if the workflow fails or is stopped."""
+
+
+class UnfinishedTurn(TypedDict):
+    """A turn in the note."""
+
+    task: str
+    after: str | None
+    """Who had last saved the history. Once another turn has saved it, the history has this turn."""
+    is_cancelled: bool
+    said: dict[str, Plain]
+    """What its agent has marked, such as the request."""
+    calls: list[MarkedCall]
+    run: NotRequired[str]
+    """What `turn_identity` gives, unless that is the first id of its task."""
+    replacement: NotRequired[str]
+    """The task whose replacement of the history this turn has started from."""
+
+
+def saver_of(history: Plain) -> str | None:
+    """Return the id of the journal whose turn has saved the record `history`."""
+    return str(history["by"]) if isinstance(history, dict) else None
+
+
+def identity_of(turn: UnfinishedTurn) -> str:
+    """Return the `turn_identity` of a noted turn."""
+    return turn.get("run") or first_id(turn["task"])
+
+
+def note_if_unfinished(store: VersionedStore, ended: TaskRecord) -> None:
+    """Add a task to the note of its session if it is a turn that the history lacks. Safe to repeat."""
+    if not ended.has_failed or "session" not in ended.constraints:
+        return
+    try:
+        _note_unfinished_turn(store, ended)
+    except UNREADABLE as error:  # damage must stop neither the session nor retention
+        _log.warning("the session of task %s forgets that turn; run `converge store check`: %s", ended.id, error)
+
+
+def _note_unfinished_turn(store: VersionedStore, ended: TaskRecord) -> None:
+    marks = read_marks(store, journal_id(ended.id, ended.constraints))
+    history = session_name(ended.required_capabilities, ended.constraints["session"])
+    mark = marks.get(TURN_MARK)
+    if mark is None or mark["after"] != saver_of(store.get(history)):
+        return
+    turn = as_unfinished_turn(store, ended, marks)
+    notes = Notes(store, history, mark["session"], user_of(ended.constraints.get(GRANTS)), ended.ended_at)
+    notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
+
+
+def as_unfinished_turn(store: VersionedStore, ended: TaskRecord, marks: dict[str, Mark]) -> UnfinishedTurn:
+    """Return what later turns learn of a task, whose `marks` have a `TURN_MARK`."""
+    mark = marks[TURN_MARK]
+    turn = UnfinishedTurn(
+        task=ended.id,
+        after=mark["after"],
+        is_cancelled=ended.state == "cancelled",
+        said=mark["said"],
+        calls=[*marked_calls(store, marks).values()][-_MAX_CALLS:],
+    )
+    if "replacement" in mark:
+        turn["replacement"] = mark["replacement"]
+    if (run := turn_identity(ended.id, ended.constraints)) != first_id(ended.id):
+        turn["run"] = run
+    return turn
+
+
+def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as stored
+    """Return the noted turns that the history still lacks, and `new`, which replaces the turn that it has retried."""
+    by_id = {identity_of(turn): turn for turn in (*noted, new) if turn["after"] == new["after"]}
+    turns: list[Any] = [*by_id.values()]
+    while len(turns) > 1 and len(repack(turns)) > _MAX_NOTE_BYTES:
+        del turns[0]
+    return turns
+
+
+def calls_of_task(store: VersionedStore, task: TaskRecord) -> dict[str, Any]:
+    """Return the `marked_calls` in the journal of a task."""
+    return marked_calls(store, read_marks(store, journal_id(task.id, task.constraints)))
+
+
+def marked_calls(store: VersionedStore, marks: dict[str, Mark]) -> dict[str, Any]:
+    """Return each `MarkedCall` by its id, in order. Those of specialists count, whose handoff has not lasted."""
+    calls = {}
+    for entry_key, mark in marks.items():
+        if entry_key.startswith(CALL_MARK):
+            calls[entry_key.removeprefix(CALL_MARK)] = mark["call"]
+        elif entry_key.startswith(HANDOFF_MARK):
+            calls |= marked_calls(store, read_marks(store, entry_key.removeprefix(HANDOFF_MARK)))
+    return calls

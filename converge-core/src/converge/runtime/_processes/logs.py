@@ -1,0 +1,246 @@
+"""Passing the log records of a worker to the handlers of its runtime, over a pipe of their own.
+
+A record is JSON, written at once, so that a crash loses none. It is cut into pieces that the pipe keeps whole, since
+the worker's forks write to it too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import select
+import struct
+import weakref
+from contextlib import suppress
+from contextvars import Context
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from converge.core._hidden_now import hidden_now
+from converge.observability._run_log import current_fallback
+from converge.observability.logging import _all_loggers, _enable_own_loggers, logged_agent
+from converge.observability.tracing import continuing
+from converge.runtime._processes.log_records import Sent, fingerprint, handle_record, pack_record, set_variables
+from converge.runtime._work.job import Attempt, current_job
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from io import TextIOWrapper
+
+    from converge.core._hidden import HiddenValues
+    from converge.core.tools import ToolCall
+    from converge.runtime._work.slots import Slots
+
+_HEADER = struct.Struct(">IH??")  # process id, length, is first, is last
+_READ_BYTES = 2**20  # all that a pipe holds
+
+
+class LoggerSetup(TypedDict):
+    """A logger of the runtime. The `level` of the root logger is None if nobody has chosen one."""
+
+    level: int | None
+    is_disabled: bool
+    handlers: list[str]
+
+
+class LogSetup(TypedDict):
+    """The logging of the runtime: the loggers that have a level or handlers, and the files that it writes."""
+
+    loggers: dict[str, LoggerSetup]
+    has_root_handler: bool
+    """Whether it has one besides the fallback of the run, so that `basicConfig` would do nothing there."""
+    files: list[str]
+
+
+def describe_loggers() -> LogSetup:
+    """Return the logging of this process, for `LogSender.follow`."""
+    root = logging.root
+    loggers = {}
+    for logger in _all_loggers():
+        if logger.level or logger.handlers or logger is root:
+            handlers = [fingerprint(handler) for handler in logger.handlers]
+            loggers[logger.name] = LoggerSetup(level=logger.level, is_disabled=logger.disabled, handlers=handlers)
+
+    fallback = current_fallback()
+    has_root_handler = any(handler is not fallback for handler in root.handlers)
+    is_level_asked = fallback is not None and fallback.asked_level is not None
+    if root.level == logging.WARNING and not (has_root_handler or is_level_asked):
+        loggers[root.name]["level"] = None  # a start hook that runs only in the worker may set one
+
+    # This list also has the handlers behind a queue.
+    every_handler = [reference() for reference in vars(logging)["_handlerList"].copy()]
+    files = [handler.baseFilename for handler in every_handler if isinstance(handler, logging.FileHandler)]
+    return LogSetup(loggers=loggers, has_root_handler=has_root_handler, files=[*map(ascii, files)])
+
+
+class LogSender(logging.Handler):
+    """In a worker: the handler that stands in for those of the runtime."""
+
+    def __init__(self, pipe: int) -> None:
+        super().__init__()
+        self.call: ToolCall | None = None
+        """The call that runs, whose task and trace each record names."""
+        self.agent: str | None = None
+        """The name of the agent that has sent the call."""
+        self.is_importing = False
+        self._pipe = pipe
+        self._theirs = LogSetup(loggers={}, has_root_handler=False, files=[])
+        self._twins: dict[str, list[logging.Handler]] = {}  # by the name of their logger
+        self._root: tuple[list[logging.Handler], int] = [], logging.root.level  # for `restore`
+
+    def patch_logging(self) -> None:
+        """Prepare this process for a program that sets up its logging here for the second time."""
+        basic_config = logging.basicConfig
+        open_file = logging.FileHandler._open
+
+        def open_without_emptying(handler: logging.FileHandler) -> TextIOWrapper:
+            if ascii(handler.baseFilename) in self._theirs["files"]:
+                handler.mode = handler.mode.replace("w", "a").replace("x", "a")
+            return open_file(handler)
+
+        logging.basicConfig = wraps(basic_config)(partial(self._basic_config, basic_config))
+        logging.FileHandler._open = open_without_emptying  # type: ignore[assignment,method-assign]  # no other way in
+
+    def _basic_config(self, basic_config: Callable[..., None], **options: Any) -> None:
+        """Let the `basicConfig` of an import do what it has done in the runtime, although this handler is there."""
+        root = logging.root
+        if not self.is_importing or options.get("force") or root.handlers != [self]:
+            basic_config(**options)
+            return
+        root.removeHandler(self)
+        try:
+            basic_config(**options)
+        finally:
+            if self._theirs["has_root_handler"]:  # then a handler without a twin shows that it did nothing there
+                theirs = self._theirs["loggers"][root.name]["handlers"]
+                root.handlers = [handler for handler in root.handlers if fingerprint(handler) in theirs]
+            root.addHandler(self)
+
+    def follow(self, setup: LogSetup | None = None) -> None:
+        """Take the levels of the runtime's `setup` (default: the last one), and set the twins of its handlers aside.
+
+        They would log each record a second time. `log_records.py` says what they are kept for.
+        """
+        if setup is not None:
+            root_before = self._theirs["loggers"].get(logging.root.name)
+            if root_before is not None and root_before["level"] is not None:
+                logging.root.setLevel(logging.WARNING)  # for a runtime that has gone back to the default
+            self._theirs = setup
+        _enable_own_loggers()
+        for name, theirs in self._theirs["loggers"].items():
+            logger = logging.getLogger(name)
+            logger.disabled = theirs["is_disabled"]  # this loop makes loggers that a later `dictConfig` disables
+            if theirs["level"] is not None and logger.level != theirs["level"]:
+                logger.setLevel(theirs["level"])
+            if twins := [handler for handler in logger.handlers if fingerprint(handler) in theirs["handlers"]]:
+                self._twins[name] = twins
+                logger.handlers = [handler for handler in logger.handlers if handler not in twins]
+            is_handled_apart = theirs["handlers"] and not logger.propagate  # its records never reach the root logger
+            if logger is logging.root or is_handled_apart:
+                logger.addHandler(self)
+        self._root = [*logging.root.handlers], logging.root.level
+
+    def restore(self) -> None:
+        """End a call, and undo its `basicConfig(force=True)` or its change of the root level."""
+        self.call = None
+        handlers, level = self._root
+        if self not in logging.root.handlers:
+            logging.root.handlers = [*handlers]
+        if logging.root.level != level:
+            logging.root.setLevel(level)
+
+    def addFilter(self, _: object) -> None:  # noqa: N802  # the name of the base class
+        """Ignore a filter that a program adds to all root handlers. It would run again in a twin, or in the runtime."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write one record to the pipe, in pieces, with the trace and the attempt of the running call."""
+        call = self.call
+        if call is not None and call.task_id is not None:
+            vars(record).setdefault("task_id", call.task_id)
+        token = logged_agent.set(self.agent)
+        try:
+            sent = pack_record(record, self._twins, self)
+        finally:
+            logged_agent.reset(token)
+        traceparent = None if call is None else call.traceparent
+        attempt = None if call is None else (call.task_id, call.epoch)  # the epoch is the number of the attempt
+        data = json.dumps([sent, traceparent or "", attempt]).encode()
+
+        size = select.PIPE_BUF - _HEADER.size
+        with suppress(OSError):  # the runtime has ended
+            for start in range(0, len(data), size):
+                piece = data[start : start + size]
+                is_first = start == 0
+                is_last = start + size >= len(data)
+                header = _HEADER.pack(os.getpid(), len(piece), is_first, is_last)
+                os.write(self._pipe, header + piece)
+
+
+class LogReceiver:
+    """In the runtime: logs what arrives from one worker, also between calls, as part of its latest caller."""
+
+    def __init__(self, pipe: int) -> None:
+        self.agent: str | None = None
+        self._slots: weakref.ref[Slots] | None = None  # of the worker whose jobs the process runs
+        self._hidden: HiddenValues | None = None  # for a Sentry that only this process has set up
+        self._pipe = pipe
+        self._is_closed = False
+        self._received = bytearray()
+        self._records: dict[int, bytes] = {}  # incomplete ones, by process id
+        self._loop = asyncio.get_running_loop()
+        os.set_blocking(pipe, False)
+        self._loop.add_reader(pipe, self.read)
+
+    def follow_caller(self) -> None:
+        """Log further records as part of the running agent, and of its attempts."""
+        attempt = Attempt.current()
+        self.agent = logged_agent.get()
+        self._hidden = hidden_now.get()
+        self._slots = None if attempt is None else weakref.ref(attempt.slot.slots)
+
+    def close(self) -> None:
+        """Log what is left, and close the pipe."""
+        self.read()
+        self._is_closed = True
+        self._loop.remove_reader(self._pipe)
+        os.close(self._pipe)
+
+    def read(self) -> None:
+        """Join the pieces that have arrived, and log each record that is complete."""
+        if self._is_closed:
+            return
+        try:
+            part = os.read(self._pipe, _READ_BYTES)
+        except BlockingIOError:
+            return
+        if not part:
+            self._loop.remove_reader(self._pipe)
+        self._received += part
+
+        while len(self._received) >= _HEADER.size:
+            pid, length, is_first, is_last = _HEADER.unpack_from(self._received)
+            end = _HEADER.size + length
+            if len(self._received) < end:
+                return
+            before = self._records.pop(pid, b"")
+            record = (b"" if is_first else before) + self._received[_HEADER.size : end]
+            del self._received[:end]
+            if not is_last:
+                self._records[pid] = record
+                continue
+            with suppress(json.JSONDecodeError):  # a signal handler has logged in the middle of it
+                Context().run(self._log, *json.loads(record))
+
+    def _log(self, sent: Sent, traceparent: str, attempt: list[Any] | None) -> None:
+        """Handle a record as if its agent had logged it here, in its job and its trace. Call it in a new context."""
+        set_variables(sent)
+        logged_agent.set(self.agent)
+        hidden_now.set(self._hidden)
+        slots = None if self._slots is None else self._slots()
+        if attempt is not None and slots is not None:
+            task_id, number = attempt
+            current_job.set(slots.job_of(task_id, number))
+        with continuing(traceparent):
+            handle_record(sent)
