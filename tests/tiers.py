@@ -25,7 +25,7 @@ SLOW = (
     "agent_contract/*",
     "chat/*",
     "cli/*",
-    "core/app/*",
+    "core/app/test_*",
     "core/backtest/*",
     "core/app/workflows/*",
     "core/application/http/*",

@@ -29,7 +29,7 @@ FORBIDDEN = [
     ("converge-core", "converge.network.transport.base", "converge.coordination.errors"),
     ("converge-core", "converge.extensions.storage.memory", "converge.policy.trust"),
     ("converge-core", "converge.runtime._inbox", "converge.testing.store._model"),
-    ("converge-core", "converge.runtime.scheduler", "converge.coordination._polls.ballots"),
+    ("converge-core", "converge.runtime.scheduler", "converge.app._polls.caller"),
     ("converge-cli", "converge.cli._progress", "converge.testing.store._model"),
     ("converge-storage-sqlite", "converge.extensions.storage.sqlite._rows", "converge.coordination.consensus"),
     ("converge-storage-sqlite", "converge.extensions.storage.sqlite._database", "converge.extensions.storage.memory"),
@@ -118,7 +118,7 @@ def test_every_part_of_the_namespace_has_a_layer() -> None:
     assert {part for layer in layers for part in layer.split(" | ")} == parts - {"converge.extensions"} | extensions
     assert set(settings()["root_packages"]) == parts
     exceptions = [line for contract in settings()["contracts"] for line in contract.get("ignored_imports", ())]
-    assert [line for line in exceptions if " -> converge._features." not in line] == []  # see test_features.py
+    assert exceptions == []
 
 
 def test_the_leaves_of_extensions_are_kept_apart() -> None:

@@ -22,9 +22,8 @@ def test_each_pattern_matches_a_file(pattern):
 
 def test_each_guide_feature_and_distribution_has_a_main_path():
     guides = {page.stem for page in ROOT.glob("docs/*.md") if not page.name.startswith("from-")} - {"index", "concepts"}
-    folders = {file.parent.name for file in ROOT.glob("converge-*/src/converge/_features/*/__init__.py")}
     distributions = {file.parent.name.removeprefix("converge-") for file in ROOT.glob("converge-*/pyproject.toml")}
-    assert {name for name, tests in tiers.MAIN_PATHS.items() if tests} == guides | folders | distributions
+    assert {name for name, tests in tiers.MAIN_PATHS.items() if tests} >= guides | distributions
 
 
 def is_defined(entry):

@@ -1,10 +1,10 @@
 """What a turn of a chat has seen of its session. The store keeps only the latest history, so older ones are rebuilt.
 
 A turn's history may still be stored: in a snapshot, or at the start of the present history. See
-`converge.coordination._sessions.snapshots`. Otherwise its journal names the turn that had last saved the history. Those turns
-are replayed with their recorded replies, from the latest one whose history is stored, and each saves its history again:
-into a cache here. A turn that was stopped or has failed saved nothing, and needs no replay: its journal has all that
-later turns were told of it.
+`converge.coordination._sessions.snapshots`. Otherwise its journal names the turn that had last saved the history. Those
+turns are replayed with their recorded replies, from the latest one whose history is stored, and each saves its history
+again: into a cache here. A turn that was stopped or has failed saved nothing, and needs no replay: its journal has all
+that later turns were told of it.
 """
 
 from __future__ import annotations

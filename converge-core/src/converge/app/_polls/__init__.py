@@ -1,18 +1,8 @@
-"""Votes and auctions.
+"""The votes and auctions of an app. `converge.coordination._polls` stores them, and explains their words.
 
-A *poll* is a ballot or an auction of an app. A *poll request* is what a poll asks one seat of the pool, and holds the
-answer. Its stored record is `Call`, in `calls`, so the code names it `call`.
-
-- `ballots`, `bidding` and `contract_net` keep votes and auctions in a store, and `consensus` counts votes without one.
-  The rules of a vote are in `ballot_record`, and those of each kind of auction in `auction_record`; `bidding` hides
-  sealed bids.
-- `app_pool` is where an app begins a poll, and `caller` waits for its end. `poll_store` opens and closes it, with a
-  poll request to each seat. `vote_count` adds up the answers, and `departures` ends the requests to a member that left.
+- `app_pool` is where an app begins a poll, and `caller` waits for its end.
 - In the process of a `member`, `call_listener` takes a poll request from the `feed`, and `responder` replies.
-  `model_answers` checks the reply of a model, and `answer_approval` lets a reply wait for a person.
-- `handlers` executes the decisions `Vote` and `SubmitBid`. `summaries` makes plain data for commands.
-
-How a pool decides from its votes is a governance plugin: `converge.policy.governance`. Hooks: records, a service.
+  `model_answers` checks the reply of a model.
 """
 
 from __future__ import annotations

@@ -1,15 +1,8 @@
-"""Functions that run on a schedule: `App.every`, and the schedules that a program stores while it runs.
+"""Functions that run on a schedule. `converge.coordination._schedules` has the times and the records.
 
-- `times` is the `Schedule`, with its options: it says when a function is due. `misreadings` has its warnings.
-- `timetable` submits the task of each period.
-- `removed` notices that a deploy has removed a schedule.
-- `record` is a stored schedule, and `runs` submits the tasks of those that are due.
-- `overlap` says for both kinds when a time is skipped, and logs that.
-- `missed` records the times that got no task, until a person runs or dismisses them.
-- `reader` reads the schedules of both kinds, and `late` finds those that have stopped.
+- `timetable` submits the task of each period of `App.every`.
+- `removed` notices that a deploy has removed a schedule, and `late` finds those that have stopped.
 - `check` finds the stored schedules that new code could not run.
-
-Hooks: records, a service, needs.
 """
 
 from __future__ import annotations

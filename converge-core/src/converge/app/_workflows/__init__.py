@@ -27,10 +27,6 @@ The folders, each of which lists its files:
 - `undo`: cleanups and compensations.
 - `reruns`: the keys of a task whose caller runs again.
 
-The stored journal belongs to the kernel, as retries and events read it. `converge.coordination._journal` has its pages,
-and describes each field of an entry. No hooks.
+The stored journal is on a lower floor, as retries and events read it. `converge.coordination._journal` has its pages,
+and describes each field of an entry.
 """
-
-from converge.plugins import Feature
-
-feature = Feature()

@@ -5,7 +5,7 @@
 - `delivery_state` decides which notices a receiver is owed, and `sender` stores and sends them.
 - `needs` has the needs that follow from the table, and `trial_notice` is `converge alerts test`.
 
-A notice is no task: it has to arrive when the queue is paused or stuck. Hooks: records, a service, needs.
+A notice is no task: it has to arrive when the queue is paused or stuck.
 """
 
 from __future__ import annotations

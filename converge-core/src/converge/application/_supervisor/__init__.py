@@ -5,10 +5,4 @@
 - `reports` collects the health of those processes, and `dashboard` starts that server beside them.
 - `restarts` counts the deaths of a run that something else restarts.
 - `garbage` pauses the garbage collector of a busy process.
-
-No hooks: it is what runs the services of the others.
 """
-
-from converge.plugins import Feature
-
-feature = Feature()

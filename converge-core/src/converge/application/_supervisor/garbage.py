@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
-from converge.app._background import has_green_threads
+from converge.core._user_code import has_green_threads
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

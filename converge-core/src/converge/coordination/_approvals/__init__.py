@@ -1,10 +1,8 @@
-"""Decisions that wait for a person.
+"""The stored requests for a person's approval.
 
-- `record` is one request with its states, and `approvals` keeps the requests in a store.
-- `gate` holds back the decisions of one agent, and executes those that were approved.
-- `service` wakes the agents of a process when a request is answered.
+`record` is one request with its states, and `approvals` keeps the requests in a store.
 
-The rules that say which decisions wait are a policy: `converge.policy.approval`. Hooks: records.
+`converge.runtime._approvals` holds decisions back, and the rules for that are in `converge.policy.approval`.
 """
 
 from converge.plugins import Feature, RecordKind

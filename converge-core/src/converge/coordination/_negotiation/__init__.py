@@ -1,12 +1,8 @@
-"""Agreements between agents: negotiations and delegations.
+"""Stored agreements between agents: negotiations and delegations.
 
-- `alternating_offers` has `negotiate`, for apps. It asks `parties` in turn, who see a `table` or a `prompt`, and
-  answer with a `turn`. It keeps `minutes` in the journal.
-- `sessions` and `delegations` are the low-level protocols, in a store. Their rules are in
-  `session_record` and `delegation_record`.
-- `handlers` executes the decisions of agents, such as `Propose` and `Delegate`.
-
-Hooks: records.
+- `sessions` and `delegations` are the low-level protocols. Their rules are in `session_record` and
+  `delegation_record`.
+- `minutes` are the steps in which a workflow records the turns of `negotiate`, which is in `converge.app._negotiation`.
 """
 
 from converge.plugins import Feature, RecordKind

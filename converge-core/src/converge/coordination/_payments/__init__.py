@@ -6,5 +6,5 @@
 - `stops`: the questions of stopped tasks, and the answers.
 - `questions`: which earlier payments a question lists.
 
-`_features.durable.reruns` does the same for the calls in a journal, and `_features.topics.reruns` for events.
+`app._workflows.reruns` does the same for the calls in a journal, and `app._topics.reruns` for events.
 """

@@ -13,16 +13,12 @@ A *worker process* runs one call after another. In this folder, `worker` is such
 
 The files:
 
-- In the runtime: `functions` sends the calls of task functions, and `executor` is the plugin that isolates all tools.
-  The `pool` has a `worker` for each process, which one of the `backends` starts, on Linux through the `guard`.
+- In the runtime: `executor` is the plugin that isolates all tools. The `pool` has a `worker` for each process, which
+  one of the `backends` starts, on Linux through the `guard`.
 - In a worker process: `call_server` runs the calls, `remote` reaches the runtime, `leftovers` cleans up between
   calls, and `shutdown` after the last.
 - Between the two: `frames`, and `logs` with `log_records`.
-- `reaper` ends a process with all that it has started. `children` offers that to plugins which start programs.
 
-The kernel decides what runs where, in `converge.runtime._tools`. No hooks.
+`converge.runtime._tools` decides what runs where, and `converge.app._in_processes` sends the calls of task functions.
+`converge.plugins._reaper` ends a process with all that it has started.
 """
-
-from converge.plugins import Feature
-
-feature = Feature()

@@ -2,8 +2,8 @@
 
 Marks in the journal tell the next turn what this one has done, in case it never ends;
 `converge.coordination._sessions.unfinished_turns` reads them. *Extras* are stored beside the items of the stream, for
-`converge.coordination._streams.merger`. Nothing here is a call of the journal, so it changes no replay. A dry run must show
-nothing.
+`converge.coordination._streams.merger`. Nothing here is a call of the journal, so it changes no replay. A dry run must
+show nothing.
 """
 
 from __future__ import annotations

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from types import CodeType, FrameType
 
-_PASSED_THROUGH = ("converge.app.", "converge._features.", "asyncio.", "anyio.", "async_timeout", "contextlib")
+# These may stand between a body and the record of its call. Stored keys depend on the list.
+_PASSED_THROUGH = ("converge.app.", "converge._backtest.", "asyncio.", "anyio.", "async_timeout", "contextlib")
 _SITE_NAMES = ("site-packages", "dist-packages")
 _MAX_FILES = 2_000
 _MAX_DEPTH = 16
