@@ -264,4 +264,4 @@ def _by_name(by_seat: Mapping[str, Plain], names: Mapping[str, str]) -> dict[str
 
 
 def _active_replay() -> Replay | None:
-    return cast("Replay | None", current_replay.get())  # a poll waits by means that the kernel's protocol lacks
+    return cast("Replay | None", current_replay.get())  # a poll waits by means that its protocol lacks
