@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from converge.app._workflows.identity.syntax import LOOP, Function, function_at, parse
 from converge.app._workflows.identity.tracers import is_tracer_frame, is_tracer_module
 from converge.coordination._tasks.known.terms import host_and_build
+from converge.core._migrations.class_names import MOVED
 from converge.core._user_code import _library_prefixes
 
 if TYPE_CHECKING:
@@ -30,8 +31,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from types import CodeType, FrameType
 
-# These may stand between a body and the record of its call. Stored keys depend on the list.
-_PASSED_THROUGH = ("converge.app.", "converge._backtest.", "asyncio.", "anyio.", "async_timeout", "contextlib")
+# These may stand between a body and the record of its call or timer. Stored keys depend on the list, so a module stays
+# on it in whichever layer it is now.
+_PASSED_THROUGH = (
+    *("converge.app.", "converge._backtest.", "asyncio.", "anyio.", "async_timeout", "contextlib"),
+    *(present for released, present in MOVED.items() if released.startswith("converge._features.")),
+)
 _SITE_NAMES = ("site-packages", "dist-packages")
 _MAX_FILES = 2_000
 _MAX_DEPTH = 16
