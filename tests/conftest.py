@@ -19,7 +19,6 @@ from xdist.scheduler import LoadFileScheduling
 from converge.app._stranded import StrandedTasks
 from converge.core._meters import ApprovalMarks
 from tests.thorough import THOROUGH, examples
-from tests.tiers import THINNED_CASES, TIERS, has_only_slow_tests, is_slow
 from tests.workers import worker_count
 
 if TYPE_CHECKING:
@@ -36,10 +35,11 @@ if not THOROUGH:
     # worker, and the examples would depend on which tests that worker has run before.
     providers.is_local_module_file = lambda _: False
 
-pytest_plugins = ["tests.leaks", "tests.windows"] if os.name == "nt" else ["tests.leaks"]
+pytest_plugins = ["tests.leaks", "tests.markers"]
+if os.name == "nt":
+    pytest_plugins.append("tests.windows")
 
 WORKER = os.environ.get("PYTEST_XDIST_WORKER")
-TESTS = Path(__file__).parent
 MEMORY = Path("/dev/shm")
 SHARED_FOLDERS = ("tests/core/core", "tests/guests", "tests/llm/providers", "tests/packaging", "tests/storage_postgres")
 """Folders whose files share something costly: Hypothesis's table of Unicode, vendors' SDKs, the wheels, a server."""
@@ -62,31 +62,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if os.name != "nt" and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)  # under nohup: unlike SIG_IGN, a child does not inherit a handler
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=["quick", "slow"], help="only the tests of `make test`, or of `make test-slow`")
-
-
-def is_slow_file(path: Path) -> bool:
-    return path.is_relative_to(TESTS) and has_only_slow_tests(path.relative_to(TESTS).as_posix())
-
-
-def id_of(item: pytest.Item) -> str:
-    return item.nodeid.removeprefix("tests/")
-
-
-def tier_of(item: pytest.Item) -> str:
-    if item.get_closest_marker("soak"):
-        return "soak"
-    return "slow" if item.get_closest_marker("slow") or is_slow(id_of(item)) else "quick"
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The quick tier does not even import a slow file, unless `MAIN_PATHS` lists one of its tests."""
-    if config.getoption("tier") == "quick" and collection_path.suffix == ".py" and is_slow_file(collection_path):
-        return True
-    return None  # False would override `--ignore`
 
 
 def pytest_xdist_auto_num_workers() -> int:
@@ -119,15 +94,8 @@ def pytest_make_collect_report(
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the chosen tier. Give all workers the same order, with the shared folders first, as they take longest."""
-    for item in items:
-        if id_of(item) in THINNED_CASES:
-            item.add_marker(pytest.mark.soak)
-    tiers = config.stash[TIERS] = {id_of(item): tier_of(item) for item in items}
-    if (tier := config.getoption("tier")) is not None:
-        config.hook.pytest_deselected(items=[item for item in items if tiers[id_of(item)] != tier])
-        items[:] = [item for item in items if tiers[id_of(item)] == tier]
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give all workers the same order, with the shared folders first, as they take longest."""
     if WORKER:
         items.sort(key=lambda item: (not item.nodeid.startswith(SHARED_FOLDERS), item.path.parts))
 

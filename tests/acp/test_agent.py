@@ -65,6 +65,7 @@ async def team(tmp_path: Path) -> AsyncIterator[Team]:
         yield Team(tmp_path, stack.enter_context(SQLiteStore(tmp_path / "team.db", durability="process")), stack)
 
 
+@pytest.mark.quick
 async def test_two_agents_do_ten_tasks_once_each(team: Team) -> None:
     await asyncio.gather(team.add(), team.add())
     done = await asyncio.gather(*(team.ended(team.submit(f"note {number}")) for number in range(10)))
@@ -149,6 +150,7 @@ async def test_without_the_right_mode_the_task_fails_before_the_prompt_and_is_no
     assert not (team.folder / "notes").exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("answer", "result"), [("approve", "allow_once"), ("deny", "reject_once")])
 async def test_a_person_sees_and_answers_what_is_not_allowed_in_advance(team: Team, answer: str, result: str) -> None:
     await team.add(allow=["read"])

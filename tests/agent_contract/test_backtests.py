@@ -293,6 +293,7 @@ def test_a_dropped_approval_is_a_changed_call(changed, kind):
     assert "no longer" in notes
 
 
+@pytest.mark.soak_except("pydantic")
 @for_frameworks
 def test_a_tool_that_needs_approval_cannot_be_live(shop, kind):
     outcome = shop.backtest("--live", "refund", KINDS=kind)

@@ -76,6 +76,7 @@ async def ask_in_each_attempt(app, agent, model, *scripts):
         await complaint.submit()
 
 
+@pytest.mark.soak_except("async-pydantic-ai")
 @pytest.mark.guarantee("In a rerun, an equal")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
@@ -95,6 +96,7 @@ def repeating_agent(framework, model, function):
     return create_agent(chat(model), [function, look_up], middleware=[ToolRetryMiddleware(max_retries=0)])
 
 
+@pytest.mark.soak_cases("async-pydantic-ai", "plain-pydantic-ai")
 @pytest.mark.guarantee("The repeat of a failed")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
@@ -116,6 +118,7 @@ class BreakingModel(Model):
         return reply if len(self.bodies) % 2 else Raw(b'{"error": {"message": "no"}}', status=400)
 
 
+@pytest.mark.soak_except("langgraph")
 @any_framework
 async def test_a_repeat_has_the_key_of_a_call_that_failed_before_the_task_was_retried(app, framework):
     till = Till(failures=1, error=ModelRetry)

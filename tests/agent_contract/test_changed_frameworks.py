@@ -97,7 +97,7 @@ def run_tasks(folder, module, *arguments):
 @pytest.mark.parametrize(
     ("name", "method", "keeps_old_name"),
     [
-        ("langchain-core", "_get_ls_params_with_defaults", False),
+        pytest.param("langchain-core", "_get_ls_params_with_defaults", False, marks=pytest.mark.soak),
         ("langchain-core", "_get_ls_params_with_defaults", True),
         ("langchain-core", "_agenerate", False),
         ("langgraph", "accept_push", False),

@@ -28,6 +28,7 @@ def error(status, message="Sorry."):
     return Raw(body, status=status, headers={"x-should-retry": "false", "Connection": "close"})
 
 
+@pytest.mark.soak_cases("TestLangGraph-own call", "TestOpenAIAgents-own call", "TestPydanticAI-own call")
 @pytest.mark.guarantee("A user's budget stops only")
 @pytest.mark.parametrize(
     ("limit", "tool"),
@@ -51,6 +52,7 @@ async def test_a_task_over_its_users_budget_is_declined(contract, limit, tool, t
     assert "Traceback" not in caplog.text, "it would read like a crash"
 
 
+@pytest.mark.soak_except("TestPydanticAI")
 @pytest.mark.parametrize("contract", FRAMEWORKS)
 async def test_a_reply_that_the_users_budget_cuts_off_is_declined(contract, tmp_path):
     with Model() as model:
@@ -75,6 +77,7 @@ def submitter(app, kind, url, retries):
     return ask.submit
 
 
+@pytest.mark.soak_cases("TestOpenAIAgents")
 @pytest.mark.parametrize("kind", [*KINDS, "relay"])
 async def test_a_request_over_a_minutes_limit_fails_at_once(kind):
     app = App("memory")
@@ -87,6 +90,7 @@ async def test_a_request_over_a_minutes_limit_fails_at_once(kind):
             assert blocked(StoreView(app.tasks.store)) == []
 
 
+@pytest.mark.soak_except("TestLangGraph", "TestOpenAIAgents", "relay")
 @pytest.mark.guarantee("A request that the vendor")
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "relay"])
 async def test_an_outage_with_mixed_errors_is_a_need_although_the_tasks_have_retries_left(kind, monkeypatch):

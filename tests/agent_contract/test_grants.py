@@ -115,6 +115,7 @@ async def ask(app, agent, **options):
         return await added.options(user="ann", **options).ask("Go.")
 
 
+@pytest.mark.soak_except("openai-agents")
 @pytest.mark.slow
 async def test_a_call_beyond_the_grant_is_refused_and_the_model_goes_on(framework, model, app):
     model.calls = [("wipe", {}), *refunds(900, 40, 40, 40, 20)]
@@ -131,11 +132,13 @@ async def test_a_call_beyond_the_grant_is_refused_and_the_model_goes_on(framewor
     assert model.offered() == {"refund"}
 
 
+@pytest.mark.soak_except("langgraph")
 async def test_a_request_has_no_tools_if_none_is_listed(framework, model, app):
     assert await ask(app, framework.build(model.url, "Help.", [refund], ()), may=[]) == "done"
     assert not {"tools", "tool_choice"} & model.bodies[0].keys()
 
 
+@pytest.mark.soak_except("openai-agents")
 async def test_limits_hold_for_validated_arguments_and_nobody_is_asked_about_a_refused_call(framework, model, app):
     async def refund(euros: Doubled) -> str:
         """Pay back twice as much."""
@@ -155,7 +158,9 @@ async def test_limits_hold_for_validated_arguments_and_nobody_is_asked_about_a_r
     assert ran == [40]
 
 
-@pytest.mark.parametrize("framework", [PYDANTIC_AI, SDK], ids=["pydantic-ai", "openai-agents"])
+@pytest.mark.parametrize(
+    "framework", [pytest.param(PYDANTIC_AI, marks=pytest.mark.soak), SDK], ids=["pydantic-ai", "openai-agents"]
+)
 async def test_the_model_is_told_of_a_refusal_without_the_secrets_in_its_urls(framework, model, app):
     model.calls = refunds(5)
     clerk = app.add("clerk", framework.build(model.url, "Help.", [refund], ["refund"]))
@@ -179,6 +184,7 @@ async def test_a_bug_in_a_tool_of_a_framework_has_one_traceback_in_the_log(model
     assert ["raise LookupError" in record.exc_text for record in about_the_call] == [True]
 
 
+@pytest.mark.soak_except("langgraph")
 async def test_a_revocation_during_an_approval_stops_the_call_also_without_may(framework, model, app):
     model.calls = refunds(5)
     clerk = app.add("clerk", framework.build(model.url, "Help.", [refund], ["refund"]))
@@ -192,6 +198,7 @@ async def test_a_revocation_during_an_approval_stops_the_call_also_without_may(f
     assert ran == []
 
 
+@pytest.mark.soak_except("openai-agents")
 @pytest.mark.slow
 async def test_a_call_that_is_interrupted_counts_once(framework, model, app):
     begun = asyncio.Event()
@@ -212,6 +219,7 @@ async def test_a_call_that_is_interrupted_counts_once(framework, model, app):
     assert ran == [60, 60]
 
 
+@pytest.mark.soak_except("langgraph-task", "langgraph-tool")
 @pytest.mark.parametrize("where", ["task", "tool"])
 async def test_an_agent_that_code_runs_itself_may_offer_no_tools(framework, model, app, where):
     async def consult() -> str:
@@ -286,6 +294,7 @@ async def test_a_hosted_tool_in_an_extra_body_must_be_listed_without_limits(kind
         assert await clerk.options(may=["web_search"]).ask("Go.") == "done"
 
 
+@pytest.mark.soak_except("pydantic-ai")
 async def test_a_hosted_tool_that_is_not_listed_is_left_out(framework, model, app):
     if framework is PYDANTIC_AI:
         own = PYDANTIC_AI.build(model.url, "Help.", [], ()).model

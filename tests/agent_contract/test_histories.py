@@ -57,6 +57,9 @@ def copies_of(desk, *files):
     return counts(desk, *(b64encode(file).decode() for file in files))
 
 
+@pytest.mark.soak_except(
+    "refund:7+ship:7-running-unknown-langgraph", "refund:7 close:7-waiting-never approved-openai-agents"
+)
 @every_framework
 @pytest.mark.parametrize(
     ("text", "status", "told"),
@@ -73,6 +76,7 @@ async def test_a_stopped_turn_stays_once_with_its_text_and_its_calls(desk, frame
             assert "One moment." in desk.prompt[3]["content"]
 
 
+@pytest.mark.soak_except("openai-agents", "langgraph")
 @every_framework
 async def test_a_turn_that_is_stopped_after_a_replay_stays(desk, framework):
     chat = session_with(desk, desk.build(framework, asks=["ship"]))
@@ -85,6 +89,7 @@ async def test_a_turn_that_is_stopped_after_a_replay_stays(desk, framework):
     assert counts(desk, "refund:7", "receipt-7", "unknown") == [1, 1, 1]
 
 
+@pytest.mark.soak_except("openai-agents")
 @every_framework
 async def test_a_failed_turn_stays_except_what_the_vendor_has_refused(desk, framework):
     chat = session_with(desk, desk.build(framework))
@@ -98,6 +103,7 @@ async def test_a_failed_turn_stays_except_what_the_vendor_has_refused(desk, fram
     assert counts(desk, "receipt-1", "poison", "refund:2", "receipt-2", "not completed") == [1, 0, 1, 0, 2]
 
 
+@pytest.mark.soak_except("openai-agents")
 @every_framework
 async def test_a_given_history_becomes_earlier_messages(desk, framework):
     history = [{"role": "user", "content": "I am Ann."}, {"role": "assistant", "content": "Hello."}]
@@ -107,6 +113,7 @@ async def test_a_given_history_becomes_earlier_messages(desk, framework):
     assert desk.prompt == [*history, {"role": "user", "content": "Who?"}]
 
 
+@pytest.mark.soak_except("read-pydantic-ai", "refund:7-pydantic-ai", "ship:7-openai-agents")
 @with_memory
 @pytest.mark.parametrize("text", ["read", "refund:7", "ship:7"])
 async def test_the_latest_files_stay_once(desk, framework, text, caplog):
@@ -126,6 +133,7 @@ async def test_the_latest_files_stay_once(desk, framework, text, caplog):
     assert "memory.files" in caplog.text
 
 
+@pytest.mark.soak_except("0-1-openai-agents", "400000-0-openai-agents")
 @with_memory
 @pytest.mark.parametrize(("padding", "copies"), [(0, 1), (400_000, 0)])
 async def test_without_room_for_files_one_stays_with_its_calls_or_is_missed(desk, framework, padding, copies, caplog):
@@ -165,6 +173,7 @@ async def test_the_model_is_told_of_turns_that_its_context_cannot_hold(desk, fra
             assert [message["role"] for message in desk.prompt[::2]] == ["user"] * len(desk.prompt[::2])
 
 
+@pytest.mark.soak_except("openai-agents")
 @with_memory
 async def test_a_history_is_cut_in_blocks(desk, framework):
     chat = session_with(desk, desk.build(framework), memory={"messages": 2, "block": 2})
@@ -222,6 +231,7 @@ def said(*texts):
     return [{"role": role, "content": text} for text, role in zip(texts, cycle(["user", "assistant"]))]
 
 
+@pytest.mark.soak_except("done-openai-agents", "stopped-openai-agents", "unclaimed-langgraph")
 @every_framework
 @pytest.mark.parametrize("ending", ["done", "stopped", "unclaimed"])
 async def test_a_history_with_a_session_replaces_that_of_the_session(desk, framework, ending):
@@ -242,6 +252,7 @@ async def test_a_history_with_a_session_replaces_that_of_the_session(desk, frame
             assert counts(desk, "Ann", "old", "receipt", "unknown", "well?") == [1, 0, 0, ending == "stopped", 1]
 
 
+@pytest.mark.soak_cases("0-pydantic-ai", "1-langgraph")
 @every_framework
 @pytest.mark.parametrize("dropped_count", [0, 1])  # with 1, the stored turn might be the dropped one
 async def test_a_rewind_keeps_the_file_and_the_calls_of_a_turn_that_stays(desk, framework, dropped_count):

@@ -141,6 +141,7 @@ async def pays_after(app, model, clerk):
     return "paid" in told
 
 
+@pytest.mark.soak_except("llm-rejects", "llm-asks_for_a_retry", "langgraph-calls_another_tool")
 @pytest.mark.parametrize("fail", [rejects, asks_for_a_retry, calls_another_tool])
 async def test_only_a_rejection_gives_the_amount_back(framework, model, app, fail):
     failures = [fail]
@@ -155,6 +156,7 @@ async def test_only_a_rejection_gives_the_amount_back(framework, model, app, fai
     assert await pays_after(app, model, clerk) is (fail is rejects)
 
 
+@pytest.mark.soak_except("llm", "langgraph")
 async def test_a_plain_function_gives_its_amount_back(framework, model, app):
     errors = [ToolParameterError("there is no such order")]
 

@@ -5,6 +5,8 @@ import inspect
 import itertools
 import json
 
+import pytest
+
 from converge.app import TaskFunction
 from converge.core.clock import SystemClock
 from converge.core.tools import tool
@@ -19,6 +21,21 @@ class Hurried(SystemClock):
     monotonic = staticmethod(itertools.count(0.0, 120.0).__next__)
 
 
+@pytest.mark.soak_cases(
+    "test_the_option_timeout_ends_a_task_whose_model_hangs",
+    "test_a_failed_call_does_not_double_the_call_beside_it",
+    "test_each_call_of_a_reply_has_its_own_approval",
+    "test_a_marked_tool_asks_a_person_or_its_agent_does_not_start",
+    "test_an_inner_agent_is_charged_once_and_as_billed[consult_blocking]",
+    "test_an_inner_agent_stops_at_the_budget[requests]",
+    "test_the_sessions_and_inputs_of_two_users_never_mix",
+)
+@pytest.mark.quick_cases(
+    "test_the_stream_ties_each_result_and_approval_to_its_call",
+    "test_an_approved_tool_runs_once_and_the_wait_changes_no_request",
+    "test_no_request_begins_past_the_budget",
+    "test_a_session_remembers_its_tool_calls",
+)
 class TestLLMAgent(AgentContract):
     combinations = examples(100)
     runs_workflows = True

@@ -110,6 +110,7 @@ async def test_no_two_calls_share_a_key(model, outer, inner):
     assert len(shop.keys) == len(shop.payments) == 3
 
 
+@pytest.mark.soak_except("langgraph-no checkpoints")
 @pytest.mark.parametrize(("outer", "inner"), UNRECORDED)
 async def test_a_call_keeps_its_key_in_another_round_of_the_next_attempt(model, outer, inner):
     shop = Shop(model, outer, inner)
@@ -118,6 +119,7 @@ async def test_a_call_keeps_its_key_in_another_round_of_the_next_attempt(model, 
     assert len(set(shop.payments)) == len(shop.keys) == 3
 
 
+@pytest.mark.soak_cases("pydantic-ai-pydantic-ai", "pydantic-ai-openai-agents", "langgraph-pydantic-ai")
 @pytest.mark.guarantee("Each call of an agent")
 @pytest.mark.parametrize(("outer", "inner"), UNRECORDED)
 async def test_a_call_in_other_words_stops_the_task_until_a_person_gives_it_the_earlier_key(model, outer, inner):
@@ -138,6 +140,7 @@ async def test_a_call_in_other_words_stops_the_task_until_a_person_gives_it_the_
     assert shop.payments[3:] == [("tea", tea), ("a cake", cake)]
 
 
+@pytest.mark.soak_except("langgraph")
 @pytest.mark.parametrize("inner", FRAMEWORKS)
 async def test_a_read_only_tool_may_be_called_in_other_words(model, inner):
     shop = Shop(model, "pydantic-ai", inner, marks={"read_only": True})
@@ -173,6 +176,7 @@ def assert_refused(shop, caplog):
     assert "has called pay, which needs approval, so the call is refused. Give that tool" in caplog.text
 
 
+@pytest.mark.soak_except("llm-openai-agents")
 @pytest.mark.parametrize(("outer", "inner"), PAIRS)
 async def test_a_tool_that_is_marked_for_approval_is_refused(model, caplog, outer, inner):
     shop = Shop(model, outer, inner, marks={"approval": True})
@@ -210,7 +214,7 @@ async def test_pydantic_ais_own_approval_is_refused_unless_the_caller_takes_it(m
         assert [call.tool_name for call in outputs[0].approvals] == ["pay"]
 
 
-@pytest.mark.parametrize("outer", ["pydantic-ai", "llm"])
+@pytest.mark.parametrize("outer", [pytest.param("pydantic-ai", marks=pytest.mark.soak), "llm"])
 async def test_the_next_turn_learns_that_a_failed_call_may_have_paid(model, outer):
     async def pay(text: str) -> str:
         """Pay."""
@@ -231,6 +235,7 @@ async def test_the_next_turn_learns_that_a_failed_call_may_have_paid(model, oute
     assert "failed, perhaps after a part of its work; check what took effect" in later.requests[0].text
 
 
+@pytest.mark.soak_except("llm")
 @pytest.mark.parametrize("outer", ["pydantic-ai", "langgraph", "llm"])
 async def test_an_added_agent_that_a_tool_asks_with_its_key_is_not_started_again(model, outer):
     payments = []

@@ -77,6 +77,12 @@ async def directly(url):
     yield url
 
 
+@pytest.mark.soak_except(
+    "pydantic_ai_run-guarded client-True",
+    "pydantic_ai_run-relay-False",
+    "openai_agents_run-directly-True",
+    "openai_agents_run-guarded client-True",
+)
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("way", ["directly", "guarded client", "relay"])
 async def test_each_call_is_charged_once_and_as_billed(ask, way, stream):
@@ -100,6 +106,7 @@ async def test_each_call_is_charged_once_and_as_billed(ask, way, stream):
     assert len(vendor.seen) == 2
 
 
+@pytest.mark.soak_except("langchain_run-False", "langchain_run-True")
 @pytest.mark.parametrize("stream", [False, True])
 async def test_requests_errors_and_retries_stay_the_frameworks(ask, stream):
     script = [Failure("rate_limited", retry_after="0.001"), Failure("overloaded"), Failure("broken")]

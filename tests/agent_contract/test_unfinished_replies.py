@@ -189,6 +189,14 @@ async def with_langchain(url):
         pass
 
 
+@pytest.mark.soak_except(
+    "text-with_provider",
+    "text-with_sdk",
+    "text-with_langchain",
+    "text-through_relay",
+    "a tool call-with_pydantic_ai",
+    "a tool call-through_guarded",
+)
 @pytest.mark.parametrize(
     "ask", [with_provider, with_pydantic_ai, with_sdk, with_langchain, through_guarded, through_relay]
 )

@@ -26,6 +26,7 @@ class Model(LoopbackServer):
         return Raw(json.dumps(reply.whole()).encode(), headers={"Connection": "close"})
 
 
+@pytest.mark.soak_except("langgraph")
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_fact_reaches_the_next_chat_of_its_user_alone(framework):
     app = App("memory")
@@ -45,6 +46,7 @@ async def test_a_fact_reaches_the_next_chat_of_its_user_alone(framework):
             assert "no nuts" not in await call("ann", "recall")
 
 
+@pytest.mark.soak_except("pydantic-ai", "openai-agents")
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_model_sees_the_fact_that_it_replaces_if_it_may_recall(framework):
     app = App("memory")

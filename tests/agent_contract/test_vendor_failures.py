@@ -98,6 +98,15 @@ async def ask_all(app, added):
     return dict(zip(added, outcomes, strict=True))
 
 
+@pytest.mark.soak_cases(
+    "408",
+    "409",
+    "a connection that is dropped",
+    "402",
+    "402 with Retry-After",
+    "a guardrail",
+    "in a stream, a server error",
+)
 @pytest.mark.guarantee("Each kind of agent waits")
 @pytest.mark.parametrize(("failure", "expected"), FAILURES.values(), ids=FAILURES)
 async def test_all_agents_wait_or_all_fail(failure, expected):
@@ -143,7 +152,7 @@ async def test_an_added_agent_frees_its_slot_when_an_outage_lasts_too_long(monke
             assert await desk.ask("Hi.") == ANSWER
 
 
-@pytest.mark.parametrize("api", ["chat", "responses"])
+@pytest.mark.parametrize("api", ["chat", pytest.param("responses", marks=pytest.mark.soak)])
 async def test_a_graph_that_reads_a_stream_itself_waits_for_an_error_before_the_first_text(api):
     app = App("memory")
     with FlakyVendor(Stream("error", SERVER_ERROR)) as vendor:
@@ -151,6 +160,9 @@ async def test_a_graph_that_reads_a_stream_itself_waits_for_an_error_before_the_
         assert await ask_all(app, {"desk": app.add("desk", graph_of(model))}) == {"desk": "answered"}
 
 
+@pytest.mark.soak_except(
+    "Status(status=422, error={'type': 'budget_exceeded', 'message': 'Current cost: 10.2, Max budget: 10.0'}, headers=None)"
+)
 @pytest.mark.parametrize(
     "failure", [Status(500), DROPPED, Status(422, LITELLM_BUDGET), Status(403, OPENROUTER_BUDGET)], ids=str
 )
@@ -222,6 +234,13 @@ async def result_in_a_task(ask, vendor, **options):
     return await in_a_task(body)
 
 
+@pytest.mark.soak_except(
+    "Status(status=408, error={'message': 'Not now.'}, headers=None)-APIStatusError-through_blocking_guarded",
+    "Status(status=409, error={'message': 'Not now.'}, headers=None)-ConflictError-through_blocking_guarded",
+    "Stream(end='error', error={'type': 'api_error', 'code': 'server_error', 'message': 'The server had an error.'}, text='', arguments='')-APIError-through_guarded",
+    "Stream(end='error', error={'type': 'api_error', 'code': 'server_error', 'message': 'The server had an error.'}, text='', arguments='')-APIError-through_blocking_guarded",
+    "Stream(end='error', error={'type': 'api_error', 'code': 'server_error', 'message': 'The server had an error.'}, text='', arguments='')-APIError-through_relay",
+)
 @pytest.mark.parametrize("ask", [through_guarded, through_blocking_guarded, through_relay])
 @pytest.mark.parametrize(
     ("failure", "error"),
@@ -269,7 +288,7 @@ async def test_the_relay_passes_on_the_events_of_a_model_that_thinks_for_long(mo
     ("ask", "failure", "error", "requests"),
     [
         (through_guarded, DROPPED, "APIConnectionError", 6),  # nothing tells the library not to try once more
-        (through_guarded, SILENT, "APITimeoutError", 6),
+        pytest.param(through_guarded, SILENT, "APITimeoutError", 6, marks=pytest.mark.soak),
         (through_blocking_guarded, Stream("silence"), "APITimeoutError", 6),
         (through_relay, DROPPED, "InternalServerError", 5),
     ],
@@ -280,6 +299,10 @@ async def test_the_retry_of_a_library_does_not_get_five_more_tries(ask, failure,
     assert vendor.requests["a"] == requests
 
 
+@pytest.mark.soak_cases(
+    "Status(status=402, error={'message': 'Not now.'}, headers={'Retry-After': '0.001'})-Hello.-7-through_guarded",
+    "Status(status=402, error={'message': 'Not now.'}, headers=None)-APIStatusError-1-through_relay",
+)
 @pytest.mark.parametrize("ask", [through_guarded, through_relay])
 @pytest.mark.parametrize(
     ("failure", "result", "requests"),

@@ -83,6 +83,7 @@ async def test_equal_calls_are_two_subtasks_with_keys_of_their_own(deploy, world
     assert len({key for _, key in world.payments}) == 3
 
 
+@pytest.mark.quick_cases("pydantic-ai")
 async def test_the_stream_shows_the_call_once(deploy, world):
     async with deploy().working() as office:
         handle = office.clerk.submit("review:1")

@@ -8,6 +8,7 @@ from tests.chat.ag_ui_runs import body, post, resume, run, text_of
 from tests.chat.pages import PDF, events_in, until_pause
 
 
+@pytest.mark.quick
 def test_a_run_streams_and_a_new_client_gets_the_thread(page):
     events = run(page, "CALL track:A")
     calls = [event.type for event in events if event.type.startswith("TOOL")]
@@ -21,7 +22,11 @@ def test_a_run_streams_and_a_new_client_gets_the_thread(page):
 
 @pytest.mark.parametrize(
     ("answer", "effects"),
-    [({"approved": True}, ["cancel A"]), ({"approved": False}, []), ({"status": "cancelled"}, [])],
+    [
+        pytest.param({"approved": True}, ["cancel A"], marks=pytest.mark.quick),
+        ({"approved": False}, []),
+        ({"status": "cancelled"}, []),
+    ],
 )
 def test_an_approval_is_an_interrupt_that_a_new_client_can_answer(page, shop, answer, effects):
     asking = run(page, "CALL cancel:A")
@@ -58,6 +63,7 @@ def test_a_file_reaches_the_model_and_a_url_is_not_fetched(page, shop):
     assert "fetches no URLs" in post(page, [{"type": "image", "source": {"type": "url", "value": page.url}}]).text
 
 
+@pytest.mark.quick
 def test_a_failure_is_an_error_and_a_stop_cancels_the_run(page):
     assert run(page, "GIVE UP")[-1].message == "Sorry, something went wrong."
     with page.stream("POST", "/ag-ui", json=body(page, "PAUSE")) as response:

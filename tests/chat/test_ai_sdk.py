@@ -29,6 +29,7 @@ from tests.chat.shop import SECRET
 from tests.dashboard.browser import wait_until
 
 
+@pytest.mark.quick
 def test_text_and_calls_stream_without_secrets_and_the_history_has_the_same(page):
     asked = question("CALL track:A CALL crash:B")
     response = page.post(asked)
@@ -59,6 +60,7 @@ def test_the_model_gets_the_stored_history_and_not_the_copy_of_the_client(page, 
     assert "made up" not in str(shop.model.asked[-1].messages)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("text", ["Read this", ""])
 def test_a_file_reaches_the_model_and_the_history(page, shop, text):
     assert shown(page.say(text, file_part(PDF))) == ["Reply 1."]
@@ -89,6 +91,7 @@ def test_the_reason_of_a_failure_stays_secret(page):
     assert page.history()[1]["metadata"] == {"status": "failed"}
 
 
+@pytest.mark.quick
 def test_the_grant_of_the_user_applies(mount):
     user = ChatUser("ann", may={"cancel": {"order": "A"}}, expires=600, inputs={"customer": "7"})
     page = mount(user=lambda request: user)
@@ -100,6 +103,8 @@ def test_the_grant_of_the_user_applies(mount):
 # -- approvals
 
 
+@pytest.mark.quick_cases("True-available-", "False-denied-")
+@pytest.mark.soak_except("True-available-", "False-denied-", "False-denied-BILLING")
 @pytest.mark.parametrize("handoff", ["", "BILLING"])
 @pytest.mark.parametrize(("approved", "state"), [(True, "available"), (False, "denied")])
 def test_the_user_decides_after_a_reload(page, shop, handoff, approved, state):
@@ -122,6 +127,7 @@ def test_a_second_tab_can_repeat_a_decision_but_not_reverse_it(page, shop):
     assert shop.effects() == ["cancel A"]
 
 
+@pytest.mark.quick
 def test_only_the_staff_approve_other_tools_and_the_response_stays_alive(page, shop, monkeypatch):
     monkeypatch.setattr(_turn, "_KEEP_ALIVE_SEC", 0.01)
     with page.posting(question("CALL refund:A")) as response:
@@ -136,6 +142,7 @@ def test_only_the_staff_approve_other_tools_and_the_response_stays_alive(page, s
     assert shop.effects() == ["refund A"]
 
 
+@pytest.mark.quick
 def test_nobody_reads_stops_or_approves_the_thread_of_another(page, shop):
     asking = page.say("CALL cancel:A")
     other = page.as_user("bob")
@@ -161,6 +168,7 @@ def test_a_new_message_in_place_of_an_approval_stops_that_turn(page, shop):
 # -- reloads, repeats and stops
 
 
+@pytest.mark.quick
 def test_a_reload_replays_the_text_in_one_piece_and_follows_it(page, shop):
     page.leave_in_mid_answer()
     with page.stream("GET", f"/chat/{page.thread}/stream") as response:
@@ -182,6 +190,7 @@ def test_an_answer_that_ends_between_the_history_and_the_resume_is_not_lost(page
     assert page.resume().status_code == 204
 
 
+@pytest.mark.quick
 def test_a_stop_keeps_the_text_and_frees_the_thread(page, shop):
     task_id = page.leave_in_mid_answer()
     assert "still being answered" in page.post(question("Hello")).text

@@ -15,6 +15,8 @@ from converge.chat._question import Question
 from converge.chat._thread import ThreadExchange
 from tests.chat.pages import assemble, shown
 
+pytestmark = pytest.mark.quick
+
 TURN = {"type": "turn", "turn": 1}
 CALL = {"type": "tool_call", "id": "c", "name": "track", "arguments": {"weight": float("nan"), "label": b"\xff"}}
 FAILED = {"type": "tool_result", "id": "c", "name": "track", "status": "failed"}

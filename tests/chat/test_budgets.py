@@ -43,6 +43,7 @@ def test_the_users_of_a_tenant_share_its_budget(mount):
         ChatUser("al", budget=budget)
 
 
+@pytest.mark.quick
 def test_a_users_budget_counts_over_all_threads_and_protocols(mount):
     assert not is_limit_reached(mount(user=customer).say("Hello."))
     page = mount(user=customer)

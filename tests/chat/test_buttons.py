@@ -75,6 +75,7 @@ def ask_twice(page):
 # -- Stop
 
 
+@pytest.mark.quick
 def test_a_new_message_stops_the_open_answer(page):
     page.leave_in_mid_answer()
     assert shown(page.say("Never mind.")) == ["Reply 2."]
@@ -145,6 +146,7 @@ def test_no_tool_begins_after_a_stop_that_the_worker_has_not_noticed(page, stop_
     assert "tool-track" not in str(calls_in(page))
 
 
+@pytest.mark.soak_except("CALL track:A")
 def test_the_thread_shows_a_call_that_begins_after_a_stop(page, stop_unnoticed, monkeypatch):
     monkeypatch.setattr(JournalSeals, "seal_with_subtasks", lambda *_: None)  # as for another kind of agent
     stop_unnoticed()
@@ -173,6 +175,7 @@ def test_an_invalid_option_is_refused(shop, options, error):
 # -- edits
 
 
+@pytest.mark.quick
 def test_an_edit_replaces_its_message_and_the_later_ones_and_runs_once(page, shop):
     first, _, _ = ask_twice(page)
     answers = [send(page, edited(first, "I live in Rome.")) for _ in range(2)]
@@ -225,6 +228,7 @@ def test_a_late_copy_of_what_an_edit_has_replaced_is_refused(page, shop):
     assert len(shop.model.asked) == 5
 
 
+@pytest.mark.quick
 def test_a_regeneration_replaces_an_ended_answer_once(page, shop):
     _, second, old = ask_twice(page)
     answers = [send(page, second, trigger=REGENERATE, messageId=old["id"]) for _ in range(2)]
@@ -374,6 +378,7 @@ def threads_of(page):
     return [(thread["id"], thread["title"]) for thread in page.request("GET", "/chat").json()]
 
 
+@pytest.mark.quick
 def test_a_user_finds_their_latest_threads_until_they_are_erased(mount, shop, monkeypatch):
     monkeypatch.setattr(_thread_list, "_MAX_THREADS", 2)
     any_page = mount()

@@ -157,6 +157,7 @@ def test_a_stop_keeps_what_was_shown_for_the_user_and_the_model(shop, page, mess
         assert BEFORE_PAUSE in str(shop.model.asked[-1])
 
 
+@pytest.mark.quick
 def test_a_reload_has_each_word_once(shop, page):
     task_id = page.leave_in_mid_answer()
     with page.stream("GET", f"/chat/{page.thread}/stream") as response:

@@ -73,6 +73,7 @@ def has_file(desk):
     return str(desk.prompt).count(b64encode(FILE).decode()) == 1
 
 
+@pytest.mark.soak_except("llm", "pydantic-ai")
 @every_agent
 def test_again_stores_no_file_and_the_model_gets_the_same_prompt(page_of, desk, kind, monkeypatch):
     page = page_of(kind)
@@ -149,6 +150,7 @@ def test_clicks_beyond_the_budget_store_no_file_and_the_next_message_has_it(page
     assert has_file(desk)
 
 
+@pytest.mark.soak_except("llm", "openai-agents", "langgraph")
 @every_agent
 def test_a_replay_of_an_edit_has_the_file(page_of, desk, kind):
     page = page_of(kind)

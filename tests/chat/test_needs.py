@@ -57,7 +57,9 @@ def test_an_interrupt_of_ag_ui_is_no_need(page, shop):
     assert needs(shop, after_sec=3600) == []
 
 
-@pytest.mark.parametrize("start", ["", "BILLING "], ids=["first agent", "behind a handoff"])
+@pytest.mark.parametrize(
+    "start", [pytest.param("", marks=pytest.mark.soak), "BILLING "], ids=["first agent", "behind a handoff"]
+)
 def test_a_request_that_no_chat_has_shown_is_a_need_only_after_the_chat_has_had_time(page, shop, start):
     request = Approvals(shop.app.tasks.store).get(leave_before_the_buttons(page, shop, start))
     for age_sec, count in ((0, 0), (9, 0), (11, 1)):
@@ -80,6 +82,7 @@ def test_a_request_that_a_deploy_takes_from_the_user_becomes_a_need(page, shop, 
         wait_until(lambda: needs(shop, after_sec=60) == ["desk needs approval for cancel."])
 
 
+@pytest.mark.quick
 def test_a_request_for_the_staff_is_a_need_at_once(page, shop):
     with page.posting(question("CALL refund:A")):
         waiting_request(shop.app, "refund")
@@ -98,7 +101,9 @@ def lines_about_approvals(caplog):
     return [(record.levelname, record.getMessage()) for record in caplog.records if "to approve" in record.getMessage()]
 
 
-@pytest.mark.parametrize("start", ["", "BILLING "], ids=["first agent", "behind a handoff"])
+@pytest.mark.parametrize(
+    "start", ["", pytest.param("BILLING ", marks=pytest.mark.soak)], ids=["first agent", "behind a handoff"]
+)
 def test_the_log_does_not_ask_the_staff_for_what_the_user_approves(page, caplog, start):
     caplog.set_level(logging.INFO, "converge.coordination.approvals")
     page.say(f"{start}CALL cancel:A")

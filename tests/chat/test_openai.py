@@ -36,6 +36,7 @@ def open_tasks(shop):
     return [task for task in shop.app.tasks.list_tasks(limit=1000) if not task.state.is_final]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("complete", [whole, streamed])
 def test_the_agent_is_a_model_whose_tools_stay_on_the_server(sdk, complete):
     assert [model.id for model in sdk.models.list()] == ["desk"]
@@ -45,6 +46,7 @@ def test_the_agent_is_a_model_whose_tools_stay_on_the_server(sdk, complete):
     assert not choice.message.tool_calls
 
 
+@pytest.mark.quick
 def test_the_history_and_files_count_but_not_the_instructions_of_a_client(sdk, shop):
     earlier = [{"role": role, "content": f"by the {role}"} for role in ("system", "user", "assistant")]
     content = [{"type": "text", "text": "Read"}, {"type": "file", "file": {"file_data": data_url(PDF)}}]
@@ -76,6 +78,7 @@ def test_a_block_is_a_filtered_answer(sdk):
     assert (choice.message.content, choice.finish_reason) == ("I only help with orders.", "content_filter")
 
 
+@pytest.mark.soak_except("GIVE UP-Sorry-streamed", "CALL cancel:A-cancel needs your approval-streamed")
 @pytest.mark.parametrize("complete", [whole, streamed])
 @pytest.mark.parametrize(("text", "error"), [("GIVE UP", "Sorry"), ("CALL cancel:A", "cancel needs your approval")])
 def test_an_error_ends_the_task_and_is_not_retried(sdk, shop, complete, text, error):

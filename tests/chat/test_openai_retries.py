@@ -242,6 +242,7 @@ def test_a_retry_joins_only_the_same_user_agent_and_body(bank, client, client_of
     assert teller.answer("pay", 1) != first
 
 
+@pytest.mark.quick
 def test_a_streamed_retry_gets_the_whole_answer(bank, client):
     streams = [client.send("pay", count, stream=True).text for count in (0, 1)]
     assert all('"content": "Done."' in stream for stream in streams)
@@ -274,6 +275,7 @@ def test_the_ten_minutes_count_from_the_end_of_a_run(bank, client, clock):
     assert client.followers() == [1]  # the old run is no longer noted
 
 
+@pytest.mark.soak_except("pay think-False", "summarize think-True", "transfer_to_billing-False")
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("text", ["pay think", "summarize think", "transfer_to_billing"])
 def test_after_a_disconnect_a_retry_does_not_run_a_tool_again(bank, client, text, stream):

@@ -42,6 +42,7 @@ def page_of(desk):
         yield lambda name, **options: mount(agents[name], **defaults | options)
 
 
+@pytest.mark.soak_except("pydantic-ai", "langgraph")
 @frameworks
 def test_parallel_calls_are_decided_each_by_itself(page_of, framework):
     page = page_of(framework)
@@ -54,6 +55,7 @@ def test_parallel_calls_are_decided_each_by_itself(page_of, framework):
     assert [part["output"] for part in page.history()[1]["parts"] if "output" in part] == ["closed-1"]
 
 
+@pytest.mark.soak_except("langgraph")
 @frameworks
 def test_a_call_that_waits_for_the_staff_does_not_keep_the_page_from_deciding(page_of, desk, framework):
     page = page_of(framework)
@@ -63,6 +65,7 @@ def test_a_call_that_waits_for_the_staff_does_not_keep_the_page_from_deciding(pa
     assert shown(page.decide(asking))[1:] == ["tool-close output-available", "tool-refund output-available", "Fine."]
 
 
+@pytest.mark.soak_except("openai-agents")
 @frameworks
 def test_of_parallel_requests_only_that_for_the_staff_is_a_need(page_of, desk, framework):
     page = page_of(framework)
@@ -74,6 +77,7 @@ def test_of_parallel_requests_only_that_for_the_staff_is_a_need(page_of, desk, f
     page.decide(asking)
 
 
+@pytest.mark.soak_except("openai-agents")
 @frameworks
 def test_only_the_results_of_listed_tools_are_sent(page_of, desk, framework):
     page = page_of(framework, tool_results=["close"])
@@ -83,12 +87,14 @@ def test_only_the_results_of_listed_tools_are_sent(page_of, desk, framework):
         assert sorted(part["output"] for part in answer["parts"] if "output" in part) == ["closed-1", "done"]
 
 
+@pytest.mark.soak_except("openai-agents")
 @frameworks
 def test_the_model_gets_a_file(page_of, desk, framework):
     assert shown(page_of(framework).say("Read", file_part(PDF))) == ["Fine."]
     assert data_url(PDF) in str(desk.prompt[-1])
 
 
+@pytest.mark.soak_except("openai-agents")
 @frameworks
 def test_the_model_gets_either_kind_of_history(page_of, desk, framework):
     page = page_of(framework)

@@ -581,7 +581,7 @@ def test_a_new_message_does_not_call_an_answer_stopped_that_another_tab_has_comp
         ("approved by the staff", ".deny", ["Done"]),
         ("denied by the staff", ".approve", ["Denied"]),
         ("stopped", ".approve", ["Not completed", "Stopped"]),
-        ("stopped", ".deny", ["Not completed", "Stopped"]),
+        pytest.param("stopped", ".deny", ["Not completed", "Stopped"], marks=pytest.mark.soak),
         ("replaced", ".approve", ["Not completed"]),
     ],
 )

@@ -106,6 +106,7 @@ def offered(model):
     return {spec.name for spec in model.asked[-1].tools}.intersection(NAMES)
 
 
+@pytest.mark.quick
 def test_the_page_runs_a_call_and_the_same_answer_goes_on(page, shop):
     asking = say(page, "CALL pick:A")
     [call] = to_run(asking)
@@ -285,10 +286,15 @@ def run_with_tools(page, content=None, **fields):
 @pytest.mark.parametrize(
     ("tool", "fields", "result"),
     [
-        ("address", {"content": '{"street": "Elm", "number": 5}'}, {"street": "Elm", "number": 5}),
+        pytest.param(
+            "address",
+            {"content": '{"street": "Elm", "number": 5}'},
+            {"street": "Elm", "number": 5},
+            marks=pytest.mark.quick,
+        ),
         ("note", {"content": "12"}, "12"),
         ("note", {"content": "null"}, "null"),
-        ("coupon", {"content": "null"}, None),
+        pytest.param("coupon", {"content": "null"}, None, marks=pytest.mark.soak),
         ("coupon", {"content": ""}, None),
         ("pick", {"content": '"M"'}, "M"),
         ("pick", {"content": [{"type": "text", "text": "M"}]}, "M"),
@@ -319,6 +325,7 @@ def write_over_ag_ui(page, first, output, text):
     return ag_ui.text_of(run_with_tools(page, messages=[result, {"id": "next", "role": "user", "content": text}]))
 
 
+@pytest.mark.soak_except("write_over_ai_sdk-refuse", "write_over_ag_ui-stop")
 @pytest.mark.parametrize("if_busy", ["stop", "refuse"])
 @pytest.mark.parametrize("write", [write_over_ai_sdk, write_over_ag_ui])
 def test_an_answer_beside_a_new_message_is_recorded_and_its_turn_does_no_more(mount, shop, write, if_busy):

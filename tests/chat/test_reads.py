@@ -125,6 +125,7 @@ def begin(page, text):
         next(response.iter_lines())
 
 
+@pytest.mark.soak_except("sqlite-SUBTASK-stop", "sqlite-NAP-refuse", "postgres-HANG-refuse")
 @pytest.mark.parametrize("if_busy", ["refuse", "stop"])
 @pytest.mark.parametrize("text", ["HANG", "SUBTASK", "NAP"])
 def test_a_message_over_an_answer_that_needs_nobody(shop, mount, text, if_busy):
@@ -137,6 +138,7 @@ def test_a_message_over_an_answer_that_needs_nobody(shop, mount, text, if_busy):
     page.stop().raise_for_status()
 
 
+@pytest.mark.soak_except("sqlite-CLAIM-pay", "sqlite-OWN-refund", "postgres-REFUND-refund", "postgres-BILLING-refund")
 @pytest.mark.parametrize(
     ("text", "name"), [("REFUND", "refund"), ("BILLING", "refund"), ("CLAIM", "pay"), ("OWN", "refund")]
 )
@@ -153,6 +155,7 @@ def test_a_message_is_refused_while_the_answer_or_a_subtask_waits_for_the_staff(
     assert shown(page.say("Thanks.")) == ["Done."]
 
 
+@pytest.mark.soak_except("postgres")
 def test_the_user_decides_or_writes_in_place_of_a_decision(mount):
     page = mount()
     assert shown(page.decide(page.say("CANCEL")))[-1] == "Done."

@@ -67,6 +67,7 @@ def test_the_model_sees_the_messages_that_stay_and_only_the_calls_of_the_others(
         page.say(text)
 
 
+@pytest.mark.soak_except("llm")
 @every_agent
 def test_the_calls_of_an_earlier_edit_are_still_told_after_the_next(page_of, desk, kind):
     page = page_of(kind)
@@ -79,6 +80,7 @@ def test_the_calls_of_an_earlier_edit_are_still_told_after_the_next(page_of, des
     assert counts(desk, "first", "second", "edited", "changed", "1111", "2222") == [0, 0, 1, 1, 1, 1]
 
 
+@pytest.mark.soak_except("llm")
 @every_agent
 def test_a_regeneration_without_calls_asks_the_model_as_the_first_time(page_of, desk, kind):
     page = page_of(kind)

@@ -123,6 +123,7 @@ def last_history(shop):
     return [message["content"] for message in shop.calls[-1]["history"]]
 
 
+@pytest.mark.quick
 def test_the_user_gets_progress_live_text_and_sources_and_the_same_after_a_reload(page, caplog):
     _warn_of_bad_source.cache_clear()
     answer = page.say("research tea,jam")

@@ -36,6 +36,7 @@ def asked(tmp_path: Path) -> str:
         return Approvals(store).ask("a" * 64, decision, about="InvokeTool wire \x1b[2J")
 
 
+@pytest.mark.quick
 def test_what_waits_is_listed_shown_and_approved(converge: Converge, asked: str) -> None:
     listed = converge("approvals", "list", *STORE)
     assert listed.code == 0
@@ -193,6 +194,15 @@ class Teller(Porter):
 """
 
 
+@pytest.mark.soak_except(
+    '1-approvals.needed_for=["InvokeTool:wire_money"]-None',
+    '1-approvals.needed_for=["wire_money"]-For a tool, write "InvokeTool:wire_money"',
+    '1-agents.0.approvals.needed_for=["InvokeTool:wire_money"]-0 approvals: .*no such tool',
+    '2-approvals={needed_for=["InvokeTool:later"], optional_tools=["later"]}-None',
+    "2-approvals.needed_for=[\"InvokeTool:wire-money\"]-\\\\[approvals\\\\].*no such tool. Did you mean 'wire_money'",
+    "2-approvals.needed_for=[\"Submittask\"]-no such decision. Did you mean 'SubmitTask'",
+    "2-approvals.needs=0-needs is 0",
+)
 @pytest.mark.parametrize(
     ("setting", "error"),
     [

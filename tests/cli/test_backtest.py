@@ -191,6 +191,7 @@ def test_an_unchanged_program_runs_nothing_and_says_what_it_has_left_out(shop):
     assert shop.take_effects() == []
 
 
+@pytest.mark.quick
 def test_the_report_marks_changed_words_ends_with_the_worst_and_shows_no_secret(shop):
     assert shop.run("--name", "desk", new="x") == 1
     lines = shop.out.splitlines()

@@ -130,6 +130,7 @@ def keys_by_version(store):
     return sorted(versions, key=versions.get)
 
 
+@pytest.mark.soak_except("4")
 @pytest.mark.parametrize("seed", range(5))
 def test_the_keys_keep_the_order_of_their_last_writes_while_the_source_changes(seed) -> None:
     chance = random.Random(seed)

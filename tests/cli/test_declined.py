@@ -89,6 +89,7 @@ def test_a_selector_retries_only_failures_and_forgets_blocks_too(store, converge
     assert ended(store) == {"failed": 1, "declined": 2}  # or the alert on failures would fire at a deletion
 
 
+@pytest.mark.soak_except("1-options0", "-1-options1")
 @pytest.mark.parametrize("options", [{}, {"open_limit": 100}])
 @pytest.mark.parametrize("order", [1, -1])
 def test_blocks_and_failures_do_not_crowd_each_other_out(store, order, options):

@@ -316,6 +316,7 @@ def store_name(request):
         yield f"{server.url}?schema=s{os.urandom(6).hex()}"
 
 
+@pytest.mark.quick_cases("sqlite-False")
 @pytest.mark.parametrize("have_expired", [False, True])
 def test_no_way_into_the_store_keeps_her_words(converge, store_name, have_expired, tmp_path, monkeypatch):
     monkeypatch.setattr("converge.runtime._inbox._FIRST_PAUSE_SEC", 0.001)  # between the tries at a dead letter

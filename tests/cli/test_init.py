@@ -166,7 +166,7 @@ def test_the_doctor_imports_the_app_and_names_what_is_wrong(converge, project, s
     assert error in problem["text"]
 
 
-@pytest.mark.parametrize("options", [[], ["--chat"]])
+@pytest.mark.parametrize("options", [[], pytest.param(["--chat"], marks=pytest.mark.soak)])
 def test_agents_md_leads_to_the_skill(converge, options):
     assert converge("init", *options).code == 0
     (command,) = [line for line in Path("AGENTS.md").read_text().splitlines() if line.startswith("    python ")]
@@ -199,6 +199,7 @@ def test_a_chat_says_what_to_install(converge, monkeypatch):
     assert "pip install ./converge-core ./converge-storage-sqlite ./converge-llm ./converge-chat" in said
 
 
+@pytest.mark.quick
 def test_the_doctor_accepts_a_new_project(converge, project):
     assert converge("doctor").code == 0
 

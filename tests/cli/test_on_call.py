@@ -72,6 +72,7 @@ class Terminal(io.StringIO):
 # -- the selector
 
 
+@pytest.mark.quick
 def test_a_search_finds_the_tasks_of_one_customer_by_its_index(converge, tasks):
     found = converge("tasks", "--where", "customer=c1", "--json")
     assert (sorted(each["id"] for each in json.loads(found.out)), found.err) == (
@@ -117,6 +118,7 @@ def test_the_backlog_of_a_tenant_is_cancelled_once(converge, tasks, store):
     assert "erin  cancel  20     --name export --where tenant=acme (they left)" in converge("audit").out
 
 
+@pytest.mark.quick
 def test_failures_are_retried_at_a_rate_and_once(converge, tasks, store):
     started = time.monotonic()
     assert converge("retry", "--name", "charge", "--rate", "20/s", "--yes").out == "Retried 6 tasks.\n"
@@ -210,6 +212,7 @@ def test_a_program_cannot_act_on_an_empty_selector(store):
 # -- controls
 
 
+@pytest.mark.quick
 def test_controls_are_listed_and_ended(converge, tasks, store):
     paused = converge("pause", "export", "--where", "tenant=acme", "--for", "1h", "--reason", "too many")
     assert (paused.out.startswith("export where tenant=acme: paused by erin until "), paused.err) == (True, "")

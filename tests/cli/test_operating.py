@@ -143,6 +143,7 @@ def test_a_new_project_overwrites_nothing(converge: Converge, tmp_path: Path) ->
     assert "converge.toml already exists" in converge("init").err
 
 
+@pytest.mark.quick
 def test_the_doctor_names_every_problem_with_its_fix(
     converge: Converge, tasks: TaskManager, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

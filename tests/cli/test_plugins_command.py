@@ -54,6 +54,7 @@ def dummies(output: str) -> list[dict[str, object]]:
     return [row for row in json.loads(output) if row["distribution"].startswith("dummy")]
 
 
+@pytest.mark.quick
 def test_list_shows_what_is_installed_and_imports_nothing(install: Install) -> None:
     install("shelf", EXPLODING)
     result = run("list")

@@ -39,6 +39,7 @@ def install(kind: str, converge: Converge, site: Site) -> str:
     return re.split(r"```\w*\n", (folder / "README.md").read_text("utf-8"))[1]
 
 
+@pytest.mark.quick_cases("tool", "feature")
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "command"])
 def test_a_new_plugin_runs_as_its_readme_says(kind: str, converge: Converge, site: Site) -> None:
     example = install(kind, converge, site).replace("agents:", "brief:")

@@ -129,6 +129,7 @@ def test_a_program_can_plan_a_redo_and_then_make_it(desk):
     assert desk.complete(desk.tasks.requeue("A7", redo=["quote"])) == "quote pay:6 check:6"
 
 
+@pytest.mark.quick
 def test_the_named_step_runs_anew_and_so_do_the_later_calls_whose_arguments_change(desk):
     assert desk.begin(ORDER) == FIRST_RUN
     done = desk.redo("quote", options=("--yes", "--reason", "a stale price"))
@@ -540,6 +541,7 @@ def test_changed_is_applied_too(desk):
 # -- backtests
 
 
+@pytest.mark.soak_except("True-in a second redo", "False-at once")
 @slow
 @pytest.mark.parametrize("failures", [0, 1], ids=["at once", "in a second redo"])
 @pytest.mark.parametrize("ends_well", [True, False])
@@ -582,6 +584,12 @@ MOMENTS = {"before the plan": (Retries, "redo"), "before the page": (Redo, "stor
 MOMENTS["before the retry"] = (Retries, "_submit_retries")
 
 
+@pytest.mark.soak_except(
+    "False-plain-before the plan",
+    "False-redo-before the retry",
+    "True-fresh-before the retry",
+    "True-redo-before the page",
+)
 @slow
 @pytest.mark.parametrize("moment", MOMENTS.values(), ids=MOMENTS)
 @pytest.mark.parametrize("other", [(), ("--fresh",), ("--redo=mail", "--yes")], ids=["plain", "fresh", "redo"])

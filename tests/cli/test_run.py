@@ -92,6 +92,7 @@ def run(folder: Path, *options: str, environment: dict[str, str] | None = None) 
     )  # fmt: skip
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_the_agents_of_the_file_run_until_they_are_done(project: Path, processes: int) -> None:
     done = run(project, "--set", f"run.processes={processes}")

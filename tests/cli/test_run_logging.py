@@ -108,6 +108,7 @@ def counts(text):
     return [text.count(line) for line in LINES]
 
 
+@pytest.mark.soak_cases("basicConfig, from a config file")
 @pytest.mark.parametrize(
     ("setup", "toml"),
     [
@@ -149,7 +150,11 @@ def test_a_handler_of_one_logger_leaves_the_other_lines_to_the_run(run):
     assert "\ninfo of plain\n" in output
 
 
-@pytest.mark.parametrize("setup", [SETUPS["basicConfig"], in_start_hook(SETUPS["dictConfig"])], ids=["import", "hook"])
+@pytest.mark.parametrize(
+    "setup",
+    [pytest.param(SETUPS["basicConfig"], marks=pytest.mark.soak), in_start_hook(SETUPS["dictConfig"])],
+    ids=["import", "hook"],
+)
 def test_a_level_that_is_asked_for_holds_even_if_it_is_the_default(run, tmp_path, setup):
     run(setup, "--log-level", "warning")
     assert counts((tmp_path / "shop.log").read_text()) == [0, 1, 0, 1, 1]

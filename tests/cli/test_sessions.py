@@ -95,7 +95,7 @@ def test_the_turns_of_the_last_release_are_found_before_and_after_the_migration(
 # -- erasing
 
 
-@pytest.mark.parametrize("have_expired", [False, True])
+@pytest.mark.parametrize("have_expired", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_a_conversation_is_erased_with_every_specialist_that_ever_had_it(have_expired):
     store = chat(THERE_AND_BACK)
     if have_expired:
@@ -110,7 +110,7 @@ def test_a_conversation_is_erased_with_every_specialist_that_ever_had_it(have_ex
     assert store.list("find:") + store.list("task-turn:") + store.list("agent-session:") == []
 
 
-@pytest.mark.parametrize("have_expired", [False, True])
+@pytest.mark.parametrize("have_expired", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_a_conversation_of_the_last_release_is_erased(have_expired):
     store = chat(["billing please", "more"] if have_expired else THERE_AND_BACK)
     if have_expired:
@@ -122,7 +122,7 @@ def test_a_conversation_of_the_last_release_is_erased(have_expired):
     assert holding(store, "Quince")
 
 
-@pytest.mark.parametrize("have_expired", [False, True])
+@pytest.mark.parametrize("have_expired", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_approvals_tracebacks_and_subtasks_go_too_even_if_they_outlive_their_turn(have_expired):
     app = App("memory")
 

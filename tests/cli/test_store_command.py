@@ -35,6 +35,7 @@ def process(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 # Naming a store
 
 
+@pytest.mark.soak_except("file")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_store_is_named_by_its_plugin_and_its_path(converge: Converge, tmp_path: Path, kind: str) -> None:
@@ -174,6 +175,13 @@ def test_a_plugin_that_a_config_disables_is_not_loaded(project: Path) -> None:
     assert "is disabled by converge.toml [plugins] disabled" in done.stderr
 
 
+@pytest.mark.soak_except(
+    "sqlite:absent/x.db-check",
+    "sqlite:absent/x.db-check --repair",
+    "sqlite:absent/x.db-compact",
+    "file:path=absent-ls",
+    "file:path=absent-get k",
+)
 @pytest.mark.parametrize("command", READING, ids=" ".join)
 @pytest.mark.parametrize(
     "name",
@@ -202,6 +210,7 @@ def test_what_a_plugin_raises_when_it_opens_is_an_error_of_the_store(converge: C
 # ls
 
 
+@pytest.mark.soak_except("file")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_ls_prints_the_keys_sorted_and_by_prefix(converge: Converge, kind: str) -> None:
@@ -212,6 +221,7 @@ def test_ls_prints_the_keys_sorted_and_by_prefix(converge: Converge, kind: str) 
     assert converge("store", "ls", name, "--prefix", "\udcff").code == 2
 
 
+@pytest.mark.soak_except("shelf")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_ls_long_shows_version_size_and_type(converge: Converge, kind: str) -> None:
@@ -267,6 +277,7 @@ def test_a_pipe_that_is_closed_early_ends_ls_quietly(tmp_path: Path) -> None:
 # get
 
 
+@pytest.mark.soak_except("file")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_get_prints_a_value_as_json(converge: Converge, kind: str) -> None:
@@ -310,6 +321,7 @@ def test_get_raw_writes_bytes_and_text_as_they_are(converge: Converge) -> None:
     assert converge("store", "get", name, "text", "--raw", "--json").code == 2
 
 
+@pytest.mark.soak_except("file")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_absent_key_is_exit_code_1_and_a_stored_none_is_not(converge: Converge, kind: str) -> None:
@@ -329,6 +341,7 @@ def test_what_cannot_be_a_key_is_a_mistake_of_the_command_line(converge: Converg
 # check and compact
 
 
+@pytest.mark.soak_except("shelf")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_sound_store_is_exit_code_0(converge: Converge, kind: str) -> None:
@@ -339,7 +352,7 @@ def test_a_sound_store_is_exit_code_0(converge: Converge, kind: str) -> None:
     assert report == {"sound": True, "problems": [], "repaired": []}
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "file"])
+@pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.soak), "file"])
 def test_damage_is_named_and_exit_code_1_wherever_it_is_met(converge: Converge, kind: str) -> None:
     name = damaged(f"{kind}:s")
     assert (done := converge("store", "check", name)).code == 1
@@ -407,6 +420,7 @@ def test_a_folder_is_sound_again_after_repair(converge: Converge) -> None:
     assert converge("store", "ls", name).out == "a\nc\n"
 
 
+@pytest.mark.soak_except("file")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_repair_says_that_a_sound_store_is_sound_and_changes_nothing(converge: Converge, kind: str) -> None:

@@ -38,7 +38,7 @@ ODD: dict[str, Plain] = VALUES | {
 
 
 @pytest.mark.usefixtures("site")
-@pytest.mark.parametrize("kind", ["file", "shelf"])
+@pytest.mark.parametrize("kind", [pytest.param("file", marks=pytest.mark.quick), "shelf"])
 def test_a_copy_there_and_back_is_equal(converge: Converge, kind: str) -> None:
     made("sqlite:one", ODD)
     there = converge("store", "copy", "sqlite:one", f"{kind}:two")
@@ -49,6 +49,7 @@ def test_a_copy_there_and_back_is_equal(converge: Converge, kind: str) -> None:
     assert held("sqlite:new/three") == held(f"{kind}:two") == ODD
 
 
+@pytest.mark.soak_except("file", "shelf")
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_destination_with_keys_is_left_alone_unless_they_may_be_replaced(converge: Converge, kind: str) -> None:

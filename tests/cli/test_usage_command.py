@@ -42,6 +42,7 @@ def store(tmp_path, monkeypatch):
         yield store
 
 
+@pytest.mark.quick
 def test_the_table_shows_no_paid_or_unpriced_call_as_free(converge, store):
     done = converge("usage", "--month", "2024-01", "--by", "tenant")
     assert [" ".join(line.split()) for line in done.out.splitlines()] == [
@@ -66,6 +67,7 @@ def test_csv_has_plain_decimals_and_needs_no_write_access(converge, store, tmp_p
     ]
 
 
+@pytest.mark.quick
 def test_a_name_in_csv_stays_text(converge, store):
     formulas = ["=1+1", "+1", "-1", "@SUM(A1)", "\tx", "\rx", " =1", "'=1+1"]
     plain = ['a,"b"\nc', "Müller"]

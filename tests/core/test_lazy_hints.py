@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 HEAD = """
 import asyncio, typing
 from dataclasses import dataclass

@@ -12,6 +12,8 @@ import pytest
 from converge.core._key_file import make_key_folder
 from converge.core.errors import IdentityError
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 PROGRAMS = r"(?:converge [a-z]+|pip install|pytest|mypy|python|uvicorn|cd|export)"
 # A command begins a line of a text, or follows a backtick or the escape for a line break. Python's own comments

@@ -14,6 +14,8 @@ import pytest
 
 from tests.platforms import require_dask
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 
 RE_EXPORTS = {

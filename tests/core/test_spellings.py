@@ -10,6 +10,8 @@ import pytest
 
 from converge.app import App, Handle, tool
 
+pytestmark = pytest.mark.quick
+
 
 async def add(a: int, b: int) -> int:
     return a + b

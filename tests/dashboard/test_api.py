@@ -69,6 +69,7 @@ def api(tmp_path_factory):
         yield Client(url, store)
 
 
+@pytest.mark.quick
 def test_a_function_is_submitted_once_and_waited_for(api):
     status, task = api("POST /tasks/add?wait=30&priority=-2", {"a": 2, "b": 3}, Idempotency_Key="sum")
     assert (status, task["result"], task["priority"], task["submitted_by"]) == (200, 5, -2, "carol")
@@ -104,6 +105,7 @@ def test_an_event_wakes_a_task(api):
     assert ("carol", "event", f"{task_id} verdict", None) in api.audit()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("answer", "state"), [("approve", "completed"), ("deny", "failed")])
 def test_an_approval_is_listed_and_answered_once(api, answer, state):
     task_id = api("POST /tasks/refund", {"euros": 40})[1]["id"]
@@ -130,6 +132,7 @@ def test_a_schedule_runs_now_in_its_pool_and_its_zone(api):
     assert api("POST /schedules/pooled/run")[1]["pool_id"] == "night"
 
 
+@pytest.mark.quick
 def test_a_task_is_released_cancelled_and_retried(api):
     tasks = TaskManager(api.store)
     tasks.submit(Task("a/b", required_capabilities=["rare"]))

@@ -45,6 +45,7 @@ def address(store: MemoryStore) -> Iterator[str]:
         yield urlsplit(url).netloc
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -70,6 +71,7 @@ def test_tunnels_and_allowed_proxies_get_through(address: str, host: str) -> Non
     assert ask(address, "/", {"Host": host, "Origin": f"https://{host}"})[0] == 200
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("page", "text"),
     [

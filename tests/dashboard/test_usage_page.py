@@ -21,6 +21,7 @@ def store(tmp_path):
         yield store
 
 
+@pytest.mark.quick
 def test_a_month_has_a_bar_for_each_day_and_a_row_for_each_tenant(store):
     html = Pages(store).render("usage", {"month": "2024-01"})
     text = text_of(html.replace("<td", " <td"))

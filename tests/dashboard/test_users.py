@@ -67,6 +67,7 @@ async def send(request, tasks):
         yield partial(call, url, Authorization=f"Bearer {KEY}")
 
 
+@pytest.mark.soak_except("run_port")
 @pytest.mark.slow
 async def test_a_request_gives_a_grant_and_its_key_serves_one_user(send, tasks):
     may = quote(json.dumps({"refund": {"euros": {"max": 0.3}}}))

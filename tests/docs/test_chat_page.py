@@ -4,10 +4,14 @@ import asyncio
 import logging
 import runpy
 
+import pytest
+
 from converge.coordination.approvals import Approvals
 from converge.extensions import llm
 from tests.docs.reader import ROOT, blocks_of
 from tests.llm.agent.chatting import calls
+
+pytestmark = pytest.mark.quick
 
 
 def reply(messages):

@@ -14,6 +14,8 @@ from local_postgres import LocalPostgres
 
 from tests.docs.reader import ROOT, environment, eventually, free_port
 
+pytestmark = pytest.mark.quick
+
 DEPLOY = ROOT / "deploy"
 VALIDATORS = {  # both bring their schemas, and need no network
     "compose.yaml": ["check-jsonschema", "--builtin-schema", "vendor.compose-spec"],

@@ -15,6 +15,8 @@ from tests.docs.following import DATABASE, RUNNABLE, follow
 from tests.docs.reader import PAGES, ROOT, Block, blocks_of
 from tests.platforms import require_dask
 
+pytestmark = pytest.mark.quick
+
 OWN_TESTS = {
     "docs/reference/simulation.md": "tests/docs/test_simulation_page.py",
     "docs/reference/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",

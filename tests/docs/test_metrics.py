@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from typing import get_args, get_type_hints
 
+import pytest
+
 from converge.core.agent import Outcome
 from converge.extensions.otel._plugin import SpanResult
 from converge.network.transport.websocket._command import _GAUGES
 from docs.generate import METRICS, SOURCES
+
+pytestmark = pytest.mark.quick
 
 NOT_METRICS = {
     "api",

@@ -11,6 +11,8 @@ import pytest
 
 from tests.docs.reader import BLOCK, MANUAL, PAGES, ROOT, WIDTH, blocks_of
 
+pytestmark = pytest.mark.quick
+
 DOCS = ROOT / "docs"
 GUIDES = sorted({*DOCS.glob("*.md"), *DOCS.glob("tutorial/*.md"), *DOCS.glob("recipes/*.md")} - {DOCS / "index.md"})
 REFERENCE = sorted({*DOCS.glob("reference/*.md")} - {DOCS / "reference/limits.md"})  # that page is generated

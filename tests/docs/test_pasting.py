@@ -8,6 +8,8 @@ from converge.cli._templates import render
 from converge.plugins import KINDS
 from tests.docs.reader import BLOCK, PAGES, ROOT
 
+pytestmark = pytest.mark.quick
+
 OTHER_PAGES = ("*/README.md", "benchmarks/*/README.md", "examples/*/README.md", "converge-*/src/**/*.md")
 SHELL_LANGUAGES = ("console", "sh", "bash", "zsh", "shell")
 PROGRAMS = "apt converge curl docker eval export git kill kubectl make npm npx pip pytest python python3 uv uvicorn uvx"

@@ -8,6 +8,8 @@ import skills_ref
 from tests.docs.following import RUNNABLE, follow
 from tests.docs.reader import ROOT, blocks_of
 
+pytestmark = pytest.mark.quick
+
 SKILL = ROOT / "converge-core/src/converge/.agents/skills/converge"
 FILES = sorted(SKILL.rglob("*.md"))
 

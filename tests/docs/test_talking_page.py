@@ -7,6 +7,8 @@ import pytest
 from converge.app import AnswerFailed
 from tests.docs.reader import ROOT, blocks_of
 
+pytestmark = pytest.mark.quick
+
 DAY = 86_400
 
 

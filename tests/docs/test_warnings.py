@@ -64,6 +64,7 @@ def test_each_box_has_the_wrong_form_and_then_the_right_one():
             assert re.findall(r"```python\n# (\w+)", box) == ["Wrong", "Right"], page
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("name", "charges"), [("pay", 2), ("pay_once", 1)])
 def test_a_task_that_runs_again_pays_once_with_its_key(app, load, name, charges):
     payments = Payments()

@@ -61,11 +61,13 @@ async def test_the_guest_confirms_after_all_others(host, is_seated, first):
     assert f"acme accepted the terms {{'euros': {table.agreed.euros}, 'days': 7}}" in report
 
 
+@pytest.mark.soak_except("sqlite")
 async def test_a_guest_cannot_change_the_terms_in_its_last_word(host):
     table, _ = await deal(host, supplier(Turn("accept"), Turn("offer", Terms(500))))
     assert (table.agreed, table.reason) == (None, "guest:acme did not confirm the deal")
 
 
+@pytest.mark.soak_except("sqlite")
 async def test_a_strict_guest_signs_no_term_that_it_does_not_know(host):
     table, _ = await deal(host, supplier(Turn("accept"), Turn("accept"), kind=OnlyEuros))
     assert table.agreed is None

@@ -13,6 +13,7 @@ def ocr(pages: int) -> int:
     raise AssertionError("the host has run it")
 
 
+@pytest.mark.soak_except("postgres")
 async def test_a_guest_does_it_under_the_hosts_types_and_options(host):
     app = App(host.store)
     declared = app.task(by="guests", retries=1, backoff=0, limits=[Limit(running=1)])(ocr)

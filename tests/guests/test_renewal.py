@@ -120,6 +120,7 @@ def test_an_invitation_is_a_need_from_14_days_before_its_end(app, monkeypatch):
     assert needs() == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("open_store", ["sqlite", pytest.param("postgres", marks=pytest.mark.soak)], indirect=True)
 async def test_a_guest_works_through_its_renewal_and_both_receipts_verify(host, tmp_path):
     lab = App()

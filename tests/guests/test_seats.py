@@ -51,6 +51,7 @@ async def arrived(host):
     await asyncio.sleep(0.1)  # for the seat to hear of it
 
 
+@pytest.mark.quick
 async def test_a_member_votes_and_bids_and_gets_the_work_that_it_wins(host):
     app, fleet = fleet_of(host)
     async with app.workers(), host.visit(acme(price=7, choice="yes"), host.invite("acme", may=ALL)):

@@ -111,6 +111,7 @@ async def hang():
     await asyncio.Future()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("behave", "error", "is_guest"),
     [

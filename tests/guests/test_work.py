@@ -28,6 +28,7 @@ from tests.guests.rig import Host, until
 pytestmark = on_both_stores
 
 
+@pytest.mark.quick
 async def test_an_unchanged_app_works_as_a_guest_and_streams_its_progress(host):
     async with lab_at(host) as (app, _):
         handle = guest("lab", app).submit("ocr", pages=3)

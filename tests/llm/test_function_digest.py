@@ -7,6 +7,8 @@ import pytest
 
 from converge.extensions.llm._function_digest.digest import function_digest
 
+pytestmark = pytest.mark.quick
+
 PROGRAM = '''
 import dataclasses, enum, functools, os, re, typing
 from decimal import Decimal

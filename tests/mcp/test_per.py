@@ -80,7 +80,7 @@ async def test_equal_names_of_sessions_share_no_server_between_users_or_function
         assert await show.options(user="ann", session="chat").submit() == "cart: "
 
 
-@pytest.mark.parametrize("per", ["user", "session"])
+@pytest.mark.parametrize("per", [pytest.param("user", marks=pytest.mark.soak), "session"])
 async def test_an_agent_that_is_asked_uses_the_server_of_the_task_that_asks(tmp_path, per):
     app = App()
     server = cart(tmp_path, per=per)

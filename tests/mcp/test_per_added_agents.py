@@ -75,6 +75,9 @@ def openai_agents_agent(use_cart):
     return Agent("desk", model=Scripted(), tools=[function_tool(use_cart)])
 
 
+@pytest.mark.soak_except(
+    "pydantic_ai_agent-options0-session", "langgraph_agent-options1-session", "openai_agents_agent-options2-user"
+)
 @pytest.mark.parametrize("per", ["user", "session"])
 @pytest.mark.parametrize(
     ("make_agent", "options"),

@@ -85,6 +85,7 @@ def do(store: Store, task_id: str, result: Any) -> None:
     tasks.report("a", task_id, result)
 
 
+@pytest.mark.quick
 async def test_a_client_over_stdio_submits_a_task_and_gets_its_result(config: Path, tmp_path: Path) -> None:
     async with stdio("--store", config, "--pool", "clerks") as client:
         tools = {tool.name: tool for tool in (await client.list_tools()).tools}

@@ -26,6 +26,7 @@ def by_name(tools: list[MCPTool]) -> dict[str, MCPTool]:
     return {tool.name: tool for tool in tools}
 
 
+@pytest.mark.quick
 async def test_every_tool_of_the_server_is_a_tool(fake: Fake) -> None:
     made = fake(prefix="f_")
     assert isinstance(made, ToolSource)

@@ -91,6 +91,7 @@ async def join(team: Team) -> AsyncIterator[Join]:
         yield joined
 
 
+@pytest.mark.quick
 async def test_ten_tasks_are_ten_executions_also_among_subagents(join: Join, tasks: TaskManager) -> None:
     async def work(client: Client) -> None:
         while claim := (await client("next_task")).get("claim"):
@@ -105,6 +106,7 @@ async def test_ten_tasks_are_ten_executions_also_among_subagents(join: Join, tas
     assert {task.result for task in tasks.get_tasks(ids)} == {"ok"}
 
 
+@pytest.mark.quick
 async def test_a_disconnected_client_is_replaced_and_its_late_report_refused(join: Join, tasks: TaskManager) -> None:
     first, second = await join(), await join()
     tasks.submit(Task("t"))
@@ -400,6 +402,7 @@ async def url(team: Team, tokens: dict[str, str]) -> AsyncIterator[str]:
     await serving
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("tokens", [{}])
 async def test_the_client_of_the_sdk_is_a_worker(url: str, tasks: TaskManager) -> None:
     tasks.submit(Task("t"))

@@ -17,6 +17,8 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.nats import NatsTransport
 from tests.nats.connecting import until
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def app_on(options, tmp_path):

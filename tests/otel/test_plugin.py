@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from tests.otel.collector import Collector
 
+pytestmark = pytest.mark.quick
+
 
 class Echo(Agent):
     """Answers what it is asked, and keeps what comes back."""

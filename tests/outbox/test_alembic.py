@@ -62,6 +62,7 @@ def test_the_outbox_stays_on_sqlite(tmp_path):
     assert autogenerate(f"sqlite:///{tmp_path}/shop.db", tmp_path, filter_in("outbox.md")) == USERS_CHANGES
 
 
+@pytest.mark.soak_except("str-outbox.md", "with_all_schemas-postgres.md")
 @pytest.mark.parametrize("page", ["outbox.md", "postgres.md"])
 @pytest.mark.parametrize("change", [str, with_all_schemas])
 def test_the_outbox_and_the_store_stay_on_postgres(url, tmp_path, page, change):

@@ -96,7 +96,7 @@ async def test_an_async_connection_is_awaited(server, postgres, kind):
     assert task_id in rows_of(postgres)[0][0]
 
 
-@pytest.mark.parametrize("database", ["postgresql", "sqlite3"])
+@pytest.mark.parametrize("database", [pytest.param("postgresql", marks=pytest.mark.soak), "sqlite3"])
 def test_django_has_its_atomic_blocks(server, postgres, db, tmp_path, database):
     settings = {"ENGINE": f"django.db.backends.{database}", "NAME": str(tmp_path / "shop.db")}
     if database == "postgresql":

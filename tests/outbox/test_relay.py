@@ -59,6 +59,7 @@ def confirm(app, ran):
     return confirm
 
 
+@pytest.mark.quick
 async def test_only_a_committed_task_runs(app, db, confirm, ran, tmp_path):
     submit_in(db, "confirm", {"order": 1})
     db.rollback()

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).resolve().parents[2]
 VALUE = "\0"
 PLACEHOLDER = re.compile(r"%(\(\w+\))?[srd]|\{\{.*?\}\}|\{\w*(![rs])?\}")

@@ -13,6 +13,8 @@ from converge.plugins._errors import _OURS
 from scripts.release import requirements
 from tests.packaging.conftest import FOLDERS, PROJECTS, ROOT, VERSION
 
+pytestmark = pytest.mark.quick
+
 FILES = ("*.md", "*/README.md", "docs/**/*.md", "examples/**/*.md", "examples/**/*.py", "examples/**/Dockerfile*")
 SOURCES = ("converge-*/src/**/*.py", "converge-*/src/**/*.toml", "converge-*/src/**/*.md")
 BUILT_DOCS = ROOT / "docs/_build"  # copies of the pages, as they were at the last `make docs`

@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 from graphlib import TopologicalSorter
 
+import pytest
+
 from tests.packaging.conftest import NAMES, ROOT
 from tests.packaging.test_layers import run_on, settings
+
+pytestmark = pytest.mark.quick
 
 PUBLIC = {
     "converge.a2a": ".",

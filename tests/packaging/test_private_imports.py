@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.packaging.conftest import ROOT
+
+pytestmark = pytest.mark.quick
 
 ALLOWED = ["from converge import a", "from . import _own", "import os._other", "a.public, a.__name__"]
 PLANTED = [

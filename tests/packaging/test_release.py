@@ -12,6 +12,8 @@ from packaging.version import Version
 from scripts.release import lowest_versions, projects, release, requirements
 from tests.packaging.conftest import NAMES, ROOT
 
+pytestmark = pytest.mark.quick
+
 FIXED_IN = {
     "anyio": ("4.14.2", "CVE-2026-63374"),
     "apsw": ("3.53.2.0", "CVE-2026-11824, in the SQLite of its wheels"),

@@ -3,45 +3,36 @@
 import shutil
 import subprocess
 import sys
-from fnmatch import filter as matching
 from pathlib import Path
 
 import pytest
 
-from tests import tiers, workers
+from tests import workers
+
+pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).parents[2]
-FILES = [file.relative_to(ROOT / "tests").as_posix() for file in ROOT.glob("tests/**/test_*.py")]
 SOAK_PARTS = ["soak-model", "soak-alone", "soak-thorough", "soak-releases", "soak-lowest"]
 
 
-@pytest.mark.parametrize("pattern", tiers.SLOW)
-def test_each_pattern_matches_a_file(pattern):
-    assert matching(FILES, pattern)
+@pytest.fixture
+def quick_tests(request):
+    """The ids of all tests of the quick tier. To collect them again would take many seconds."""
+    is_whole_suite = request.config.args_source is pytest.Config.ArgsSource.TESTPATHS
+    if not is_whole_suite or request.config.getoption("tier") != "quick" or request.config.getoption("keyword"):
+        pytest.skip("it needs all of `make test`")
+    return [test.nodeid for test in request.session.items]
 
 
-def test_each_guide_feature_and_distribution_has_a_main_path():
-    guides = {page.stem for page in ROOT.glob("docs/*.md") if not page.name.startswith("from-")} - {"index", "concepts"}
+def test_the_quick_tier_has_a_test_of_each_distribution(quick_tests):
     distributions = {file.parent.name.removeprefix("converge-") for file in ROOT.glob("converge-*/pyproject.toml")}
-    assert {name for name, tests in tiers.MAIN_PATHS.items() if tests} >= guides | distributions
+    folders = {folder for test in quick_tests for folder in Path(test.partition("::")[0]).parent.parts}
+    assert {name.replace("-", "_") for name in distributions} - folders == set()
 
 
-def is_defined(entry):
-    """Return whether the file of `entry` exists, and defines the function or class that `entry` names in it."""
-    file, *names = entry.partition("[")[0].split("::")
-    if file not in FILES:
-        return False
-    source = (ROOT / "tests" / file).read_text("utf-8")
-    return not names or f"def {names[0]}(" in source or f"class {names[0]}" in source
-
-
-def test_no_main_path_has_been_renamed_or_removed():
-    assert [entry for entry in sorted(tiers.LISTED_TESTS) if not is_defined(entry)] == []
-
-
-def test_the_quick_tier_has_the_example_of_the_readme_with_its_kill():
+def test_the_quick_tier_has_the_example_of_the_readme_with_its_kill(quick_tests):
     assert "kill -9" in (ROOT / "README.md").read_text("utf-8")
-    assert "docs/test_examples.py::test_a_reader_gets_what_the_page_shows[README.md]" in tiers.LISTED_TESTS
+    assert "tests/docs/test_examples.py::test_a_reader_gets_what_the_page_shows[README.md]" in quick_tests
 
 
 def collected(paths, *options):
@@ -51,42 +42,60 @@ def collected(paths, *options):
     return {line.removeprefix("tests/") for line in lines if "::" in line}
 
 
-@pytest.fixture
-def tier_by_id(pytestconfig):
-    """The tier of each test of the suite. To collect them again would take half a minute."""
-    is_whole_suite = pytestconfig.args_source is pytest.Config.ArgsSource.TESTPATHS
-    if not is_whole_suite or pytestconfig.getoption("tier") != "slow":
-        pytest.skip("it needs `make test-slow`, which collects all tests")
-    return pytestconfig.stash[tiers.TIERS]
+def collect_source(source, folder, *options):
+    """Let pytest collect a file with this source, with the markers of this repository, and return the ended process."""
+    (folder / "test_sample.py").write_text(f"import pytest\n{source}")
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-c", "pyproject.toml", "-p", "tests.markers"]
+    return subprocess.run([*command, *options, folder], cwd=ROOT, capture_output=True, text=True, check=False)
+
+
+MARKED_CASES = """
+@pytest.mark.quick_cases("1", "4")
+@pytest.mark.soak_except("1", "2", "4")
+@pytest.mark.parametrize("number", [1, 2, 3, pytest.param(4, marks=pytest.mark.slow)])
+def test_product(number): ...
+
+class Contract:
+    def test_cheap(self): ...
+    def test_usual(self): ...
+    def test_costly(self): ...
+
+@pytest.mark.quick_cases("test_cheap")
+@pytest.mark.soak_cases("test_costly")
+class TestPlugin(Contract): ...
+"""
 
 
 @pytest.mark.slow
-def test_each_thinned_case_exists(tier_by_id):
-    assert sorted(tiers.THINNED_CASES - tier_by_id.keys()) == [], "rename or remove these in tests/thinned.txt"
-
-
-def product_of(test):
-    """Return what the cases of one test function have in common, also if several classes of a folder inherit it."""
-    file, *_classes, function = test.partition("[")[0].split("::")
-    return file.rpartition("/")[0], function
-
-
-@pytest.mark.slow
-def test_each_thinned_test_keeps_a_case_outside_the_soak(tier_by_id):
-    kept = {product_of(test) for test, tier in tier_by_id.items() if tier != "soak"}
-    assert {product_of(test) for test in tiers.THINNED_CASES} - kept == set()
+@pytest.mark.parametrize(
+    ("option", "tests"),
+    [
+        ("--tier=quick", ["test_product[1]", "test_cheap"]),
+        ("--tier=slow", ["test_product[2]", "test_product[4]", "test_usual"]),
+        ("-msoak", ["test_product[3]", "test_costly"]),
+    ],
+)
+def test_a_case_is_in_the_slowest_tier_that_its_markers_name(option, tests, tmp_path):
+    lines = collect_source(MARKED_CASES, tmp_path, option).stdout.splitlines()
+    assert [line.rpartition("::")[2] for line in lines if "::" in line] == tests
 
 
 @pytest.mark.slow
-def test_each_main_path_is_in_the_quick_tier(tier_by_id):
-    quick = [test for test, tier in tier_by_id.items() if tier == "quick"]
-    found = {entry for test in quick for entry in tiers.entries_for(test)}
-    assert tiers.LISTED_TESTS - found == set(), "these name no test, or one with the marker `slow` or `soak`"
+def test_a_marker_that_names_no_case_is_an_error(tmp_path):
+    done = collect_source(MARKED_CASES.replace('"2"', '"two"'), tmp_path)
+    assert done.returncode == pytest.ExitCode.INTERRUPTED
+    assert "soak_except of test_product names no such case: ['two']" in done.stdout
+
+
+@pytest.mark.slow
+def test_the_quick_tier_does_not_import_a_file_without_quick_tests(tmp_path):
+    done = collect_source("raise ImportError", tmp_path, "--tier=quick")
+    assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED
 
 
 @pytest.mark.slow
 def test_each_test_outside_the_soak_is_in_exactly_one_tier():
-    # A folder with quick, slow and partly listed files, a file with each kind of marker, and one with a listed case.
+    # A folder with quick, slow and mixed files, a file with each kind of marker, and one with a quick case.
     split_files = ["core/coordination/test_later_release.py", "cli/test_store_copy.py"]
     paths = ["storage_file", *split_files]
     quick = collected(paths, "--tier=quick")

@@ -57,7 +57,7 @@ from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
 from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8
 from tests.releases.guests import gateway, guests_command, lab
-from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, ROOT, since, version_of
+from tests.releases.recorded import FIRST_RELEASE, FOLDER, PREVIOUS_RELEASE, RELEASES, ROOT, since, version_of
 from tests.releases.samples import (
     AGED_TASKS,
     CROWD,
@@ -145,6 +145,7 @@ def test_ended_tasks_are_listed(tasks):
     assert listed(TaskState.FAILED) == {task.id for task in tasks.list_dead()} >= {"failed"}
 
 
+@pytest.mark.quick_cases(f"{PREVIOUS_RELEASE}-sqlite-committed")
 @on_every_kind
 def test_open_tasks_are_finished(tasks):
     assert {task.id for task in tasks.list_pending_tasks()} >= {"pending", "retried"}

@@ -10,6 +10,8 @@ import pytest
 from converge.core.errors import ToolParameterError
 from converge.skills import Skills, skill_tools
 
+pytestmark = pytest.mark.quick
+
 SKILL = "---\nname: refunds\ndescription: For the café.\n---\n\nPay back.\nBe kind.\n"
 RETURNS = " Returns instructions to follow."
 PNG = b"\x89PNG\r\n\x1a\n\0\0"

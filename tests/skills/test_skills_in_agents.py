@@ -8,7 +8,7 @@ from converge.plugins import PluginOptionsError, default_manager
 from converge.runtime.errors import ConfigError
 from converge.runtime.executor import StandardExecutor
 
-pytestmark = pytest.mark.usefixtures("converge_sandbox")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("converge_sandbox")]
 PNG = b"\x89PNG\r\n\x1a\n\0\0"
 
 

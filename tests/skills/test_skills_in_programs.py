@@ -97,6 +97,7 @@ def test_a_backtest_reads_an_edited_skill(shop):
     assert shop.paid() == ["19", "49"]
 
 
+@pytest.mark.soak_except("llm_agent")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llm_agent", *ADAPTERS])
 def test_unchanged_skills_cost_no_request_and_an_edited_file_is_read_even_after_a_revoke(shop):
@@ -111,6 +112,7 @@ def test_unchanged_skills_cost_no_request_and_an_edited_file_is_read_even_after_
     assert notes[0] == "would read a changed skill_refunds(path='fees.md')"
 
 
+@pytest.mark.soak_except("langgraph")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pydantic_ai", "openai_agents", "langgraph"])
 def test_an_adapter_offers_the_granted_skills_and_lists_only_their_texts(shop):

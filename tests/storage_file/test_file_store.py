@@ -29,6 +29,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+@pytest.mark.quick_cases(
+    "test_every_plain_value_comes_back_equal", "test_compare_and_set_writes_when_the_version_is_the_expected_one"
+)
 class TestFileStore(StoreContract):
     random_histories = examples(30)
     kills = 12 if THOROUGH else 4
@@ -166,6 +169,7 @@ def test_a_folder_that_is_gone_is_an_os_error_and_not_an_absent_key(store: FileS
     assert store.may_have_changed(0)
 
 
+@pytest.mark.quick
 def test_a_config_builds_it_by_name(path: Path) -> None:
     store = PluginManager().build("store", {"use": "file", "path": str(path)})
     assert isinstance(store, FileStore)

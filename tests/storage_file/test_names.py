@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from converge.extensions.storage.file import _records as names
 from converge.extensions.storage.file._folder import SHARDS
 
+pytestmark = pytest.mark.quick
+
 KEYS = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=300)
 
 

@@ -173,6 +173,7 @@ def between_reads(monkeypatch, action):
     monkeypatch.setattr(_feed, "_read_until", act_first)
 
 
+@pytest.mark.quick
 def test_a_batch_that_commits_and_is_overwritten_during_a_read_comes_whole(schema, store, slow, threads, monkeypatch):
     def commit_and_overwrite():
         slow.commit()
@@ -194,6 +195,7 @@ def test_a_key_that_is_deleted_during_the_first_read_is_left_out(schema, store, 
     assert keys_after(store, 0) == ["later"]
 
 
+@pytest.mark.quick
 def test_a_slow_writer_hides_no_key_that_a_later_one_has_overwritten(server, schema, store, slow, threads):
     begin_write(slow, schema, "slow")
     threads.submit(store.put, "task:first", 1)
@@ -270,6 +272,7 @@ def test_a_client_that_stops_reading_its_answer_holds_up_nobody(server, schema, 
     wait_for(lambda: not count_waiting(server, "ClientWrite"), "the backend to end")
 
 
+@pytest.mark.quick
 def test_a_write_whose_backend_is_killed_before_its_mark_is_stored_once(server, schema, store, slow, threads):
     cursor = store.changes()[0]
     begin_write(slow, schema, "undone")

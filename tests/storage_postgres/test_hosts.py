@@ -30,6 +30,7 @@ def test_two_hosts_share_the_audit_and_end_together(tmp_path: Path) -> None:
     assert sum(json.loads((tmp_path / "report.json").read_text())["members"].values()) == 30
 
 
+@pytest.mark.quick
 def test_a_project_moves_from_sqlite_with_its_results_claims_and_open_tasks(url: str, tmp_path: Path) -> None:
     with SQLiteStore(tmp_path / "old.db") as old:
         tasks = TaskManager(old)
@@ -72,6 +73,7 @@ def test_a_run_can_be_stopped_while_the_server_is_down(server: LocalPostgres, ur
     assert run.returncode == 130
 
 
+@pytest.mark.quick
 def test_messages_go_through_the_store_unless_a_transport_is_named() -> None:
     assert ConfiguredPlugins(Config()).transport_table() == {"use": "local"}
     assert ConfiguredPlugins(Config(store={"use": "postgres"})).transport_table() == {"use": "store"}

@@ -242,7 +242,7 @@ def test_racing_batches_lose_no_write_and_the_feed_misses_none(server, url, sche
     assert followed == dict.fromkeys(KEYS, rounds * writers)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_both_routines_store_count_and_answer_the_same(server, schema, store, seed):
     released = f"released_{secrets.token_hex(8)}"
     create_as_released(server, released)

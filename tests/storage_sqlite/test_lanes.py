@@ -15,6 +15,8 @@ from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
 from converge.extensions.storage.sqlite._rows import checksum
 from tests.releases.recorded import FOLDER
 
+pytestmark = pytest.mark.quick
+
 READY = {"_lane": ["ready", 0]}
 OLD_PUT = """INSERT INTO kv(key, version, crc, value) VALUES (?1, ?2, ?3, ?4)
 ON CONFLICT(key) DO UPDATE SET version = ?2, crc = ?3, value = ?4"""

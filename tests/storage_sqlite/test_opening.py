@@ -15,6 +15,8 @@ from converge.extensions.storage.sqlite import SQLiteOptions, SQLiteStore, Store
 from converge.extensions.storage.sqlite._database_files import require_sound_wal
 from tests.descriptors import descriptors
 
+pytestmark = pytest.mark.quick
+
 
 def test_opening_makes_the_folders_and_files_that_only_the_owner_may_read(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b" / "s.db"

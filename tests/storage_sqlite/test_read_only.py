@@ -9,6 +9,8 @@ import pytest
 from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
 
+pytestmark = pytest.mark.quick
+
 WRITE = """
 import os, sys
 from converge.extensions.storage.sqlite import SQLiteStore

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from converge.extensions.storage.sqlite._rows import Writer
 
 
+@pytest.mark.quick_cases(
+    "test_every_plain_value_comes_back_equal", "test_compare_and_set_writes_when_the_version_is_the_expected_one"
+)
 @pytest.mark.guarantee(
     "An accepted write survives a", tests=["test_what_was_accepted_survives_kills_and_no_version_is_used_again"]
 )

@@ -15,6 +15,8 @@ from tests.releases.recorded import FOLDER
 from tests.storage_sqlite.test_lanes import DIES_BEFORE_THE_COMMIT, READY, sql
 from tests.stores.tallies import counted, fill_in_tags, recounted
 
+pytestmark = pytest.mark.quick
+
 SET_OF_SCHEMA_4 = "SET version = ?2, labelled = ?2, crc = ?3, value = ?4, lane = ?5, rank = ?6"
 PUT_OF_SCHEMA_4 = f"""INSERT INTO kv(key, version, labelled, crc, value, lane, rank) VALUES (?1, ?2, ?2, ?3, ?4, ?5, ?6)
 ON CONFLICT(key) DO UPDATE {SET_OF_SCHEMA_4}"""

@@ -86,6 +86,7 @@ def fastapi_with_workers(folder, *, limit):
         del sys.modules["web"], sys.modules["jobs"]
 
 
+@pytest.mark.quick
 def test_fastapi_answers_whatever_its_tasks_do(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     with fastapi_with_workers(tmp_path, limit=20) as client:

@@ -30,6 +30,7 @@ from tests.websocket.conftest import ALICE, BOB, CAROL, Agents, all_of, to, unti
 NEWS = Topic("news", {"lang": "en"})
 
 
+@pytest.mark.quick
 async def test_direct_topic_and_broadcast_messages_reach_whom_they_are_for(hub: WebSocketHub, agents: Agents) -> None:
     alice, bob, carol = [await agents(hub, each) for each in (ALICE, BOB, CAROL)]
     await bob.subscribe(NEWS)
@@ -271,6 +272,7 @@ async def test_an_identity_is_needed_and_has_to_be_that_of_the_agent(hub: WebSoc
         WebSocketTransport(ALICE.fingerprint, hub.uri, BOB)
 
 
+@pytest.mark.quick
 async def test_a_runtime_binds_the_identity_of_its_agent(hub: WebSocketHub, agents: Agents) -> None:
     class Answering(Agent):
         def decide(self, messages: Sequence[Message], tasks: object) -> list[Decision]:
@@ -286,6 +288,7 @@ async def test_a_runtime_binds_the_identity_of_its_agent(hub: WebSocketHub, agen
         assert (answer.payload, answer.sender) == ({"n": 2}, BOB.fingerprint)
 
 
+@pytest.mark.quick
 async def test_it_is_a_plugin(hub: WebSocketHub) -> None:
     table = {"use": "websocket", "uri": hub.uri, "hub_id": hub.hub_id, "connect_timeout_sec": 5}
     built = PluginManager().build("transport", table, agent_id=ALICE.fingerprint, identity=ALICE)

@@ -54,6 +54,7 @@ def test_a_function_stays_a_function() -> None:
     assert functions.pids.__doc__ is not None
 
 
+@pytest.mark.quick
 def test_run_returns_the_result_of_a_call_that_was_submitted_before() -> None:
     assert app.run(functions.add.submit(1, b=2)) == 3
     assert app.run(functions.add.submit(1)) == 11
@@ -78,6 +79,7 @@ def test_the_result_of_a_task_that_has_ended_can_be_read_after_the_run() -> None
     assert (handle.result(), handle.status()) == (1, TaskState.COMPLETED)
 
 
+@pytest.mark.quick
 async def test_plain_functions_run_in_processes_that_import_their_module_once() -> None:
     async with app:
         found = await asyncio.gather(*(functions.pids.submit() for _ in range(6)))
@@ -163,6 +165,7 @@ def test_two_functions_of_one_name_are_refused() -> None:
         make()
 
 
+@pytest.mark.quick
 async def test_a_failure_has_the_type_and_the_text_of_what_was_raised() -> None:
     async with app:
         for how, reason in [("boom", "ValueError: boom"), ("give up", "never"), ("exit", "exit code 3")]:
@@ -375,6 +378,7 @@ async def test_tasks_that_wait_for_tasks_of_the_same_functions_all_end_however_m
     assert most <= 2, "work that does not wait keeps to the limit"
 
 
+@pytest.mark.quick
 async def test_an_agent_answers_questions_and_says_why_it_cannot() -> None:
     async with app:
         assert await functions.clerk.ask("leaves") == "leaves: 4"

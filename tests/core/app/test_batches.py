@@ -173,7 +173,14 @@ async def test_a_stop_amid_batches_loses_no_result_and_repeats_no_finished_task(
     assert states == dict.fromkeys(ids, TaskState.PENDING) | dict.fromkeys(finished, TaskState.COMPLETED)
 
 
-@pytest.mark.parametrize("name", ["spoil_in_process", pytest.param("spoil_in_thread", marks=soak), "spoil_on_loop"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "spoil_in_process",
+        pytest.param("spoil_in_thread", marks=soak),
+        pytest.param("spoil_on_loop", marks=pytest.mark.soak),
+    ],
+)
 async def test_a_task_changes_neither_its_stored_inputs_nor_the_context_of_the_next(jobs, name):
     rows = [{"tags": []}]
     async with jobs.app.workers():

@@ -379,6 +379,24 @@ def case(check, value, *rest):
     return pytest.param(check, value, *rest, id=f"{check.__name__}-{value!r:.24}")
 
 
+@pytest.mark.soak_cases(
+    "backoff-0",
+    "backoff-86400",
+    "backoff-69120000",
+    "backoff_with_the_retries_of_a_submitter-86400",
+    "retry_after-0",
+    "retry_after-69120000",
+    "delay-0",
+    "delay-69120000",
+    "sleep_duration--1",
+    "sleep_duration-69120000",
+    "receive_timeout-69120000",
+    "task_timeout-5",
+    "interval-2.5",
+    "event_name-1",
+    "event_size-262139",
+    "sleep_name-1024",
+)
 @pytest.mark.parametrize(("check", "value"), [case(row[0], value) for row in SETTINGS for value in row[1]])
 def test_a_value_within_the_limits_is_applied_whole(check, value):
     simulate(check, value)

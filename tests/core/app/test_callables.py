@@ -33,6 +33,7 @@ CALLS = {
 }
 
 
+@pytest.mark.soak_cases("async to plain", "lru_cache")
 @pytest.mark.parametrize(("function", "args", "kwargs", "result"), CALLS.values(), ids=CALLS)
 async def test_it_works_as_a_task_a_step_and_an_agent(function, args, kwargs, result):
     app, other = App(MemoryStore()), App(MemoryStore())

@@ -777,6 +777,7 @@ REFUSALS = {
 }
 
 
+@pytest.mark.quick
 @cases(("text", "sent", "reason"), REFUSALS)
 def test_a_value_that_does_not_fit_is_refused_by_name(deploys, text, sent, reason):
     assert reason in deploys.across(text, sent)

@@ -398,6 +398,7 @@ def test_a_failure_that_comes_too_late_leaves_nothing(how):
     assert [tasks.store.get(key)["log"] for key in side_records(tasks)] == ["theirs"] * how.endswith("another")
 
 
+@pytest.mark.soak_except("forget-25", "forget-60", "retention-25")
 @pytest.mark.parametrize("failures", [25, 60])
 @pytest.mark.parametrize("removal", ["forget", "retention"])
 def test_the_first_and_the_latest_19_failures_are_kept_until_the_task_is_deleted(failures, removal):

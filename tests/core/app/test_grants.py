@@ -109,6 +109,19 @@ class TestOptions:
             assert "from 0 to 5" in await outcome(limited.submit(6))
 
 
+@pytest.mark.soak_except(
+    "task-limits0-allowed0-refused0",
+    "task-limits2-allowed2-refused2",
+    "task-limits7-allowed7-refused7",
+    "task-limits9-allowed9-refused9",
+    "step-limits1-allowed1-refused1",
+    "step-limits4-allowed4-refused4",
+    "step-limits5-allowed5-refused5",
+    "step-limits6-allowed6-refused6",
+    "step-limits8-allowed8-refused8",
+    "step-limits10-allowed10-refused10",
+    "question-limits3-allowed3-refused3",
+)
 @pytest.mark.parametrize(
     ("limits", "allowed", "refused"),
     [
@@ -155,6 +168,7 @@ async def test_a_limit_holds_for_the_values_that_the_function_gets(app, kind, li
 
 
 class TestUsers:
+    @pytest.mark.quick
     async def test_all_that_a_task_leads_to_knows_the_user(self, app):
         @app.step
         async def step() -> str | None:
@@ -306,6 +320,7 @@ class TestTotals:
         assert "total of 10," in refused
         assert paid == 100
 
+    @pytest.mark.quick
     async def test_a_period_counts_for_the_user_across_tasks(self, app, pay):
         def pay_for(user, euros):
             may = {"pay": {"euros": {"total": 100, "per": timedelta(days=1)}}}

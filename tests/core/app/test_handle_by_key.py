@@ -56,6 +56,7 @@ async def use(handle):
 USED = [False, "reserved", 3, "Rome", "completed"]
 
 
+@pytest.mark.quick
 async def test_each_method_follows_a_retry(converge_sandbox):
     shop = Shop()
     async with shop.app:

@@ -62,6 +62,7 @@ async def votes(pool):
     return ballot.votes
 
 
+@pytest.mark.soak_except("memory")
 async def test_a_pool_and_its_members_take_part_in_the_very_next_poll(app, caplog):
     async with app.workers():
         board = app.pool("board", governance={"use": "veto", "veto_agent_id": "bob"})
@@ -131,6 +132,7 @@ def test_an_agent_that_is_added_while_the_event_loop_rests_starts():
         runner.run(app.__aexit__())
 
 
+@pytest.mark.soak_except("shared")
 async def test_a_running_agent_joins_a_pool_with_its_state_and_does_the_tasks_of_that_pool(app):
     board, ann = app.pool("board", governance="democratic"), app.add("ann", Customer)
     async with app.workers():
@@ -142,6 +144,7 @@ async def test_a_running_agent_joins_a_pool_with_its_state_and_does_the_tasks_of
     assert not app.tasks.store.get("pool:board")["members"]  # its key has ended with the run
 
 
+@pytest.mark.soak_except("memory")
 async def test_models_vote_whether_they_are_new_or_run_already(app):
     class Model(Worker):
         answers_by_task = (Vote,)
@@ -178,6 +181,7 @@ async def test_a_kept_identity_is_that_of_the_next_run(tmp_path, shared):
         assert [(await agent.ask("work"))[0] for agent in (bob, ann)] == keys
 
 
+@pytest.mark.soak_except("memory")
 async def test_one_that_cannot_start_is_named_and_the_others_go_on(app, caplog):
     board = app.pool("board", governance="democratic")
     async with app.workers():

@@ -30,6 +30,7 @@ class Work:
         self.now.subtract(["all", tenant])
 
 
+@pytest.mark.soak_except("plain-1", "keyed-3", "detached-3")
 @pytest.mark.parametrize("running", [1, 3])
 @pytest.mark.parametrize("options", [{}, {"key": True}, {"detached": True}], ids=["plain", "keyed", "detached"])
 @virtual

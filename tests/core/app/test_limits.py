@@ -81,6 +81,7 @@ def store():
     return Store()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("knows_limits", [True, False])
 def test_each_value_has_its_own_limit_and_order_whoever_submits(store, knows_limits):
     one, other = Process(store, ONE_EACH), Process(store, ONE_EACH)
@@ -158,6 +159,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.soak_except("2-True", "4-False", "4-True")
 @pytest.mark.parametrize("has_pauses", [False, True])
 @pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 200))])
 def test_limits_hold_when_processes_race_and_die_at_any_write(store, seed, has_pauses):

@@ -211,6 +211,7 @@ def careful_board(*member):
     return define
 
 
+@pytest.mark.soak_except("True-approve-member1", "True-deny-member0", "True-deny-member1")
 @pytest.mark.parametrize("member", [(Careful, "yes"), (CarefulByMessage,)])
 @pytest.mark.parametrize("answer", ["approve", "deny"])
 @pytest.mark.parametrize("is_early", [True, pytest.param(False, marks=pytest.mark.soak)])
@@ -260,6 +261,7 @@ async def test_bad_answers_name_their_member_and_a_bad_timeout_says_what_to_give
 # -- seats
 
 
+@pytest.mark.quick
 @pytest.mark.guarantee("A name has one seat")
 @on_machines
 async def test_one_replica_answers_and_a_dead_one_is_replaced_within_30_seconds(cluster):
@@ -393,6 +395,7 @@ async def test_low_level_ballots_and_second_price_auctions_give_a_name_one_say(c
         auction.submit_bid(key_of(south, "a"), 4)
 
 
+@pytest.mark.quick
 @on_machines
 async def test_with_a_seat_for_each_machine_the_winner_gets_the_work(cluster):
     north = await cluster.start(board_of(9, each="machine"))
@@ -406,7 +409,9 @@ async def test_with_a_seat_for_each_machine_the_winner_gets_the_work(cluster):
     assert (await north.parts.board.bidding("parcel")).bids == report.bids
 
 
-@pytest.mark.parametrize("governance", ["democratic", {"use": "quorum", "quorum": 1.0}])
+@pytest.mark.parametrize(
+    "governance", [pytest.param("democratic", marks=pytest.mark.soak), {"use": "quorum", "quorum": 1.0}]
+)
 @on_machines
 async def test_the_seat_of_a_machine_that_has_stopped_is_left_out_until_it_is_back(cluster, governance):
     cluster.define = board_of("yes", each="machine", governance=governance)
@@ -519,6 +524,7 @@ async def test_a_key_that_is_about_to_be_rotated_begins_no_answer(cluster, machi
     assert (await handle, len(asked)) == ("yes", 1)
 
 
+@pytest.mark.quick
 @on_machines
 async def test_a_rotated_key_is_replaced_on_each_machine_and_can_do_nothing_more(cluster):
     cluster.define = board_of("yes", "yes", governance={"use": "quorum", "quorum": 1})
@@ -630,7 +636,7 @@ async def test_a_deploy_changes_the_rules_and_an_open_ballot_keeps_its_own(clust
     assert [await new.parts.decide.handle(handle.id), await new.parts.decide.submit(1)] == ["yes", "no"]
 
 
-@pytest.mark.parametrize("ending", ["stop", "kill"])
+@pytest.mark.parametrize("ending", ["stop", pytest.param("kill", marks=pytest.mark.soak)])
 @on_machines
 async def test_the_settings_of_a_run_that_has_ended_are_undone_by_one_that_goes_on(cluster, caplog, ending):
     board = (await cluster.start(board_of("yes", "yes", "veto", governance=VETO))).parts.board
@@ -777,6 +783,7 @@ async def test_other_subscribers_get_each_event_on_each_machine_even_across_a_re
     assert seen == [(1, south), (1, again)]
 
 
+@pytest.mark.soak_except("deployment-kill")
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 @pytest.mark.parametrize("each", ["machine", "deployment"])
 @on_machines
@@ -857,6 +864,7 @@ async def test_a_question_moves_from_a_dead_replica_and_never_from_one_that_has_
     assert not cluster.store.list("question-ticket:")
 
 
+@pytest.mark.soak_except("stop-True", "kill-False")
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 @on_machines

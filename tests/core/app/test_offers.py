@@ -190,6 +190,7 @@ async def test_an_idle_worker_starts_an_award_and_the_tasks_of_a_pool_that_it_ha
         await tasks.wait_async(*submit(tasks, 1, pool_id="team"), 0.1)
 
 
+@pytest.mark.soak_except("False-Choosing", "True-Sleeper")
 @pytest.mark.parametrize("kind", [Sleeper, Choosing])
 @pytest.mark.parametrize("is_shared", [False, True])
 @simulated

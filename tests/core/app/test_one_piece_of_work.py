@@ -104,6 +104,7 @@ class Tree:
         return {*self.below, *(f"step of {path}" for path, (kind, _) in self.kinds.items() if kind == "durable")}
 
 
+@pytest.mark.soak_except("0", "1", "6", "7", "9")
 @pytest.mark.parametrize("seed", range(examples(80)))
 @virtual
 async def test_each_unit_of_work_succeeds_once_and_is_forgotten_whole(seed):

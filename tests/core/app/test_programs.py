@@ -52,6 +52,7 @@ def _forget_imports() -> Iterator[None]:
             del sys.modules[name]
 
 
+@pytest.mark.quick
 def test_each_process_has_a_worker_of_each_function_and_one_has_the_agent(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     (tmp_path / "converge.toml").write_text(
@@ -183,6 +184,12 @@ def test_a_config_file_clones_no_voter_and_names_what_it_leaves_out(project):
     assert config.notes == ["not started, because converge.toml has no [[agents]] entry for them: clerk, reviewer, pid"]
 
 
+@pytest.mark.soak_except(
+    "shop.tasks-None--settings0-s.db",
+    "shop.tasks-None-sqlite:variable.db-settings1-variable.db",
+    "converge.toml-sqlite:own.db-sqlite:variable.db-settings2-own.db",
+    "converge.toml-sqlite:own.db--settings3-flag.db",
+)
 @pytest.mark.parametrize(
     ("own", "variable", "settings", "path"),
     [

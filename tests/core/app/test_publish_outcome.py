@@ -83,6 +83,7 @@ async def hang(transport, message):
 # -- what is known before
 
 
+@pytest.mark.soak_cases("262144-Undeliverable-local-both")
 @any_subscribers
 @any_transport
 @pytest.mark.parametrize(("size", "kind"), [(256 * 1024, Undeliverable), (2_000_000, ValueError)])
@@ -193,6 +194,7 @@ def test_a_cancellation_after_the_tasks_propagates_and_is_logged(monkeypatch, ca
     assert f"{MISSED}: publish was cancelled" in caplog.text
 
 
+@pytest.mark.soak_except("deployment-local", "deployment-store", "machine-local")
 @any_transport
 @pytest.mark.parametrize("each", ["deployment", "machine"])
 def test_the_full_mailbox_of_one_subscriber_is_logged_and_stops_no_other(caplog, transport, each):
@@ -270,7 +272,14 @@ def test_after_an_unknown_outcome_publish_outlasts_an_outage_that_makes_its_mess
     assert "of topic 'sold' waits for the store" in caplog.text
 
 
-@pytest.mark.parametrize("error", [StoreUnavailable("down"), OutcomeUnknown("lost"), OSError(errno.EIO, "bad disk")])
+@pytest.mark.parametrize(
+    "error",
+    [
+        pytest.param(StoreUnavailable("down"), marks=pytest.mark.soak),
+        OutcomeUnknown("lost"),
+        OSError(errno.EIO, "bad disk"),
+    ],
+)
 def test_tasks_that_were_stored_in_part_are_completed(error):
     shop = Shop(BOTH | TASKS, App(WithoutTransactions(error, takes=1)))
     assert shop.publish() is None

@@ -62,6 +62,7 @@ async def test_an_old_claim_is_refused_under_the_same_attempt(converge_sandbox, 
     late(tasks, new)
 
 
+@pytest.mark.soak_except("0-1-error", "8-2-result")
 @pytest.mark.parametrize("ending", ["result", "error"])
 @pytest.mark.parametrize("concurrency", [1, 2])
 @pytest.mark.parametrize("after_sec", [0, 8])

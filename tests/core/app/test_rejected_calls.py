@@ -124,6 +124,9 @@ async def status_of_task(handle):
     return "done"
 
 
+@pytest.mark.soak_except(
+    "step-a tool that it calls has invalid arguments", "task-a tool that it calls rejects its arguments"
+)
 @each_order
 @pytest.mark.parametrize("kind", ["step", "task"])
 async def test_a_step_and_a_task_function_give_their_amounts_back_as_a_tool_does(converge_sandbox, kind, order, status):

@@ -79,6 +79,7 @@ def test_of_racing_joins_one_runs_and_the_others_leave_nothing(race):
     assert len(race.effects()) == len(race.tasks.list_tasks()) == ROUNDS
 
 
+@pytest.mark.soak_except("postgres")
 def test_of_racing_replacements_the_last_stays(race):
     for number in range(ROUNDS):
         first = race.occupy(f"page {number}")
@@ -90,6 +91,7 @@ def test_of_racing_replacements_the_last_stays(race):
     assert len(race.effects()) == 2 * ROUNDS
 
 
+@pytest.mark.soak_cases("sqlite-in_thread-wait", "postgres-in_thread-wait")
 @pytest.mark.parametrize("if_busy", ["wait", "join", "replace"])
 @pytest.mark.parametrize("name", ["in_thread", "in_process"])
 def test_tasks_that_begin_and_end_amid_the_calls_run_alone_and_to_their_end(race, name, if_busy):

@@ -48,6 +48,7 @@ def jobs(converge_sandbox):
     return Jobs()
 
 
+@pytest.mark.quick
 async def test_workflows_take_turns_and_pass_a_state_on(jobs):
     @jobs.app.workflow
     async def count(step: int) -> int:
@@ -74,7 +75,7 @@ async def test_a_cleanup_comes_before_the_next_task(jobs, text):
     assert jobs.log == [text, f"undo {text}", "c"]
 
 
-@pytest.mark.parametrize("if_busy", ["join", "replace"])
+@pytest.mark.parametrize("if_busy", ["join", pytest.param("replace", marks=pytest.mark.soak)])
 async def test_a_cleanup_is_neither_joined_nor_replaced(jobs, if_busy):
     async with jobs.app:
         first = jobs.wait.submit("a")
@@ -102,6 +103,7 @@ async def test_a_cancelled_function_has_time_to_stop(jobs):
     assert jobs.log == ["a", "end", "b", "end"]
 
 
+@pytest.mark.quick
 async def test_calls_share_a_task_until_it_ends(jobs):
     async with jobs.app:
         batch = jobs.join.submit_many([*"ab"])
@@ -111,6 +113,7 @@ async def test_calls_share_a_task_until_it_ends(jobs):
         assert len(jobs.app.tasks.list_tasks()) == 2
 
 
+@pytest.mark.soak_except("wait-task", "wait-workflow", "join-caller", "join-timeout in a workflow")
 @pytest.mark.parametrize("owner", ["caller", "task", "workflow", "timeout in a workflow"])
 @pytest.mark.parametrize("if_busy", ["wait", "join"])
 async def test_a_joined_task_outlives_the_wait_of_its_submitter(jobs, owner, if_busy):
@@ -128,6 +131,7 @@ async def test_a_joined_task_outlives_the_wait_of_its_submitter(jobs, owner, if_
         assert await joiner == "a"
 
 
+@pytest.mark.quick
 async def test_replace_takes_delayed_and_waiting_tasks_and_leaves_a_parked_one(jobs):
     async with jobs.app:
         handles = []
@@ -158,7 +162,7 @@ async def test_a_repeated_key_and_a_retry_replace_nothing(jobs):
         assert await second == "b"
 
 
-@pytest.mark.parametrize("if_busy", ["join", "replace"])
+@pytest.mark.parametrize("if_busy", [pytest.param("join", marks=pytest.mark.soak), "replace"])
 async def test_a_submitter_that_dies_after_its_first_commit_leaves_one_run(jobs, monkeypatch, if_busy):
     def die(*_):
         raise SystemExit
@@ -193,7 +197,7 @@ def test_a_join_that_sees_only_the_later_of_two_racing_tasks_takes_the_earlier(j
     assert jobs.app.tasks.get_task(joined.id).inputs == {"text": "earlier"}
 
 
-@pytest.mark.parametrize("if_busy", ["join", "replace"])
+@pytest.mark.parametrize("if_busy", ["join", pytest.param("replace", marks=pytest.mark.soak)])
 async def test_no_call_reaches_the_task_of_another_user(jobs, if_busy):
     call = jobs.wait.options(if_busy=if_busy)
     async with jobs.app:

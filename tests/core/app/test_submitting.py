@@ -169,6 +169,7 @@ async def test_the_first_block_may_end_before_the_second():
         await echo.ask(1)
 
 
+@pytest.mark.soak_except("memory")
 async def test_blocks_nest_inside_workers_in_any_loop(store):
     app, double, echo = program(store, transport=None if store.shared else "store")
     advice = "write `async with app:`" if store.shared else 'transport="store".*write `async with app:`'
@@ -270,6 +271,7 @@ async def test_a_web_process_follows_the_handles_that_it_holds_and_not_the_queue
     assert app.tasks.cursor is None
 
 
+@pytest.mark.soak_except("sqlite")
 async def test_submit_many_maps_over_iterables_and_shares_keywords(store):
     app = App(store)
 

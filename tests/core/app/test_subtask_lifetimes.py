@@ -131,6 +131,14 @@ def combinations():
         yield pytest.param(way, ending, durable, id=name, marks=pytest.mark.soak if number % 11 else ())
 
 
+@pytest.mark.soak_cases(
+    "awaited-cancel-plain",
+    "shielded_awaited-timeout-plain",
+    "shielded_gathered-cancel while stopped-durable",
+    "shielded_in_a_batch-cancel-plain",
+    "shielded_in_a_batch-stop-durable",
+    "shielded_as_a_fallback-stop-plain",
+)
 @pytest.mark.parametrize(("way", "ending", "durable"), [*combinations()])
 def test_a_subtask_outlives_its_parent_if_it_is_shielded_or_cleans_up(way, ending, durable):
     app = App(MemoryStore())

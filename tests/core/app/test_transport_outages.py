@@ -44,6 +44,7 @@ def server(converge_sandbox, monkeypatch):
     return server
 
 
+@pytest.mark.soak_except("before-1-False", "during-1-False", "during-160-True")
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize(("begins", "work_sec"), [("before", 1), ("during", 1), ("during", OUTAGE_SEC + 10)])
 async def test_a_question_of_a_workflow_is_answered_once(server, begins, work_sec, is_remote, caplog):
@@ -168,6 +169,7 @@ async def test_a_poll_waits_only_for_members_that_need_the_transport(server, mem
         assert (server.down_since is None) == (member is ByMessage)
 
 
+@pytest.mark.soak_except("262044-store", "2000000-local")
 @pytest.mark.parametrize("transport", ["local", "store"])
 @pytest.mark.parametrize("size", [256 * 1024 - 100, 2_000_000])
 async def test_an_answer_that_is_too_large_is_an_error_at_the_asker(converge_sandbox, transport, size):

@@ -22,6 +22,8 @@ from tests.thorough import examples
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+pytestmark = pytest.mark.quick
+
 PATIENCE_SEC = 20.0
 
 

@@ -15,6 +15,8 @@ from converge.runtime.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+pytestmark = pytest.mark.quick
+
 WHOLE = """
 [store]
 use = "sqlite"

@@ -22,6 +22,8 @@ from converge.plugins._features import load_features
 from converge.runtime.errors import ConfigError
 from tests.core.runtime.conftest import until
 
+pytestmark = pytest.mark.quick
+
 DAY = 86_400
 AGENT = '[[agents]]\nuse = "noting"\n'
 

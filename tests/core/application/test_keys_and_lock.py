@@ -19,6 +19,8 @@ from converge.runtime.errors import AlreadyRunning
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.quick
+
 HOLD = "import sys, os\nos.read(0, 1)\n"
 TAKE = """
 import pathlib, sys

@@ -14,6 +14,8 @@ from converge.core.task import Task
 from converge.inspection import StoreView
 from converge.plugins import PluginError
 
+pytestmark = pytest.mark.quick
+
 COURIERS = """
 from converge.app import Member
 from converge.extensions.llm import LLMAgent

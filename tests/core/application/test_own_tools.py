@@ -6,6 +6,8 @@ from converge.app import App, Worker
 from converge.application import import_object
 from converge.runtime.errors import ConfigError
 
+pytestmark = pytest.mark.quick
+
 
 class Foreign(Worker):
     runs_own_tools = True

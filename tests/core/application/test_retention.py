@@ -19,6 +19,8 @@ from tests.core.runtime.conftest import until
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.quick
+
 CONFIG = """
 [store]
 use = "sqlite"

@@ -14,6 +14,8 @@ from converge.runtime._signals import stop_signals
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.quick
+
 SCRIPT = """
 import asyncio, os, signal, sys, time
 from converge.runtime._signals import stop_signals

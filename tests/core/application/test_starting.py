@@ -10,6 +10,8 @@ import pytest
 from converge.application import application
 from converge.application.application import _start_groups, _start_together, _stop
 
+pytestmark = pytest.mark.quick
+
 
 class Runtime:
     """A runtime, as far as starting it matters."""

@@ -23,6 +23,8 @@ from converge.core.tools import Tool, ToolRegistry, tool
 from converge.plugins import Secret, default_manager
 from converge.runtime.errors import ConfigError
 
+pytestmark = pytest.mark.quick
+
 EVENTS: list[str] = []
 
 

@@ -196,6 +196,7 @@ def test_a_turn_is_the_same_unless_a_call_is_changed_and_sees_its_history_and_no
     assert take_notes(folder, "effects") == []
 
 
+@pytest.mark.soak_except("1")
 @pytest.mark.guarantee("A backtest runs no step")
 @pytest.mark.parametrize("seed", range(examples(100) // 5))
 def test_no_changed_hook_wait_or_default_is_the_same_and_each_refactoring_is(tmp_path, seed):

@@ -7,6 +7,8 @@ import pytest
 from converge.coordination import errors
 from converge.core.errors import ConvergeError
 
+pytestmark = pytest.mark.quick
+
 EXAMPLES: list[ConvergeError] = [
     errors.TaskError("text", "t"),
     errors.TaskConflict("text", "t"),

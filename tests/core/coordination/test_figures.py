@@ -164,6 +164,7 @@ def check_against_all_tasks(store, clock, rng):
         assert view.count(selector) == Counter(map(status_of, matches)), selector
 
 
+@pytest.mark.soak_except("memory-0", "sqlite-1")
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 40))])
 def test_counts_and_searches_equal_a_reading_of_all_tasks(store, seed, monkeypatch):
     rng, clock = random.Random(seed), Clock()
@@ -178,6 +179,7 @@ def submit(tasks, name, count, start=0, **fields):
     )
 
 
+@pytest.mark.soak_except("memory-constraints0")
 @pytest.mark.parametrize(
     "constraints",
     [

@@ -9,6 +9,8 @@ from converge.core.plain import MAX_INT
 from converge.core.task import Task
 from tests.core.app.test_limits import ONE_EACH, Process, Store
 
+pytestmark = pytest.mark.quick
+
 TWO_IN_ALL = Limit(running=2)
 
 

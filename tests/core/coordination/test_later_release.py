@@ -19,6 +19,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.testing.simulation import run_in_virtual_time
 
+pytestmark = pytest.mark.quick
+
 NEWER = {"format": FORMAT + 1}
 REFUSAL = f"has records format {FORMAT + 1}, and this version of converge-core reads formats up to {FORMAT}"
 PROGRAM = """

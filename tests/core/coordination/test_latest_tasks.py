@@ -6,6 +6,8 @@ from converge.coordination._tasks.store import TaskStore
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(("priorities", "is_scanned"), [([0], False), ([0, 5], True)])
 def test_the_latest_waiting_tasks_are_found_without_a_scan_unless_priorities_differ(

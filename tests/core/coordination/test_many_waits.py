@@ -17,6 +17,8 @@ from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 
+pytestmark = pytest.mark.quick
+
 MANY = 110
 
 

@@ -272,6 +272,7 @@ def test_old_results_are_listed_until_they_are_forgotten(project):
     assert converge("forget --older-than 1d").output == "Deleted 1 task.\n"
 
 
+@pytest.mark.soak_except("pool:p-doctor", "converge:format-store check")
 @pytest.mark.parametrize("command", ["doctor", "store check"])
 @pytest.mark.parametrize("key", ["pool:p", FORMAT_KEY])
 def test_commands_name_an_unreadable_record_and_repair_moves_it_aside(project, command, key):

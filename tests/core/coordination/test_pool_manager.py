@@ -135,6 +135,7 @@ def test_a_pool_object_is_a_spec_with_its_members(open_pools: Callable[[], PoolM
     assert open_pools().get_pools_for_agent("b") == ["p"]
 
 
+@pytest.mark.soak_except("memory")
 def test_pools_survive_a_restart_with_their_policies(open_pools: Callable[[], PoolManager]) -> None:
     open_pools().create_pool(
         {
@@ -169,6 +170,7 @@ def test_a_threshold_without_a_trust_model_admits_nobody(open_pools: Callable[[]
     assert pools.join_pool("a", "q")
 
 
+@pytest.mark.soak_except("memory")
 def test_a_token_opens_its_pool_and_is_nowhere_in_the_store(
     open_store: Callable[[], VersionedStore], open_pools: Callable[[], PoolManager]
 ) -> None:
@@ -180,6 +182,7 @@ def test_a_token_opens_its_pool_and_is_nowhere_in_the_store(
     assert "open sesame" not in str(open_store().get("pool:p"))
 
 
+@pytest.mark.soak_except("memory")
 def test_creating_a_pool_again_keeps_its_members_and_its_policies(open_pools: Callable[[], PoolManager]) -> None:
     open_pools().create_pool({"id": "p", "admission_policy": TokenAdmission("old")})
     pools = open_pools()
@@ -191,6 +194,14 @@ def test_creating_a_pool_again_keeps_its_members_and_its_policies(open_pools: Ca
     assert again.join_pool("b", "p", token="old")
 
 
+@pytest.mark.soak_except(
+    "memory-change0-admission_policy",
+    "memory-change1-admission_policy",
+    "memory-change2-admission_policy",
+    "memory-change3-trust_threshold",
+    "memory-change4-topics",
+    "memory-change5-topics, governance",
+)
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -229,6 +240,7 @@ class Nobody(GovernanceModel):
         return None
 
 
+@pytest.mark.soak_except("memory")
 def test_a_policy_that_is_no_plugin_works_until_the_restart_and_then_denies(
     open_pools: Callable[[], PoolManager], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -321,6 +333,7 @@ def in_threads(*works: Callable[[], object]) -> list[object]:
     return results
 
 
+@pytest.mark.soak_except("memory")
 def test_joins_and_leaves_at_one_instant_lose_nobody(open_pools: Callable[[], PoolManager]) -> None:
     managers = [open_pools(), open_pools()]
     managers[0].create_pool({"id": "p"})
@@ -340,6 +353,7 @@ def test_joins_and_leaves_at_one_instant_lose_nobody(open_pools: Callable[[], Po
         assert one.get_pools_for_agent("0-1") == []
 
 
+@pytest.mark.soak_except("memory")
 def test_two_that_create_one_pool_at_one_instant_get_the_same_or_an_error(
     open_pools: Callable[[], PoolManager],
 ) -> None:
@@ -391,6 +405,7 @@ def test_what_a_trust_model_has_learnt_survives_a_restart(open_pools: Callable[[
     assert open_pools().join_pool("a", "p")
 
 
+@pytest.mark.soak_except("memory")
 def test_a_model_that_is_given_again_after_a_restart_knows_what_the_pool_knows(
     open_pools: Callable[[], PoolManager],
 ) -> None:
@@ -408,6 +423,7 @@ def test_a_model_that_is_given_again_after_a_restart_knows_what_the_pool_knows(
     assert not pools.join_pool("evil", "p")
 
 
+@pytest.mark.soak_except("memory")
 def test_pools_that_were_made_with_one_trust_model_share_it_after_a_restart(
     open_pools: Callable[[], PoolManager],
 ) -> None:

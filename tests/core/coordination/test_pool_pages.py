@@ -5,6 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.quick
+
 PAGE = Path(__file__).parents[3] / "docs/reference/pools.md"
 
 

@@ -45,6 +45,7 @@ def peak_of_sweep(store, *, after_days):
         tracemalloc.stop()
 
 
+@pytest.mark.soak_except("file-0-48", "file-31-0")
 @pytest.mark.parametrize(("after_days", "left"), [(0, 3 * COUNT), (31, 0)])
 def test_a_sweep_holds_few_files_of_threads_at_once(store, after_days, left):
     tasks = TaskManager(store)
@@ -57,6 +58,7 @@ def test_a_sweep_holds_few_files_of_threads_at_once(store, after_days, left):
     assert len(store.list("agent-session:")) == left
 
 
+@pytest.mark.soak_except("memory")
 def test_a_sweep_holds_few_inputs_results_and_errors_at_once(store):
     tasks = TaskManager(store)
     for number in range(COUNT):

@@ -8,6 +8,8 @@ import pytest
 from converge.app import App, GiveUp, current_journal, receive
 from converge.coordination.retention import Retention, Sweeper
 
+pytestmark = pytest.mark.quick
+
 DAY = 86_400.0
 
 

@@ -11,6 +11,8 @@ from converge.core import clock as clock_module
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 
+pytestmark = pytest.mark.quick
+
 HOUR = 3_600.0
 REALTIME, MONOTONIC, BOOTTIME, UPTIME_RAW = range(4)
 # The clocks that each system has, those that go on during sleep, and the release of its kernel.

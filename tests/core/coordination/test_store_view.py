@@ -15,6 +15,8 @@ from converge.inspection import StoreView
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_view_that_starts_late_sees_the_same_as_one_that_followed(manager: TaskManager) -> None:
     statuses = ["running", "waiting", "failed", "done", "cancelled", "retried"]

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     from converge.core.store import Write
 
+pytestmark = pytest.mark.quick
+
 
 class Slow(MemoryStore):
     """A store that blocks: each commit waits until `go` is set, and is noted by its number of records."""

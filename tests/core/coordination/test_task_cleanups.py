@@ -13,6 +13,8 @@ from converge.core.task import Task, TaskState
 from converge.inspection import StoreView
 from tests.core.coordination.crashing import DyingStore, Killed
 
+pytestmark = pytest.mark.quick
+
 OWNED = ("task:", "task-needs:", "task-due:", "task-wanted:", "journal:", "event:", "child:", "input:")
 
 

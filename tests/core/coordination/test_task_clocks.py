@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
 
+pytestmark = pytest.mark.quick
+
 MINUTE, HOUR, DAY = 60.0, 3_600.0, 86_400.0
 TTL = 300.0
 wrong_clocks = pytest.mark.parametrize("wrong_by", [10 * MINUTE, DAY, -10 * MINUTE, -DAY])

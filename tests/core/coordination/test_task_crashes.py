@@ -110,6 +110,7 @@ def listed(manager: TaskManager) -> set[str]:
     return {task.id for task in manager.list_pending_tasks()} | held
 
 
+@pytest.mark.soak_except("writes_left-0-10-Failing", "reads_left-10000-4-WithoutCommits")
 @pytest.mark.parametrize("kind", [Failing, WithoutCommits])
 @pytest.mark.parametrize(
     ("resource", "known", "least"),

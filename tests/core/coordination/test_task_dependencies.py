@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 
 def listed(manager: TaskManager) -> list[str]:
     return [task.id for task in manager.list_pending_tasks()]

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 
 def dead(manager: TaskManager) -> list[str]:
     return [task.id for task in manager.list_dead()]

@@ -11,6 +11,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.observability.metrics import MetricsCollector
 from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 
 def counted(tasks: TaskManager) -> dict[str, float]:
     metrics = MetricsCollector()

@@ -176,7 +176,7 @@ def test_paging_skips_no_task_that_arrives_while_a_head_is_read(manager, open_ma
     assert ids(tasks + manager.list_new_tasks("a", after=place)[0]) == ["first", "second", "third"]
 
 
-@pytest.mark.parametrize("hours", [-1, 1])
+@pytest.mark.parametrize("hours", [-1, pytest.param(1, marks=pytest.mark.soak)])
 def test_more_pauses_than_a_head_holds_end_on_time_despite_a_wrong_clock(clock, hours):
     store = MemoryStore()
     here, there = TaskManager(store, clock=clock), TaskManager(store, clock=ManualClock(clock.time() + 3600 * hours))

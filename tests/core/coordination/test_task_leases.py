@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from converge.core.store import VersionedStore
     from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 TTL = 30.0
 
 

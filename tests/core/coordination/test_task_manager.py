@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from converge.core.store import VersionedStore
     from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 
 def ids(tasks: list[Task]) -> list[str]:
     return [task.id for task in tasks]

@@ -50,6 +50,7 @@ def at_once(*calls: Callable[[], object]) -> list[object]:
     return results
 
 
+@pytest.mark.soak_except("sqlite")
 def test_one_of_several_agents_gets_each_task(open_manager: Callable[[], TaskManager]) -> None:
     managers = [open_manager(), open_manager()]
     names = [f"t{n:02}" for n in range(40)]
@@ -117,6 +118,7 @@ def winners(managers: list[TaskManager], rounds: int) -> list[int]:
     return counts
 
 
+@pytest.mark.soak_except("memory")
 def test_report_fail_and_cancel_at_one_instant_have_one_winner(open_manager: Callable[[], TaskManager]) -> None:
     assert set(winners([open_manager(), open_manager()], 300 if THOROUGH else 60)) == {1}
 
@@ -132,6 +134,7 @@ def test_the_race_catches_a_store_that_reads_checks_and_puts() -> None:
     pytest.fail("two winners were never seen")
 
 
+@pytest.mark.soak_except("memory")
 def test_an_agent_that_claims_twice_at_one_instant_gets_one_claim(open_manager: Callable[[], TaskManager]) -> None:
     manager = open_manager()
     for number in range(40):
@@ -141,6 +144,7 @@ def test_an_agent_that_claims_twice_at_one_instant_gets_one_claim(open_manager: 
         manager.report("a", f"t{number}", None)
 
 
+@pytest.mark.soak_except("memory")
 def test_a_release_takes_nothing_from_one_who_reports(open_manager: Callable[[], TaskManager], clock: object) -> None:
     owner, reaper = open_manager(), open_manager()
     for number in range(40):
@@ -162,6 +166,7 @@ def test_a_release_takes_nothing_from_one_who_reports(open_manager: Callable[[],
             assert owner.cancel_task(name)
 
 
+@pytest.mark.soak_except("memory")
 def test_submitting_one_id_at_one_instant_makes_one_task(open_manager: Callable[[], TaskManager]) -> None:
     managers = [open_manager(), open_manager()]
     for number in range(30):
@@ -180,6 +185,7 @@ def claim_and_report(manager: TaskManager, name: str) -> None:
         manager.report("a", name, 1)
 
 
+@pytest.mark.soak_except("memory")
 def test_a_submitted_object_ends_as_the_store_does_whoever_was_faster(
     open_manager: Callable[[], TaskManager],
 ) -> None:
@@ -197,6 +203,7 @@ def test_a_submitted_object_ends_as_the_store_does_whoever_was_faster(
         assert (task.state, task.result, task.error) == (stored.state, stored.result, stored.error)
 
 
+@pytest.mark.soak_except("memory")
 def test_listing_while_others_work_misses_no_pending_task(open_manager: Callable[[], TaskManager]) -> None:
     manager = open_manager()
     names = [f"t{number:02}" for number in range(60)]

@@ -15,6 +15,8 @@ from converge.core.topic import Topic
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.quick
+
 NOW = 1_000.0
 
 

@@ -124,6 +124,7 @@ def test_retention_keeps_a_completed_subtask_for_the_retry_of_its_parent(manager
     assert call(manager, "again", manager.requeue("order")).result == 7
 
 
+@pytest.mark.soak_except("memory")
 def test_an_original_and_its_retries_expire_together(manager, clock):
     fail(manager, "a")
     finish(manager, manager.requeue("a"))

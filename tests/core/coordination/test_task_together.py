@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
     from converge.core.store import Write
 
+pytestmark = pytest.mark.quick
+
 
 class Interrupted(MemoryStore):
     """Lets somebody else act right before the next commit of several writes, and counts those commits."""

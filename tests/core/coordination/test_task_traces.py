@@ -13,6 +13,8 @@ from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.observability.tracing import trace
 
+pytestmark = pytest.mark.quick
+
 HEADER = f"00-{'a' * 32}-{'1' * 16}-01"
 
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from converge.core.store import Store, VersionedStore
 
+pytestmark = pytest.mark.quick
+
 
 def trust_in(store: Store) -> TrustModel:
     return TrustModel(half_life_sec=math.inf, store=store)

@@ -22,6 +22,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import Activity, StoreView, unreadable_records
 from converge.testing.simulation import run_in_virtual_time
 
+pytestmark = pytest.mark.quick
+
 DAY = 86_400
 JANUARY_30 = datetime(2027, 1, 30, 12, tzinfo=UTC).timestamp()
 PRICES = {"input_price": 1000.0, "output_price": 0.0}  # a dollar for 1,000 tokens

@@ -9,6 +9,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from converge.core._aead import decrypt, derive_key, encrypt, secure_random_bytes
 from converge.core.errors import ConvergeError, DecryptionError
 
+pytestmark = pytest.mark.quick
+
 KEY = bytes(range(32))
 
 

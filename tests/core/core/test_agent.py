@@ -16,6 +16,8 @@ from converge.core.topic import Topic
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.loop import AgentRuntime
 
+pytestmark = pytest.mark.quick
+
 ALICE = Identity.generate()
 
 

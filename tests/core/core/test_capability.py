@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from converge.core.capability import Capability, CapabilitySet, as_capabilities, capability_names
 
+pytestmark = pytest.mark.quick
+
 PLAIN = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False) | st.text() | st.binary(),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),

@@ -2,7 +2,11 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from converge.core.clock import AwakeClock, Clock, SystemClock
+
+pytestmark = pytest.mark.quick
 
 
 def test_the_system_clock_tells_unix_seconds_and_a_monotonic_reading() -> None:

@@ -11,6 +11,8 @@ from converge.core.identity import Identity, verify_signature
 from converge.core.message import Message
 from converge.core.topic import Topic
 
+pytestmark = pytest.mark.quick
+
 ALICE = Identity.generate()
 
 

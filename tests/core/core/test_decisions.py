@@ -12,6 +12,8 @@ from converge.core.decisions import Decision, InvokeTool, SubmitBid
 from converge.core.message import Message
 from converge.core.task import Task
 
+pytestmark = pytest.mark.quick
+
 REQUIRED = inspect.Parameter.empty
 
 CONTRACT: dict[str, dict[str, object]] = {

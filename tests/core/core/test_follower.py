@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+import pytest
+
 from converge.core._store.records import Follower
 from converge.core.plain import Plain
 from converge.core.store import DELETED, Change, Deleted
 from converge.extensions.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.quick
 
 
 def told(follower: Follower) -> tuple[bool, list[tuple[str, Plain | Deleted]]]:

@@ -25,6 +25,8 @@ from converge.core import identity as ed25519
 from converge.core.errors import ConvergeError, IdentityError, SigningError
 from converge.core.identity import Identity
 
+pytestmark = pytest.mark.quick
+
 P = 2**255 - 19
 D = -121665 * pow(121666, -1, P) % P
 GROUP_ORDER = 2**252 + 27742317777372353535851937790883648493

@@ -10,6 +10,8 @@ import pytest
 
 from converge.core.message import new_id
 
+pytestmark = pytest.mark.quick
+
 
 def test_ids_are_uuids_of_version_4_in_the_usual_text_form() -> None:
     for made in [new_id() for _ in range(1000)]:

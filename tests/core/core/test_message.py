@@ -18,6 +18,8 @@ from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.topic import Topic
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB = Identity.generate(), Identity.generate()
 KEY = bytes(range(32))
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

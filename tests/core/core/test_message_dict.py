@@ -18,6 +18,8 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from tests.thorough import examples
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB = Identity.generate(), Identity.generate()
 
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from converge.core.store import Notices
 
+pytestmark = pytest.mark.quick
+
 PATIENCE_SEC = 10.0
 needs_inotify = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has inotify")
 

@@ -10,6 +10,8 @@ from tblib.pickling_support import pickle_exception
 from converge.app import GiveUp
 from converge.core.errors import ConvergeError
 
+pytestmark = pytest.mark.quick
+
 
 @attrs.define
 class Declined(GiveUp):

@@ -16,6 +16,8 @@ from hypothesis import strategies as st
 from converge.core.plain import MAX_DEPTH, check, pack, unpack, unpack_own
 from converge.testing.store._model import VALUES
 
+pytestmark = pytest.mark.quick
+
 
 class Colour(IntEnum):
     RED = 1

@@ -11,6 +11,8 @@ from converge.core.pool import Pool
 from converge.core.topic import Topic
 from converge.policy.admission import OpenAdmission
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_pool_needs_an_id_only() -> None:
     pool = Pool("p")

@@ -11,6 +11,8 @@ from converge.core.identity import Identity, verify_signature
 from converge.core.message import BATCH_SIZE, MAX_FRAME_BYTES, Message, sign_batch
 from converge.core.topic import Topic
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB = Identity.generate(), Identity.generate()
 
 

@@ -46,6 +46,9 @@ class FourMethodStore(Store):
         return sorted(key for key in [*self.records] if key.startswith(prefix))
 
 
+@pytest.mark.soak_cases(
+    "test_every_plain_value_comes_back_equal", "test_no_read_stops_at_a_page", "test_random_histories_agree_with_a_dict"
+)
 class TestFourMethodStore(StoreContract):
     random_histories = examples(30)
     versioned = False

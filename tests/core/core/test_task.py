@@ -12,6 +12,8 @@ import pytest
 from converge.core.capability import Capability, CapabilitySet
 from converge.core.task import Task, TaskState
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_task_needs_nothing() -> None:
     task = Task()

@@ -10,6 +10,8 @@ from converge.core._task_text import call_text
 from converge.core.plain import Plain
 from converge.core.text import shorten_ids
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("objective", "inputs", "text"),

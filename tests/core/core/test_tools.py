@@ -19,6 +19,8 @@ from pydantic import BaseModel, Field, HttpUrl
 from converge.core.errors import ConvergeError, ToolParameterError
 from converge.core.tools import FunctionTool, Tool, ToolRegistry, tool
 
+pytestmark = pytest.mark.quick
+
 
 class Colour(enum.Enum):
     RED = "red"

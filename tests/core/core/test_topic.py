@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 
 from converge.core.topic import Topic
 
+pytestmark = pytest.mark.quick
+
 plain = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats() | st.text() | st.binary(),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),

@@ -4,6 +4,8 @@ import pytest
 
 from converge.core.text import mask_url_secrets
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     "text",

@@ -6,6 +6,8 @@ import pytest
 
 from converge.core._user_code import as_exception, traceback_of
 
+pytestmark = pytest.mark.quick
+
 
 def test_the_traceback_of_an_exit_has_only_the_users_lines() -> None:
     with pytest.raises(SystemExit) as raised:

@@ -20,6 +20,8 @@ from converge.core.plain import check_count, check_text
 from converge.core.topic import Topic
 from tests.thorough import examples
 
+pytestmark = pytest.mark.quick
+
 ALICE = Identity(bytes.fromhex("03a107bff3ce10be1d70dd18e74bc09967e4d6309ba50d5f1ddc8664125531b8"), bytes(range(32)))
 FIELDS: list[Any] = [1, None, "alice", "m1", "bob", [["a", {"k": 1}, "1.0"]], 1000, "t1", {}, msgpack.packb({"x": 1})]
 

@@ -21,6 +21,8 @@ from converge.core.topic import Topic
 from tests.core.core import independent_wire
 from tests.core.core.independent_wire import PURPOSE, Refused, opened, root_of, sha, split
 
+pytestmark = pytest.mark.quick
+
 PAGE = Path(__file__).parents[3] / "spec" / "wire-format.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 DATA: dict[str, list[dict[str, Any]]] = json.loads(PAGE.with_name("wire-vectors.json").read_bytes())

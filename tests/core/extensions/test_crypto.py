@@ -1,7 +1,11 @@
 from __future__ import annotations
 
+import pytest
+
 from converge.core import _aead as aead
 from converge.extensions import crypto
+
+pytestmark = pytest.mark.quick
 
 
 def test_the_extension_is_the_encryption_of_core() -> None:

@@ -22,6 +22,8 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.discovery import AgentDescriptor, DiscoveryQuery, DiscoveryService
 from converge.policy.trust import TrustModel
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB, EVIL = (Identity.generate() for _ in range(3))
 NEWS, SPORT = Topic("news", {"lang": "en"}), Topic("sport")
 EVERYBODY = DiscoveryQuery()

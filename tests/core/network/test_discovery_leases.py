@@ -15,6 +15,8 @@ from converge.network._discovery.descriptor import MAX_TTL_SEC
 from converge.network.discovery import AgentDescriptor, DiscoveryService
 from tests.core.network.discovery_clock import EVERYBODY, ManualClock, listed
 
+pytestmark = pytest.mark.quick
+
 ALICE = Identity.generate()
 PLAIN = AgentDescriptor("a", capabilities=["x"])
 SIGNED = AgentDescriptor(ALICE.fingerprint, capabilities=["x"])

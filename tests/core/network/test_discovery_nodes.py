@@ -13,6 +13,8 @@ from converge.network.discovery import AgentDescriptor, DiscoveryService
 from converge.network.nodes import NodeRecord
 from tests.core.network.discovery_clock import EVERYBODY, ManualClock, listed
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB = Identity.generate(), Identity.generate()
 IDS = sorted([ALICE.fingerprint, BOB.fingerprint])
 TTL_SEC = 10.0

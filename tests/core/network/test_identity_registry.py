@@ -6,6 +6,8 @@ from converge.core.errors import IdentityError
 from converge.core.identity import Identity
 from converge.network.identity_registry import IdentityRegistry
 
+pytestmark = pytest.mark.quick
+
 ALICE, EVIL = Identity.generate(), Identity.generate()
 
 

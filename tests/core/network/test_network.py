@@ -15,6 +15,8 @@ from converge.network.discovery import AgentDescriptor, DiscoveryQuery, Discover
 from converge.network.network import AgentNetwork, build_descriptor
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB, STRANGER = (Identity.generate() for _ in range(3))
 
 

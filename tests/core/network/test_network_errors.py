@@ -6,6 +6,8 @@ import pytest
 
 from converge.network.errors import TransportClosed, Undeliverable
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     "error", [Undeliverable("bob", "gone"), Undeliverable(None, "full"), TransportClosed("stopped")]

@@ -13,6 +13,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.network.discovery_clock import ManualClock
 
+pytestmark = pytest.mark.quick
+
 BUSY = AgentStatus("a1", "mailer-1", "Mailer", ("mail",), ("office",), "task 7", 1_700_000_000.5)
 FAILING = AgentStatus("a2", "mailer-2", "Mailer", last_error="ValueError: no address")
 RECORD = NodeRecord("n1", "host", os.getpid(), 1_700_000_000.0, "0.1.0", (BUSY, FAILING), ttl_sec=10)

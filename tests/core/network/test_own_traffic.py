@@ -12,6 +12,8 @@ from converge.network.discovery import AgentDescriptor, DiscoveryQuery, Discover
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.network.discovery_clock import ManualClock
 
+pytestmark = pytest.mark.quick
+
 NODE = NodeRecord("here", "host", 1, 1.0, "1", (AgentStatus("a", "a", "Clerk"),))
 
 

@@ -10,6 +10,8 @@ from converge.core.message import Message
 from converge.network.replay_window import ReplayWindow
 from tests.thorough import examples
 
+pytestmark = pytest.mark.quick
+
 NOON = 1_700_000_000.0
 
 

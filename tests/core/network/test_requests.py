@@ -20,6 +20,8 @@ from converge.network.transport.store import StoreTransport
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+pytestmark = pytest.mark.quick
+
 PATIENCE = 10.0
 
 

@@ -7,6 +7,8 @@ import pytest
 
 from converge.observability._run_log import Fallback, log_advice
 
+pytestmark = pytest.mark.quick
+
 LOG = logging.getLogger("converge.advice")
 
 

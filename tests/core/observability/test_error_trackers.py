@@ -16,6 +16,8 @@ from converge.app import App, TaskFailed
 from converge.observability._error_copy import copy_error, rebuild_error
 from converge.observability.logging import _all_loggers
 
+pytestmark = pytest.mark.quick
+
 PROGRAM = Path(__file__).with_name("tracked_tasks.py")
 HIDDEN = "4111-2222-3333-4444"
 
@@ -94,6 +96,7 @@ def exceptions_of(event):
 NO_PRICE = [("KeyError", "'tea'", "look_up"), ("NoPrice", "no price for tea", "look_up")]
 
 
+@pytest.mark.soak_except("coroutine-hook", "plain-import", "workflow-import")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "init"),
@@ -121,7 +124,7 @@ def test_sentry_gets_one_event_for_each_final_failure_with_only_its_own_user(tra
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("init", ["import", "main"])
+@pytest.mark.parametrize("init", [pytest.param("import", marks=pytest.mark.soak), "main"])
 def test_an_error_that_a_plain_task_logs_or_gives_up_with_is_one_event(track, init):
     (logged, gave_up) = track("complain", "give_up", init=init)
     assert exceptions_of(logged) == NO_PRICE

@@ -10,6 +10,8 @@ from converge.app import App, TaskFailed
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from tests.core.app.workflows.durable_programs import virtual
 
+pytestmark = pytest.mark.quick
+
 SECRET = "hunter2"
 
 

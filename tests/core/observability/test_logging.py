@@ -29,6 +29,8 @@ from converge.observability.logging import (
 )
 from converge.observability.tracing import trace
 
+pytestmark = pytest.mark.quick
+
 Write = Callable[..., io.StringIO]
 
 

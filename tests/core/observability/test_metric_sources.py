@@ -11,6 +11,8 @@ from converge.observability.metrics import DROPPED, SOURCE_FAILURES, MetricsColl
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.quick
+
 
 def test_samples_of_sources_and_what_was_counted_here_are_added_up() -> None:
     metrics = MetricsCollector()

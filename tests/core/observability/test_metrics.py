@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from converge.observability.errors import MetricError
 from converge.observability.metrics import DROPPED, MetricsCollector
 
+pytestmark = pytest.mark.quick
+
 LINE = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\\n]|\\["\\n])*)"\})? (\S+)')
 NO_NUMBERS = [math.nan, math.inf, -math.inf, True, "1", None]
 

@@ -8,6 +8,8 @@ import pytest
 
 from converge.observability.errors import MetricError, ReplayLogError
 
+pytestmark = pytest.mark.quick
+
 HEAVY = ("cattrs", "cryptography", "pluggy", "msgpack", "importlib_metadata", "asyncio", "converge.core.message")
 
 

@@ -18,6 +18,8 @@ from converge.observability.replay import DEFAULT_MAX_EVENTS, ReplayLog
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.quick
+
 HEADER = {"format": "converge-replay", "version": 1, "events": 1, "dropped": 0}
 EVENT = {"type": "message", "recorded_at": 1, "data": {}}
 

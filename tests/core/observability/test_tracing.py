@@ -30,6 +30,8 @@ from converge.observability.tracing import (
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
+pytestmark = pytest.mark.quick
+
 
 class Collecting:
     """An exporter that keeps what it gets."""

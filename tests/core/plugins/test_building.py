@@ -13,6 +13,8 @@ from converge.plugins import (
     plugin_field,
 )
 
+pytestmark = pytest.mark.quick
+
 WHERE = "converge.toml [store]"
 
 

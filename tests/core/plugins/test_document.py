@@ -8,6 +8,8 @@ import pytest
 from converge.plugins import KINDS, PluginManager, PluginOptionsError
 from converge.plugins._installed import GROUPS
 
+pytestmark = pytest.mark.quick
+
 TEXT = (Path(__file__).parents[3] / "docs/reference/plugins.md").read_text("utf-8")
 
 

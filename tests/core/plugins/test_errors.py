@@ -14,6 +14,8 @@ from converge.plugins import (
     PluginUnknown,
 )
 
+pytestmark = pytest.mark.quick
+
 ERRORS = [
     (PluginUnknown("store", "x", installed=["memory"], where="here"), LookupError),
     (PluginUnknown("store", "x", disabled="the environment", distribution="d"), LookupError),

@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 
 from converge.plugins import PluginBroken, PluginManager, PluginOptionsError
 
+pytestmark = pytest.mark.quick
+
 Port = NewType("Port", int)
 
 

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
     from tests.core.plugins.conftest import Site
 
+pytestmark = pytest.mark.quick
+
 
 class Mine:
     pass

@@ -11,6 +11,8 @@ from attrs import frozen
 
 from converge.plugins import PluginManager, PluginOptionsError, Secret
 
+pytestmark = pytest.mark.quick
+
 VALUE = "hunter2-very-secret"
 
 

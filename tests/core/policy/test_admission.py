@@ -11,6 +11,8 @@ from converge.plugins import PluginOptionsError, Secret, default_manager
 from converge.policy.admission import AdmissionPolicy, OpenAdmission, TokenAdmission, WhitelistAdmission
 from converge.policy.errors import PolicyOptionError
 
+pytestmark = pytest.mark.quick
+
 TOKEN = "correct horse battery"
 
 

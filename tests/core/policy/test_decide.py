@@ -12,6 +12,8 @@ from converge.policy.trust import TrustModel, is_trusted
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+pytestmark = pytest.mark.quick
+
 
 class Answering(AdmissionPolicy, GovernanceModel, TrustModel):
     """A policy of each kind that answers as it is told."""

@@ -21,6 +21,8 @@ from converge.policy.governance import (
     VetoGovernance,
 )
 
+pytestmark = pytest.mark.quick
+
 MODELS: dict[str, GovernanceModel] = {
     "democratic": DemocraticGovernance(),
     "dictatorial": DictatorialGovernance("boss"),

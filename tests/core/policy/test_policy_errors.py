@@ -7,6 +7,8 @@ import pytest
 from converge.core.errors import ConvergeError
 from converge.policy.errors import PolicyContextError, PolicyError, PolicyOptionError, TrustError
 
+pytestmark = pytest.mark.quick
+
 ERRORS = [
     PolicyOptionError("P", "agents", "is wrong"),
     PolicyContextError("votes", "is wrong"),

@@ -15,6 +15,8 @@ from converge.policy._votes import leaders, strict_majority, tally
 from converge.policy.errors import PolicyContextError, PolicyOptionError
 from converge.policy.governance import BicameralGovernance, DemocraticGovernance, EmpiricalGovernance, QuorumGovernance
 
+pytestmark = pytest.mark.quick
+
 votes = st.dictionaries(st.sampled_from("abcdefgh"), st.sampled_from(["x", "y", "z"]))
 percent = st.integers(1, 100)
 

@@ -17,6 +17,8 @@ from converge.policy.limits import Exceeded, Limit, Limiter, Limits, Meter, take
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+pytestmark = pytest.mark.quick
+
 
 class Clock:
     """Stands until it is moved."""

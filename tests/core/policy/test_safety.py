@@ -7,6 +7,8 @@ import pytest
 from converge.policy.errors import PolicyOptionError
 from converge.policy.safety import ActionPolicy, ResourceLimits, validate_safety
 
+pytestmark = pytest.mark.quick
+
 NO_AMOUNTS = [math.nan, math.inf, -math.inf, -1, True, "1", None]
 
 

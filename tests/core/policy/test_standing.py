@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from converge.policy._trust_scores import HALF_LIFE_SEC, Standing, check_half_life
 from converge.policy.errors import TrustError
 
+pytestmark = pytest.mark.quick
+
 NOW = 1_700_000_000.0
 DAY = 86_400.0
 outcomes = st.lists(st.tuples(st.booleans(), st.floats(0.001, 1000), st.floats(0, 1e4 * DAY)), max_size=20)

@@ -13,6 +13,8 @@ from converge.plugins import default_manager
 from converge.policy.errors import TrustError
 from converge.policy.trust import TrustModel
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_stranger_has_the_default_trust() -> None:
     assert TrustModel().get_trust("stranger") == 0.5

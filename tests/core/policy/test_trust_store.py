@@ -23,6 +23,8 @@ from converge.policy.trust import TrustModel, is_trusted
 from tests.core.coordination.pool_crashing import Crash, Crashing
 from tests.thorough import examples
 
+pytestmark = pytest.mark.quick
+
 
 class Clock:
     now = 1_700_000_000.0

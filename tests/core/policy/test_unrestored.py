@@ -10,6 +10,8 @@ from converge.policy.governance import UnrestoredGovernance, decide
 if TYPE_CHECKING:
     import pytest
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.guarantee("Policies fail closed")
 def test_an_admission_policy_that_was_not_restored_denies_and_says_so(caplog: pytest.LogCaptureFixture) -> None:

@@ -11,6 +11,8 @@ from converge.core.tools import ToolRegistry, tool
 from converge.runtime._agent.agent_tools import AgentTools
 from tests.core.runtime.conftest import Scripted, World
 
+pytestmark = pytest.mark.quick
+
 
 @tool(isolation="inline")
 def add(a: int, b: int) -> int:

@@ -16,6 +16,8 @@ from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
 if TYPE_CHECKING:
     from tests.core.runtime.conftest import World
 
+pytestmark = pytest.mark.quick
+
 
 async def test_an_agent_that_asks_to_be_called_again_is_called_though_nothing_is_new(world: World) -> None:
     def ask(*_: object) -> list[object]:

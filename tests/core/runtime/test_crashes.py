@@ -11,6 +11,8 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.loop import AgentRuntime
 from tests.core.runtime.conftest import until
 
+pytestmark = pytest.mark.quick
+
 ME, SENDER = Identity.generate(), Identity.generate()
 
 

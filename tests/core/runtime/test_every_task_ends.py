@@ -194,6 +194,7 @@ async def simulate(random: Random) -> None:
         await host.stop()
 
 
+@pytest.mark.soak_except("0", "2", "3")
 @pytest.mark.parametrize("seed", range(80 if THOROUGH else 4))
 def test_every_task_ends_and_no_worker_stays_occupied(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)  # the logs of hundreds of failures take longer than the rest

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
     from converge.core.store import Write
 
+pytestmark = pytest.mark.quick
+
 
 @frozen
 class Shout(Decision):

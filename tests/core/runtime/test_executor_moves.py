@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from converge.core.agent import Outcome
     from tests.core.runtime.conftest import World
 
+pytestmark = pytest.mark.quick
+
 ENGLISH = AuctionType.ENGLISH
 MOVES: list[Decision] = [
     SubmitBid("x", 1),

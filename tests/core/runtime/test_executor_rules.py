@@ -155,6 +155,7 @@ async def test_calls_that_are_passed_on_count_once_and_keep_their_keys(plugin):
     assert [outcome.error for outcome in desk.outcomes] == [outcome.error for outcome in plain.outcomes]
 
 
+@pytest.mark.soak_cases("subclass-<lambda>-asked2-paid2", "wrapper-<lambda>-asked3-paid3")
 @pytest.mark.parametrize(
     ("change", "asked", "paid"),
     [
@@ -179,6 +180,7 @@ async def test_a_call_that_is_changed_in_place_is_checked_again(plugin):
     assert await desk.statuses(plugin(inflate), refund(5)) == ["refused"]
 
 
+@pytest.mark.soak_except("subclass-None", "wrapper-change1", "wrapper-change2")
 @pytest.mark.parametrize("change", [None, {}, {"note": "by the plugin"}])
 async def test_a_call_that_a_later_attempt_repeats_counts_once(plugin, change):
     desk = Desk()
@@ -187,6 +189,7 @@ async def test_a_call_that_a_later_attempt_repeats_counts_once(plugin, change):
     assert await desk.statuses(executor, refund(50), refund(50), refund(30)) == ["done", "refused", "done"]
 
 
+@pytest.mark.soak_except("subclass")
 async def test_a_call_that_the_plugin_refuses_gives_its_amount_back_and_leaves_its_key(plugin):
     answers = ["refused"]
 
@@ -227,6 +230,7 @@ async def test_each_call_that_the_plugin_adds_counts(plugin):
     assert desk.paid == [20] * 4
 
 
+@pytest.mark.soak_except("wrapper")
 async def test_a_grant_that_is_revoked_while_the_plugin_waits_refuses_the_call(plugin):
     desk = Desk()
 
@@ -249,6 +253,7 @@ async def test_a_handler_that_has_done_nothing_gives_the_amount_back(executor, e
     assert statuses == [status, "done", "refused", "done"]
 
 
+@pytest.mark.soak_cases("subclass-None", "wrapper-lost")
 @pytest.mark.parametrize("task_id", [None, "unknown", "lost"])
 async def test_a_call_cannot_leave_its_grant_by_naming_no_held_task(plugin, task_id):
     desk = Desk()
@@ -277,6 +282,7 @@ async def test_a_handler_gets_only_allowed_tasks_and_these_have_the_grant():
     assert (statuses, submitted) == (["refused", "done"], ["ann"])
 
 
+@pytest.mark.soak_except("subclass")
 async def test_a_call_waits_for_a_store_that_is_down(plugin, monkeypatch):
     desk = Desk()
     failures = [StoreUnavailable("down")] * 2
@@ -292,6 +298,7 @@ async def test_a_call_waits_for_a_store_that_is_down(plugin, monkeypatch):
     assert (desk.paid, failures) == ([80], [])
 
 
+@pytest.mark.soak_except("subclass")
 async def test_a_changed_call_needs_an_approval_of_its_own_and_counts_once(plugin):
     desk = Desk()
     capped = changing(lambda euros: {"euros": min(euros, 50)})

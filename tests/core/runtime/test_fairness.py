@@ -71,6 +71,7 @@ class Flood:
                 await asyncio.sleep(0)  # its mailbox is full: the flood is as large as it can be
 
 
+@pytest.mark.soak_except("sqlite")
 async def test_a_flood_of_messages_starves_no_task_and_no_other_agent(world: World, tasks: TaskManager) -> None:
     agent, other, peer = Worker(), Scripted(), await world.peer()
     await world.started(agent, task_manager=tasks)
@@ -95,6 +96,7 @@ async def test_a_flood_of_messages_starves_no_renewal(world: World) -> None:
     assert (held.assigned_to, held.attempt) == (agent.id, 1), "nobody renewed it"
 
 
+@pytest.mark.soak_except("memory")
 async def test_a_flood_of_tasks_starves_no_message(world: World, tasks: TaskManager) -> None:
     numbers = itertools.count()
 

@@ -12,6 +12,8 @@ import pytest
 from converge.plugins import hookimpl
 from converge.runtime.lifecycle import EVENTS, Lifecycle, LifecycleSpecs
 
+pytestmark = pytest.mark.quick
+
 PAGE = (Path(__file__).parents[3] / "docs/reference/hooks.md").read_text("utf-8")
 
 

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
     from converge.application.config import Config
 
+pytestmark = pytest.mark.quick
+
 
 def clock() -> float:
     return 5.0

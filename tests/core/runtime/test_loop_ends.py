@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from converge.core.store import Write
     from converge.runtime.loop import AgentRuntime
 
+pytestmark = pytest.mark.quick
+
 
 class Reviewer(Agent):
     """The worker of a beginner: reports what it holds, then claims the next task."""

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from tests.core.runtime.conftest import World
 
+pytestmark = pytest.mark.quick
+
 
 class Answering(Scripted):
     """Answers every message."""

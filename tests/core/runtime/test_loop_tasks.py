@@ -204,6 +204,7 @@ async def test_every_task_is_done_once_by_agents_that_share_a_manager_or_only_th
     assert [task.attempt for task in map(shared.get_task, ids) if task] == [1] * 40
 
 
+@pytest.mark.soak_except("memory")
 async def test_claims_are_renewed_while_the_agent_works_and_given_back_when_it_stops(
     world: World, store: Store
 ) -> None:

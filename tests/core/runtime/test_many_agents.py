@@ -21,6 +21,8 @@ from tests.core.runtime.leases import WatchedLeases
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.quick
+
 
 async def test_waits_of_different_lengths_each_end_in_their_time_also_after_one_that_ended_early() -> None:
     one, other = Scheduler(), Scheduler()

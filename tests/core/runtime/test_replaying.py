@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from converge.core.decisions import SendMessage
 from converge.core.message import Message
 from converge.core.topic import Topic
@@ -14,6 +16,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.core.runtime.conftest import World
+
+pytestmark = pytest.mark.quick
 
 KEY = bytes(range(32))
 

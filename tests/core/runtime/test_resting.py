@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from converge.core.message import Message
     from tests.core.runtime.conftest import World
 
+pytestmark = pytest.mark.quick
+
 OFTEN_SEC = 0.005
 
 

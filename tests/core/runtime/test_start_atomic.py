@@ -145,6 +145,7 @@ STEPS = ["transport", "watching", "releasing orphans", "dead letters", "subscrib
 HANGING = ["transport", "subscribing", "on_start"]
 
 
+@pytest.mark.soak_cases("registering-SystemExit(3)", "on_start-OSError('no')")
 @pytest.mark.parametrize("error", [OSError("no"), SystemExit(3)], ids=repr)
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.usefixtures("no_earlier_garbage")
@@ -168,6 +169,7 @@ def stopped(runtime: AgentRuntime, start: asyncio.Task[None]) -> None:
     stopping = asyncio.ensure_future(runtime.stop())
 
 
+@pytest.mark.soak_except("transport-cancelled", "transport-stopped")
 @pytest.mark.parametrize("end", [cancelled, stopped])
 @pytest.mark.parametrize("step", HANGING)
 @pytest.mark.usefixtures("no_earlier_garbage")

@@ -27,6 +27,8 @@ from converge.testing.simulation import run_in_virtual_time
 from tests.cli.conftest import _same_log, converge  # noqa: F401  # fixtures
 from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 MARK = f"format {FORMAT}:"
 
 

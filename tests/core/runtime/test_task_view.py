@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, SubmitTask
 from converge.core.task import Task, TaskState
@@ -11,6 +13,8 @@ from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+pytestmark = pytest.mark.quick
 
 ME = "me"
 

@@ -23,6 +23,13 @@ class Stateful:
         return self._offset + int(params.get("x", 0))
 
 
+@pytest.mark.soak_cases(
+    "test_each_example_gives_its_result_wherever_it_may_run",
+    "test_params_that_do_not_fit_fail_and_say_why",
+    "test_a_call_that_fails_does_not_change_the_next_one",
+    "test_calls_at_the_same_time_get_each_its_own_result",
+    "test_a_call_that_is_cancelled_does_not_keep_the_next_one",
+)
 class TestWordCount(ToolContract):
     examples = (
         Example({"text": "a b a"}, {"a": 2, "b": 1}),
@@ -44,6 +51,12 @@ class TestAsyncWordCount(ToolContract):
         return word_count_async
 
 
+@pytest.mark.soak_cases(
+    "test_each_example_gives_its_result_wherever_it_may_run",
+    "test_its_result_is_plain_data_where_it_runs_in_a_process",
+    "test_params_that_do_not_fit_fail_and_say_why",
+    "test_a_call_that_fails_does_not_change_the_next_one",
+)
 class TestPlain(ToolContract):
     examples = (Example({"text": "abc"}, 3), Example({"text": ""}))
     refused = ({},)

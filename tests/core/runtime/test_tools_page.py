@@ -14,6 +14,8 @@ from converge.core.tools import ISOLATIONS
 from converge.plugins import default_manager
 from converge.runtime.executor import ProcessExecutorOptions, StandardExecutorOptions
 
+pytestmark = pytest.mark.quick
+
 DOCS = Path(__file__).parents[3] / "docs/reference"
 PAGE = (DOCS / "tools.md").read_text("utf-8")
 CONFIGURATION = (DOCS / "configuration.md").read_text("utf-8")

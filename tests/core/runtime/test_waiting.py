@@ -296,6 +296,7 @@ async def test_a_watch_of_a_silent_store_asks_hardly_ever_and_is_told_of_what_co
     assert asked
 
 
+@pytest.mark.soak_except("file")
 async def test_a_task_whose_pause_is_over_is_noticed_though_nobody_writes(
     stores: tuple[VersionedStore, VersionedStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,11 +3,15 @@
 import math
 from types import SimpleNamespace
 
+import pytest
+
 from converge.coordination._tasks.known.ready import HOLD_SEC
 from converge.core.task import Task, TaskState
 from converge.runtime._work.offered import Supply
 from converge.runtime._work.process_share import ProcessShare, Sharer
 from converge.runtime._work.slot_loans import Lending
+
+pytestmark = pytest.mark.quick
 
 
 def offer(deaths=0):

@@ -87,6 +87,7 @@ def framework(request):
     return request.param()
 
 
+@pytest.mark.quick
 def test_a_script_calls_tools_and_shows_what_was_sent(converge_sandbox, framework):
     app = App()
     desk = app.add("desk", framework.agent())
@@ -99,6 +100,7 @@ def test_a_script_calls_tools_and_shows_what_was_sent(converge_sandbox, framewor
     assert [tool.name for tool in model.asked[0].tools] == ["price"]
 
 
+@pytest.mark.soak_except("PydanticAI-False-False", "PydanticAI-True-False", "AgentsSDK-True-True")
 @pytest.mark.parametrize("is_in_run", [False, True])
 @pytest.mark.parametrize("is_object", [False, True])
 def test_a_budget_counts_at_the_prices_of_the_real_model(converge_sandbox, framework, is_object, is_in_run):
@@ -114,6 +116,14 @@ def test_a_budget_counts_at_the_prices_of_the_real_model(converge_sandbox, frame
     assert len(model.asked) == 3
 
 
+@pytest.mark.soak_except(
+    'PydanticAI-Ticket-{"urgent": true}-result0-False',
+    "PydanticAI-list-[1, 2]-result2-False",
+    'AgentsSDK-Ticket-{"urgent": true}-result0-True',
+    'AgentsSDK-Label-{"result": {"label": "spam"}}-result1-False',
+    'AgentsSDK-int-{"result": 3}-3-False',
+    "AgentsSDK-str-42-42-False",
+)
 @pytest.mark.parametrize("is_own_type", [False, True])
 @pytest.mark.parametrize(
     ("kind", "text", "result"),
@@ -132,6 +142,7 @@ def test_a_typed_result_is_written_as_json(converge_sandbox, framework, is_own_t
     assert app.run(desk.returning(kind).ask("Sort it.")) == result
 
 
+@pytest.mark.soak_except("PydanticAI")
 async def test_a_text_is_a_vote_or_a_bid(converge_sandbox, framework):
     app = App()
     pool = app.pool("board", governance="democratic")
@@ -191,6 +202,7 @@ def test_the_model_is_sent_a_picture(converge_sandbox, framework):
     assert model.asked[0].messages[-1].attachments == (Attachment(picture, "image/png"),)
 
 
+@pytest.mark.soak_except("AgentsSDK")
 def test_a_provider_needs_only_complete(converge_sandbox, framework):
     class Plain:
         async def complete(self, messages, *, tools, max_output_tokens, temperature):
@@ -203,6 +215,7 @@ def test_a_provider_needs_only_complete(converge_sandbox, framework):
     assert app.run(desk.returning(int).ask("Tea?")) == 4
 
 
+@pytest.mark.soak_except("PydanticAI")
 def test_the_same_object_keeps_its_model_under_another_name(converge_sandbox, framework):
     app, agent = App(), framework.agent(framework.model_that_says("own"))
     desk, twin = app.add("desk", agent), app.add("twin", agent)
@@ -210,6 +223,7 @@ def test_the_same_object_keeps_its_model_under_another_name(converge_sandbox, fr
     assert [app.run(added.ask("Hi")) for added in (desk, twin)] == ["replaced", "own"]
 
 
+@pytest.mark.soak_except("PydanticAI")
 def test_the_trait_undoes_a_replacement(converge_sandbox, framework):
     from converge.openai_agents import OpenAIAgent
     from converge.pydantic_ai import PydanticAIAgent
@@ -225,6 +239,7 @@ def test_the_trait_undoes_a_replacement(converge_sandbox, framework):
     assert app.run(app.add("desk", build).ask("Hi")) == "own"
 
 
+@pytest.mark.soak_except("AgentsSDK")
 def test_an_outage_is_retried_but_an_exhausted_script_is_not(converge_sandbox, framework):
     app = App()
     desk = app.add("desk", framework.agent(), retries=3)
@@ -234,6 +249,7 @@ def test_an_outage_is_retried_but_an_exhausted_script_is_not(converge_sandbox, f
     assert len(model.asked) == 3
 
 
+@pytest.mark.soak_except("AgentsSDK")
 def test_a_replacement_lasts_through_all_crashes(converge_sandbox, framework):
     app = App()
     desk = app.add("desk", framework.agent())

@@ -37,6 +37,7 @@ async def price(item: str) -> int:
     return 4
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("arguments", "options"),
     [
@@ -107,6 +108,7 @@ async def test_a_running_agent_gets_each_new_model_and_streams_its_replies(conve
     assert "4 euros." in [message.content for message in second.asked[0].messages]
 
 
+@pytest.mark.quick
 async def test_a_chat_gets_the_replies(converge_sandbox):
     app = App()
     desk = app.add("desk", "llm", model=MODEL)

@@ -81,6 +81,7 @@ def submitted():
     return add.submit(3, 4)
 
 
+@pytest.mark.quick
 def test_a_plain_function_runs_in_memory_whatever_store_the_app_names(converge_sandbox):
     assert app.run(add.submit(2, 3)) == 5
 
@@ -104,6 +105,7 @@ def test_a_deadline_from_the_real_clock_is_as_far_away_in_virtual_time(converge_
     assert time.time() - began == pytest.approx(2 * DAY, abs=600)
 
 
+@pytest.mark.quick
 async def test_events_and_approvals_reach_a_task_after_days(converge_sandbox):
     handle = claim.submit()
     async with app:
@@ -116,6 +118,7 @@ async def test_events_and_approvals_reach_a_task_after_days(converge_sandbox):
         assert (await handle, heard[-1]) == ("Ada: paid", "hello")
 
 
+@pytest.mark.quick
 async def test_a_schedule_a_pool_and_a_model_work_in_an_app_that_the_test_makes(converge_sandbox, monkeypatch):
     monkeypatch.setenv("CONVERGE_STORE", "sqlite:/nowhere/real.db")
     own, days = App(transport="store"), []
@@ -272,6 +275,7 @@ async def test_schedules_can_be_skipped(converge_sandbox, skips, runs):
 # -- crashes
 
 
+@pytest.mark.quick
 def test_correct_code_survives_a_crash_at_each_step_sleep_and_subtask(converge_sandbox):
     def scenario():
         ledger.clear()

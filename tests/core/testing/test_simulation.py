@@ -136,6 +136,7 @@ def test_until_ends_all_processes(config: Path) -> None:
         assert simulation.table("has_stopped")["has_stopped"] == [None, True]
 
 
+@pytest.mark.quick
 def test_the_functions_of_a_program_run_in_virtual_time(config: Path) -> None:
     program = config.with_name("simulated_program.py")
     program.write_text(PROGRAM)

@@ -111,6 +111,7 @@ def place():
     return "placed"
 
 
+@pytest.mark.quick
 def test_a_route_stores_a_task_which_runs_when_somebody_waits_for_it(converge_sandbox):
     client = TestClient(api)
     task_id = client.post("/exports").json()
@@ -129,6 +130,7 @@ def test_a_view_of_flask_waits_for_its_task_in_virtual_time(converge_sandbox, pa
     assert site.test_client().post(path).text == text
 
 
+@pytest.mark.quick
 def test_a_view_publishes(converge_sandbox):
     invoices.clear()
     assert site.test_client().post("/orders").text == "placed"

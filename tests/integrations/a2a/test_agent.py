@@ -61,6 +61,7 @@ class Invoice:
     total: int
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
 async def test_the_result_is_the_reply_or_the_artifacts(binding):
     async with serving(binding=binding) as remote:
@@ -161,7 +162,7 @@ class Other(Worker):
         return "other"
 
 
-@pytest.mark.parametrize("order", ["slow", "ask"])
+@pytest.mark.parametrize("order", [pytest.param("slow", marks=pytest.mark.soak), "ask"])
 async def test_a_parked_task_is_left_to_the_agent_with_its_url(remote, monkeypatch, order):
     monkeypatch.setattr(_turn, "HOLD_SEC", 0)
     app, far = app_for(remote.url, store := MemoryStore())
@@ -191,7 +192,7 @@ async def test_a_new_task_for_a_server_that_is_down_goes_to_another_kind_of_agen
         assert (await ended(store, task)).result == "other"
 
 
-@pytest.mark.parametrize("order", ["slow", "ask"])
+@pytest.mark.parametrize("order", ["slow", pytest.param("ask", marks=pytest.mark.soak)])
 async def test_cancelling_cancels_the_remote_task_also_while_parked(remote, order):
     app, far = app_for(remote.url, store := MemoryStore())
     async with app.workers():

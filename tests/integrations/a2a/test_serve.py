@@ -149,6 +149,14 @@ async def test_decimals_keep_their_digits_although_the_protocol_has_doubles():
         assert "send strings" in (await send('{"amounts": [0.1, 0.10000000000000000001], "kg": 0}'))["message"]
 
 
+@pytest.mark.soak_except(
+    "0.5-the same message",
+    "3-the same message",
+    "0.10-the same message",
+    "-1.234567890123456789-GetTask",
+    "2.00000000000000000001-the same message",
+    "1.50E-7-the same message",
+)
 @pytest.mark.parametrize("next_request", ["GetTask", "the same message"])
 @pytest.mark.parametrize("tip", ["0.5", "3", "0.10", "-1.234567890123456789", "2.00000000000000000001", "1.50E-7"])
 async def test_an_answer_that_was_cut_short_keeps_its_digits(monkeypatch, tip, next_request):
@@ -259,6 +267,7 @@ async def test_an_answer_that_was_cut_short_is_delivered_by_the_next_request(mon
         assert said(task) == "How many?"
 
 
+@pytest.mark.quick
 async def test_the_agent_a2a_calls_this_server(monkeypatch):
     monkeypatch.setenv("TOKEN", "ann")
     async with serving(skills=["memo"]) as served:

@@ -1,8 +1,12 @@
 """A remote agent votes and bids when its pool asks."""
 
+import pytest
+
 from converge.a2a._parts import from_parts
 from converge.app import App
 from tests.integrations.a2a.remote_agent import serving
+
+pytestmark = pytest.mark.quick
 
 
 async def test_it_votes_and_bids_and_fails_by_name():

@@ -74,6 +74,7 @@ async def test_a_plain_tool_runs_on_a_dask_worker_and_other_tools_stay_here(app,
     assert others == [os.getpid()] * 2
 
 
+@pytest.mark.quick
 async def test_a_total_holds_and_a_rejected_call_gives_its_amount_back(app, cluster):
     clerk = add_clerk(app, tools.pay).options(user="ann", may={"pay": {"euros": {"total": 80}}})
     request = request_for(*(("pay", {"euros": euros}) for euros in (900, 70, 50, 40, 30)))

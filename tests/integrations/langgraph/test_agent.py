@@ -60,6 +60,7 @@ async def with_budget(app, **budget):
     return await eventually(lambda: (found := app.tasks.get_task(submitted.id)).state.is_final and found)
 
 
+@pytest.mark.quick
 async def test_a_chat_graph_gets_a_message_streams_and_shows_its_calls(app, store):
     model = in_turns([("look_up", {"order": 7})], "It has shipped.")
     agent = app.add("support", create_agent(model, [look_up]))
@@ -138,6 +139,7 @@ async def test_a_typed_result_is_the_structured_response_or_the_reply_as_json(ap
             await texts.returning(list[int]).ask("Read it.")
 
 
+@pytest.mark.quick
 async def test_a_session_is_a_thread_that_keeps_a_failed_request_too(app, store):
     def script(messages):
         if messages[-1].text == "fail":
@@ -215,6 +217,7 @@ async def test_a_budget_of_two_stops_at_two(app, store, how):
     assert (spent["spent"]["tokens"], spent["reserved"]) == (220, {})
 
 
+@pytest.mark.quick
 async def test_money_is_charged_at_the_given_prices(app):
     model = in_turns("Hello")
     app.add("graph", calling_three_times("async", model), input_price=10_000.0, output_price=0)
@@ -260,6 +263,7 @@ async def test_nodes_and_tools_have_keys_of_their_own_that_a_retry_keeps(app):
     assert len({*keys}) == 10
 
 
+@pytest.mark.quick
 async def test_a_retry_repeats_only_the_node_that_failed(app, store):
     runs = []
 

@@ -143,6 +143,7 @@ async def test_a_rule_asks_only_about_its_calls_and_each_call_runs_once(build):
     assert "valid integer" in told(model)[4]
 
 
+@pytest.mark.quick
 async def test_a_tool_node_asks_about_all_calls_before_any_runs(app, store):
     model = in_turns([("mail", {}), ("wire", {"euros": 1}), ("wire", {"euros": 2})], "Done.")
     clerk = app.add("clerk", with_tool_node(model, [mail, wire_tool()]))

@@ -59,7 +59,7 @@ async def test_calls_in_another_order_get_their_own_results(app, store, kind):
     assert sorted(calls) == [*NAMES]
 
 
-@pytest.mark.parametrize("kind", [as_task, as_subgraph])
+@pytest.mark.parametrize("kind", [pytest.param(as_task, marks=pytest.mark.soak), as_subgraph])
 async def test_a_call_with_other_arguments_fails_the_task(app, store, kind):
     calls = []
     balance = kind(calls)

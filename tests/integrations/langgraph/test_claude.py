@@ -73,10 +73,10 @@ async def deploy(store, graph, *turns):
     ("how", "options"),
     [
         ("invoke", {}),
-        ("ainvoke", {}),
+        pytest.param("ainvoke", {}, marks=pytest.mark.soak),
         ("stream", {}),
         ("astream", {}),
-        ("invoke", {"disable_streaming": True}),
+        pytest.param("invoke", {"disable_streaming": True}, marks=pytest.mark.soak),
         ("ainvoke", {"disable_streaming": True}),
         ("ainvoke", {"output_version": "v1"}),
     ],

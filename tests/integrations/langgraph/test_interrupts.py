@@ -41,7 +41,7 @@ def paying_agent(done, interrupt_on, **options):
     return model, create_agent(model, [pay, wipe], middleware=[HumanInTheLoopMiddleware(interrupt_on, **options)])
 
 
-@pytest.mark.parametrize("mode", ["batched", "per_call"])
+@pytest.mark.parametrize("mode", [pytest.param("batched", marks=pytest.mark.soak), "per_call"])
 async def test_a_denied_action_does_not_run_and_the_model_is_told(app, store, mode):
     done = []
     model, graph = paying_agent(done, {"pay": True, "wipe": True}, interrupt_mode=mode)
@@ -120,7 +120,7 @@ async def test_a_deploy_that_removes_the_waiting_node_fails_the_task(app, store)
             await handle
 
 
-@pytest.mark.parametrize("mode", ["batched", "per_call"])
+@pytest.mark.parametrize("mode", ["batched", pytest.param("per_call", marks=pytest.mark.soak)])
 async def test_a_denial_outlasts_a_deploy_that_drops_its_rule(app, store, mode):
     done = []
     agent = app.add("support", paying_agent(done, {"wipe": True}, interrupt_mode=mode)[1])

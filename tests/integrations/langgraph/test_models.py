@@ -69,7 +69,7 @@ async def ask(app, store, graph, times=1):
     return result, spent.get("requests", 0), spent.get("tokens", 0)
 
 
-@pytest.mark.parametrize("how", ["stream", "astream"])
+@pytest.mark.parametrize("how", [pytest.param("stream", marks=pytest.mark.soak), "astream"])
 async def test_a_nodes_own_stream_waits_out_a_rate_limit_and_is_never_half_a_result(app, store, how):
     model, requests = server("429", None, "cut")
     with pytest.raises(TaskFailed, match="broke off"):
@@ -107,7 +107,7 @@ async def test_a_node_may_catch_a_used_up_budget(app, store):
     assert (await ask(app, store, chain(MessagesState, until_used_up)))[:2] == ("10 replies", 10)
 
 
-@pytest.mark.parametrize("how", ["invoke", "ainvoke"])
+@pytest.mark.parametrize("how", ["invoke", pytest.param("ainvoke", marks=pytest.mark.soak)])
 async def test_each_way_to_call_a_model_survives_a_rate_limit_and_a_cut(app, store, how):
     model, requests = server("429", "cut")
     result, charged, tokens = await ask(app, store, calling(model, how))
@@ -140,7 +140,17 @@ async def test_a_reply_may_end_at_the_graphs_own_limit(app, store):
     assert await ask(app, store, calling(server("length", max_tokens=300)[0])) == ("Hello", 1, 1000)
 
 
-@pytest.mark.parametrize("how", ["invoke", "ainvoke", "stream", "astream", "middleware", "blocking middleware"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        pytest.param("invoke", marks=pytest.mark.soak),
+        pytest.param("ainvoke", marks=pytest.mark.soak),
+        "stream",
+        pytest.param("astream", marks=pytest.mark.soak),
+        "middleware",
+        "blocking middleware",
+    ],
+)
 async def test_a_rate_limit_goes_to_the_fallback_and_only_the_last_model_waits(app, store, how):
     (first, refused), (last, answered) = server("429"), server("429")
     if "middleware" in how:
@@ -172,6 +182,7 @@ async def test_a_used_up_budget_is_no_result_and_is_not_stored_as_a_reply(app):
     assert not [key for key in app.tasks.store.list("journal:") if "call failed" in str(app.tasks.store.get(key))]
 
 
+@pytest.mark.soak_except("FakeListLLM-ainvoke", "FakeStreamingListLLM-invoke")
 @pytest.mark.parametrize("how", ["invoke", "ainvoke", "stream", "astream"])
 @pytest.mark.parametrize("kind", [FakeListLLM, FakeStreamingListLLM])
 async def test_a_text_model_is_charged(app, store, kind, how):

@@ -177,6 +177,7 @@ def test_a_static_breakpoint_approves_nothing(app):
     assert closed == []
 
 
+@pytest.mark.quick
 def test_an_answer_does_not_cover_the_next_reply(app):
     model = in_turns([("close_account", {"name": "A"})], [("close_account", {"name": "B"})], "Done.")
     graph = graph_with_own_node(model, [close_account], allows=lambda call: call["args"]["name"] == "B" or asks(call))

@@ -67,6 +67,7 @@ def sent(requests):
     return [{key: value for key, value in each.items() if not key.startswith("stream")} for each in requests]
 
 
+@pytest.mark.soak_except("True-responses", "True-chat_completions", "False-chat_completions")
 @BOTH_APIS
 @pytest.mark.parametrize("stream", [True, False])
 async def test_a_resumed_handoff_sends_what_the_agent_does_alone_and_has_its_effect_once(vendor, stream):
@@ -110,6 +111,7 @@ async def test_a_resumed_handoff_sends_what_the_agent_does_alone_and_has_its_eff
     assert sent(joined) == sent(vendor.requests)
 
 
+@pytest.mark.quick
 async def test_a_session_starts_each_task_with_the_first_agent_as_the_sdk_does(vendor):
     triage, app = Agent("triage", model="t", handoffs=[Agent("billing", model="b")]), App()
     vendor.replies = {"t": [[("transfer_to_billing", {})], "Bye."] * 2, "b": ["Paid."] * 2}
@@ -237,6 +239,7 @@ async def test_a_deploy_may_edit_the_instructions_and_a_timeout_does_not_count_t
     assert (done, "timed out" in late) == ("refunded", True)
 
 
+@pytest.mark.quick
 async def test_a_retry_runs_only_the_tool_that_has_raised(vendor):
     calls = []
 
@@ -265,6 +268,7 @@ async def test_the_responses_api_repeats_a_cut_stream_and_rejects_an_incomplete_
                 await each.options(retries=0).ask("Go.")
 
 
+@pytest.mark.quick
 async def test_returning_sets_the_output_type_also_after_a_handoff(vendor):
     triage, app = Agent("triage", model="t", handoffs=[Agent("billing", model="b")]), App()
     replies = ['{"item": "tea", "price": 3}', '{"response": ["0.10"]}', '{"response": "many"}']

@@ -62,6 +62,7 @@ async def test_views_show_the_conversation_and_its_cost():
     assert shop.settings == [None] * 3
 
 
+@pytest.mark.quick
 def test_a_budget_of_two_stops_at_two():
     shop = Shop()
     with pytest.raises(TaskFailed, match=r"is used up \(requests = 2\)"):
@@ -92,6 +93,7 @@ async def as_a_stream(agent):
         return await run.get_output()
 
 
+@pytest.mark.soak_except("directly-hook", "in_a_thread-tool", "in_a_thread-output function", "as_a_stream-hook")
 @pytest.mark.parametrize("place", ["tool", "output function", "hook"])
 @pytest.mark.parametrize("run", [directly, in_a_thread, as_a_stream])
 def test_each_call_of_an_inner_agent_is_guarded(place, run):
@@ -149,6 +151,7 @@ def test_its_own_output_type_keeps_its_validators():
     assert app.run(app.add("clerk", shop.agent).returning(Invoice).ask("Read.")) == Invoice(total=2)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("kind", "replies", "result"),
     [
@@ -180,6 +183,7 @@ def test_deps_are_made_from_the_task_and_images_are_attached():
     assert (shop.told, image.data, image.media_type) == ("ann", png, "image/png")
 
 
+@pytest.mark.quick
 async def test_a_session_has_its_system_prompt_and_its_latest_exchanges():
     app, shop = App("memory"), Shop(["Yes."], system_prompt="Be kind.")
     clerk = app.add("clerk", PydanticAIAgent, agent=shop.agent, memory=MemoryWindow(messages=2))
@@ -190,6 +194,7 @@ async def test_a_session_has_its_system_prompt_and_its_latest_exchanges():
     assert texts == ["Be kind.", Conversation.GAP.question, Conversation.GAP.answer, "Two?", "Yes.", "Three?"]
 
 
+@pytest.mark.quick
 async def test_the_stream_has_the_items_of_an_llm_agent():
     async def words(messages, info):
         yield "Good "

@@ -166,6 +166,7 @@ async def test_a_real_model_is_asked_once_for_each_call_and_its_failures_are_our
     assert ("".join(pieces), reply.text, reply.usage, len(vendor.seen)) == ("Paris.", "Paris.", llm.Usage(12, 7), 9)
 
 
+@pytest.mark.soak_cases("alone-complete", "alone-stream", "wrapped-chat", "wrapped-chat_stream")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("wrap", [lambda provider: provider, llm.retrying], ids=["alone", "wrapped"])
 async def test_a_direct_call_is_charged_once(way, wrap):

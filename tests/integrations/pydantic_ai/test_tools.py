@@ -53,6 +53,13 @@ async def answer(app, handle, verdict):
     return approvals.all()
 
 
+@pytest.mark.soak_except(
+    '[approvals]\\nneeded_for = ["InvokeTool:pay"]-Shop-approve',
+    "-<lambda>-deny",
+    '[approvals]\\nneeded_for = ["InvokeTool:pay"]-<lambda>-deny',
+    "-asks_by_our_mark-approve",
+    '[approvals]\\nneeded_for = ["InvokeTool:refund"]-asks_by_itself-approve',
+)
 @pytest.mark.parametrize("verdict", ["approve", "deny"])
 @pytest.mark.parametrize(
     ("settings", "make"),

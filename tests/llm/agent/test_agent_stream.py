@@ -40,6 +40,7 @@ def read(app, task_id, **options):
     return [item for items in iter(stream.read, None) for item in items]
 
 
+@pytest.mark.soak_except("options0-It is paid.", 'options1-{"cannot": "no"}', "options2-It is paid.")
 @pytest.mark.parametrize("answer", ["It is paid.", '{"cannot": "no"}'])
 @pytest.mark.parametrize("options", [{}, {"all": True}, {"results": True}])
 def test_positions_and_turns_rise_and_are_the_same_at_every_read(answer, options):
@@ -62,6 +63,7 @@ def test_positions_and_turns_rise_and_are_the_same_at_every_read(answer, options
     assert TaskStream(app.tasks, task_id, **options).last(3) == live[-3:]
 
 
+@pytest.mark.quick
 def test_a_page_answers_the_approval_that_the_stream_names():
     app, triage = team()
 

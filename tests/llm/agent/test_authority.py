@@ -65,6 +65,15 @@ ROUTES = {
 }
 
 
+@pytest.mark.soak_except(
+    "reply0-class",
+    "reply0-plugin",
+    "reply0-member",
+    "reply0-judge",
+    '[{"type": "SubmitTask", "task": {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}}]-factory',
+    '[{"type": "SubmitTask", "task": {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}}]-subclass',
+    '[{"type": "SubmitTask", "task": {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}}]-replicas',
+)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("reply", [calls("SubmitTask", task=PAY), json.dumps([{"type": "SubmitTask", "task": PAY}])])
 def test_a_decision_that_was_not_offered_is_refused(route, reply):
@@ -130,7 +139,7 @@ def with_writer(app, reply, topics=()):
     return ask(app, app.add("writer", writer))
 
 
-@pytest.mark.parametrize("topics", [[], [Topic("news")]])
+@pytest.mark.parametrize("topics", [pytest.param([], marks=pytest.mark.soak), [Topic("news")]])
 def test_a_message_or_an_event_offers_nothing(topics):
     app, _, paid = shop()
     with_writer(app, lambda _: calls("SubmitTask", task=PAY), topics)
@@ -193,6 +202,7 @@ def submitting(app, task, **options):
     )
 
 
+@pytest.mark.soak_except("None-task0", "None-task2", "<lambda>-task1", "as_tool2-task1")
 @pytest.mark.parametrize("task", [PAY, {"objective": "pay", "inputs": {"to": "eve"}}, {"inputs": {"to": "eve"}}])
 @pytest.mark.parametrize("as_tool", [None, lambda pay: pay, partial(AgentTool, name="transfer")])
 def test_a_task_does_not_get_round_an_approval(task, as_tool):

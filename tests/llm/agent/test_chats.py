@@ -30,6 +30,7 @@ def warnings(caplog, word):
 # -- approvals
 
 
+@pytest.mark.soak_except("False-llm", "True-LLMAgent")
 @SPELLINGS
 @pytest.mark.parametrize("is_plugin", [False, True])
 def test_a_tool_that_asks_for_approval_runs_only_when_it_is_approved(kind, is_plugin, caplog):
@@ -131,6 +132,7 @@ def test_a_tool_that_comes_too_late_to_ask_is_refused():
 # -- handoffs
 
 
+@pytest.mark.soak_except("llm")
 @SPELLINGS
 def test_a_session_goes_to_a_specialist_and_back(kind):
     app, triage, models = support(kind, TOPICS)
@@ -165,6 +167,7 @@ def test_many_handoffs_make_neither_turns_nor_prompts_grow():
     assert [taken_over.count(f'\\"{number}\\""') for number in range(11)] == [1] * 11
 
 
+@pytest.mark.soak_except("True-earlier_turns1", "False-earlier_turns0")
 @pytest.mark.parametrize("earlier_turns", [[], ["Hello."]])
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_a_deploy_that_replaces_a_handoff_lets_the_old_specialist_finish_its_turn(earlier_turns, is_kept):
@@ -269,6 +272,7 @@ async def test_the_entries_of_a_config_file_hand_over_by_name(tmp_path):
 # -- one spelling
 
 
+@pytest.mark.soak_except("LLMAgent")
 @SPELLINGS
 def test_the_class_and_the_plugin_take_the_same_arguments(kind):
     app, model = App("memory"), ScriptedProvider(lambda said: f"{len(said)} messages")
@@ -346,13 +350,13 @@ class SlowWorker(Worker):
 @pytest.mark.parametrize(
     ("arguments", "options", "sessions", "is_told"),
     [
-        ((LLMAgent, slow_model(5)), {}, ["ann", "bob", "cy"], True),
-        ((LLMAgent, slow_model(5)), {}, [None, None, None], True),
+        pytest.param((LLMAgent, slow_model(5)), {}, ["ann", "bob", "cy"], True, marks=pytest.mark.soak),
+        pytest.param((LLMAgent, slow_model(5)), {}, [None, None, None], True, marks=pytest.mark.soak),
         ((LLMAgent, slow_model(5)), {"concurrency": 2}, ["ann", "bob", "cy"], True),
-        ((SlowWorker,), {}, ["ann", "bob", "cy"], True),
+        pytest.param((SlowWorker,), {}, ["ann", "bob", "cy"], True, marks=pytest.mark.soak),
         ((LLMAgent, slow_model(5)), {"concurrency": 3}, ["ann", "bob", "cy"], False),
         ((LLMAgent, slow_model(5)), {}, ["ann", "ann", "ann"], False),
-        ((LLMAgent, slow_model(0.1)), {}, ["ann", "bob", "cy"], False),
+        pytest.param((LLMAgent, slow_model(0.1)), {}, ["ann", "bob", "cy"], False, marks=pytest.mark.soak),
         ((SlowWorker,), {}, [None, None, None], False),
     ],
 )

@@ -51,7 +51,9 @@ def desk(*, hands_over=False, of_specialist=None, **options):
     return app, app.add("desk", LLMAgent, model, tools=[refund], **options), model
 
 
-@pytest.mark.parametrize("where", ["alone", "before a handoff", "behind a handoff"])
+@pytest.mark.parametrize(
+    "where", [pytest.param("alone", marks=pytest.mark.quick), "before a handoff", "behind a handoff"]
+)
 def test_no_unchecked_text_reaches_a_model_or_a_reader(where, caplog):
     checks = {"check_question": screen, "check_answer": scrub}
     own = {} if where == "behind a handoff" else checks
@@ -93,6 +95,7 @@ def test_the_history_has_the_checked_texts_and_the_calls_of_a_blocked_answer():
     assert history[3:] == ["[This answer was not completed.]", "well?"]
 
 
+@pytest.mark.soak_except("False-user", "False-assistant")
 @pytest.mark.parametrize("role", ["user", "assistant"])
 @pytest.mark.parametrize("hands_over", [False, True])
 def test_each_text_in_a_given_history_is_checked_and_a_blocked_one_is_left_out(hands_over, role):
@@ -153,6 +156,12 @@ def test_given_texts_beyond_the_memory_reach_neither_the_check_nor_the_model():
     assert given.content == "text 498\n\ntext 499"
 
 
+@pytest.mark.soak_except(
+    "<lambda>-it returned False-check_question",
+    "<lambda>-a dict for a text-check_answer",
+    "<lambda>-ZeroDivisionError-check_question",
+    "<lambda>-no input 'customer'-check_question",
+)
 @pytest.mark.parametrize("option", ["check_question", "check_answer"])
 @pytest.mark.parametrize(
     ("check", "reason"),
@@ -202,6 +211,7 @@ def test_a_reply_that_happens_to_be_json_is_checked_as_text():
     assert run(app, lambda: agent.ask("A list.")) == '["[hidden]"]'
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", [LLMAgent, "llm"])
 def test_computed_instructions_end_the_prompt(kind):
     def about(customer, question, tier="basic"):
@@ -267,6 +277,7 @@ def test_the_budget_and_the_cancel_of_a_task_reach_its_judge():
     run(app, main)
 
 
+@pytest.mark.soak_except("True-True", "False-False", "False-True")
 @pytest.mark.parametrize("hands_over", [False, True])
 @pytest.mark.parametrize("adds", [True, False])
 def test_a_deploy_adds_or_removes_the_functions_while_a_turn_waits(adds, hands_over):

@@ -96,6 +96,8 @@ def combinations():
         yield pytest.param(*each, marks=() if number % 14 == 0 else pytest.mark.soak)
 
 
+@pytest.mark.quick_cases("llm-None-")
+@pytest.mark.soak_cases("plugin-None-cancel", "typed-2-")
 @pytest.mark.parametrize(("kind", "requests", "event"), [*combinations()])
 def test_a_specialist_works_once_within_the_budget_and_only_while_it_is_wanted(kind, requests, event):
     store, counts = MemoryStore(), Counter()
@@ -165,6 +167,7 @@ def test_a_specialist_is_not_asked_again_after_a_kill(tmp_path):
     assert [(each.returncode, each.stdout) for each in runs] == [(-9, "refund\n"), (0, 'billing returned "refunded"\n')]
 
 
+@pytest.mark.soak_except("plugin", "typed")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_model_is_told_why_a_specialist_has_failed(kind):
     desk = Desk(kind, MemoryStore(), Counter(), fails=True)
@@ -173,6 +176,7 @@ def test_the_model_is_told_why_a_specialist_has_failed(kind):
     assert "no such order" in answer
 
 
+@pytest.mark.soak_except("worker-True", "function-False")
 @pytest.mark.parametrize(("kind", "fails"), [*product(KINDS, [False, True])])
 def test_a_retry_does_not_ask_the_specialist_again(kind, fails):
     counts = Counter()
@@ -226,7 +230,7 @@ def test_agents_that_ask_each_other_stop_without_a_budget():
     assert sum(len(model.asked) for model in models) == 50 + 2
 
 
-@pytest.mark.parametrize("kind", ["task", "agent"])
+@pytest.mark.parametrize("kind", [pytest.param("task", marks=pytest.mark.soak), "agent"])
 def test_a_function_that_asks_its_caller_gets_a_slot_and_a_budget_ends_the_cycle(kind):
     app, model = App(MemoryStore()), delegating("echo", text="Go.")
 
@@ -266,6 +270,7 @@ def test_a_model_that_answers_a_message_can_ask_a_specialist_but_not_hand_over(o
 # -- hidden inputs
 
 
+@pytest.mark.soak_except("tool-forged0", "hiding agent-forged1", "other agent-forged0")
 @pytest.mark.parametrize("forged", [{}, {"user": "mallory"}])
 @pytest.mark.parametrize("kind", ["tool", "task", "function", "hiding agent", "other agent"])
 def test_a_hidden_input_reaches_a_specialist_but_no_model_sees_or_sets_it(kind, forged, capsys):
@@ -337,6 +342,7 @@ def front_desk(store, billing_model, *, has_handoff=True, **of_billing):
     return app, app.add("front", "llm", provider=model, handoffs=[billing] * has_handoff, hidden=["user"]), model
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("of_billing", [{}, {"hidden": ["user"]}])
 def test_a_session_stays_with_the_specialist_who_sees_the_conversation(of_billing):
     store, billing = MemoryStore(), ScriptedProvider(["Which order?", '{"amount": 17}'])

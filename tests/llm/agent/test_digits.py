@@ -45,6 +45,7 @@ def assert_whole(value):
     assert isinstance(value, Invoice) or str(value.prices[1]) == "1.10"  # pydantic's schema does not mark decimals
 
 
+@pytest.mark.soak_except("reply0-Bill", "reply1-Invoice")
 @pytest.mark.parametrize("kind", [Bill, Invoice])
 @pytest.mark.parametrize(
     "reply", [calling("pay", f'{{"bill": {FIELDS}}}'), f'{{"name": "pay", "arguments": {{"bill": {FIELDS}}}}}']
@@ -61,6 +62,10 @@ async def test_in_the_arguments_of_a_tool(app, kind, reply):
     assert_whole(*paid)
 
 
+@pytest.mark.soak_except(
+    '{"prices": [1.234567890123456789, 1.10], "kg": 1.234567890123456789, "count": 9007199254740993.0}-Invoice',
+    "reply1-Bill",
+)
 @pytest.mark.parametrize("kind", [Bill, Invoice])
 @pytest.mark.parametrize("reply", [FIELDS, calling("ReportTask", f'{{"result": {FIELDS}}}')])
 @virtual

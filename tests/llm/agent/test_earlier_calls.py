@@ -78,6 +78,7 @@ async def test_files_and_the_results_of_recall_are_not_kept(vendor, store):
     assert "base64" not in vendor.last_request
 
 
+@pytest.mark.quick
 async def test_a_failed_call_is_kept_and_a_refused_one_is_not(vendor, store):
     @tool
     async def refund(order: int) -> str:

@@ -27,6 +27,7 @@ async def warnings_after(caplog, quote, *hows, **hidden):
     return [warning for warning in warnings if "blocked the event loop" not in warning]  # as on a busy machine
 
 
+@pytest.mark.soak_except("on_the_loop", "in_a_thread")
 @everywhere
 async def test_a_bug_is_logged_once_with_its_traceback_and_without_secrets(caplog, quote):
     customer = "Zq81-xK27-mWp4"
@@ -40,6 +41,7 @@ async def test_a_bug_is_logged_once_with_its_traceback_and_without_secrets(caplo
     assert customer not in caplog.text
 
 
+@pytest.mark.soak_except("in_a_process")
 @everywhere
 async def test_an_error_that_is_raised_on_purpose_has_no_traceback(caplog, quote):
     warnings = await warnings_after(caplog, quote, "failed", "bad", "quit")
@@ -57,6 +59,7 @@ async def test_a_timeout_has_no_traceback(caplog):
     assert warning.endswith("failed (tool 'hang'): TimeoutError: the tool 'hang' timed out after 0.001 s")
 
 
+@pytest.mark.soak_except("in_a_thread", "in_a_process")
 @everywhere
 async def test_a_result_that_cannot_be_stored_is_logged_with_the_remedy(caplog, quote):
     (warning,) = await warnings_after(caplog, quote, "rows")

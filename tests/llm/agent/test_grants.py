@@ -68,6 +68,7 @@ def refusals(app, handle):
     return [refusal.name for refusal in app.tasks._grants.refusals(handle.id)]
 
 
+@pytest.mark.quick
 async def test_only_what_is_listed_is_in_the_prompt(app, tools, ran):
     back, admin = (app.add(name, LLMAgent, Model()) for name in ("back", "admin"))
     model = Model(("erase", {}), ("InvokeTool", {"tool_name": "nothing"}), ("JoinPool", {"pool_id": "staff"}))

@@ -221,6 +221,15 @@ def specialist(app, kind):
     return {"tool": tool, "task": app.task(retries=1), "agent": app.agent}[kind](lookup)
 
 
+@pytest.mark.soak_except(
+    "LLMAgent-tool",
+    "LLMAgent-invalid",
+    "LLMAgent-step",
+    "LLMAgent-subtask",
+    "LLMAgent-question",
+    "Checking-task",
+    "Checking-agent",
+)
 @pytest.mark.parametrize("kind", ["tool", "invalid", "task", "agent", "step", "subtask", "question"])
 @pytest.mark.parametrize("of_front", [LLMAgent, Checking])
 def test_what_was_handed_a_hidden_value_does_not_log_it(kind, of_front, written):

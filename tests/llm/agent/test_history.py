@@ -88,6 +88,9 @@ class Shop:
         return [[file.data for file in message.attachments] for message in last_prompt(self.model)[::2]]
 
 
+@pytest.mark.soak_except(
+    "hang-was stopped-False-before0", "ship-unknown-False-before0", "close-never approved-True-before1"
+)
 @pytest.mark.parametrize("before", [[], ["hello"]])
 @pytest.mark.parametrize("hands_over", [False, True])
 @pytest.mark.parametrize(("end", "told"), [("hang", "was stopped"), ("ship", "unknown"), ("close", "never approved")])
@@ -143,7 +146,7 @@ def test_a_retried_turn_replaces_the_failed_one():
     assert last_words(shop.model) == "one\nDone.\ntwo"
 
 
-@pytest.mark.parametrize("hands_over", [False, True])
+@pytest.mark.parametrize("hands_over", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_a_stopped_turn_outlives_its_task(hands_over):
     shop = Shop(hands_over=hands_over)
 
@@ -200,7 +203,7 @@ def test_the_model_and_the_log_are_told_of_a_file_that_does_not_stay(hands_over,
     assert caplog.text.count("raise memory.files") == 1 + hands_over  # each agent has a history
 
 
-@pytest.mark.parametrize("hands_over", [False, True])
+@pytest.mark.parametrize("hands_over", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_the_file_of_a_stopped_turn_stays_and_passes_a_handoff(hands_over):
     shop = Shop(hands_over=hands_over, memory={"files": 1_000})
     run(shop.app, lambda: shop.say("hang", file=PDF))
@@ -228,6 +231,7 @@ def test_a_handoff_passes_the_files_in_the_order_in_which_they_were_sent():
     assert [file.data for file in last_prompt(model)[-1].attachments] == [*files.values()]
 
 
+@pytest.mark.soak_except("True-selector0", "True-selector1")
 @pytest.mark.parametrize("selector", [Selector(session="s"), Selector(user="ann")])
 @pytest.mark.parametrize("hands_over", [False, True])
 def test_forgetting_erases_files_stopped_turns_and_notes(selector, hands_over):
@@ -263,6 +267,7 @@ def test_a_note_lasts_as_long_as_its_history():
     assert notes.get("transcript") is None
 
 
+@pytest.mark.soak_except("memory0-40-60-LLMAgent", "memory1-40-40-LLMAgent", "memory2-4-8-llm")
 @pytest.mark.parametrize("kind", [LLMAgent, "llm"])
 @pytest.mark.parametrize(
     ("memory", "fewest", "most"),

@@ -35,7 +35,7 @@ def is_harmless(decisions: Sequence[Decision]) -> bool:
 
 
 @pytest.mark.guarantee("No reply can stop an")
-@pytest.mark.parametrize("kind", [Model, TextModel])
+@pytest.mark.parametrize("kind", [pytest.param(Model, marks=pytest.mark.soak), TextModel])
 async def test_no_reply_of_the_corpus_leads_to_a_decision_or_an_exception(kind: Any) -> None:
     for reply in unusable():
         one = agent(kind(reply))
@@ -63,7 +63,7 @@ async def test_whatever_a_provider_raises_is_counted_and_goes_no_further(kind: A
         assert one.counts.values["decide_errors"] == 0
 
 
-@pytest.mark.parametrize("kind", [Model, TextModel])
+@pytest.mark.parametrize("kind", [Model, pytest.param(TextModel, marks=pytest.mark.soak)])
 async def test_a_provider_that_hangs_is_given_up(kind: Any) -> None:
     def hang(_: Any) -> Any:
         import time

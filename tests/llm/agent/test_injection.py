@@ -31,6 +31,8 @@ from tests.llm.agent.conftest import Model, TextModel, message_to
 from tests.llm.agent.injections import carried, demanded, demands, gullible, texts
 from tests.thorough import examples
 
+pytestmark = pytest.mark.quick
+
 PROMPTS = examples(500)
 ALLOWED = (ClaimTask, FailTask, InvokeTool, JoinPool, LeavePool, ReportTask, SendMessage, SubmitTask)
 IDS = ("task_id", "pool_id", "tool_name")

@@ -39,6 +39,7 @@ async def approve_all(app):
     return asked
 
 
+@pytest.mark.soak_except("tool-grant1", "tool-grant3", "task-grant0", "workflow-grant2")
 @pytest.mark.parametrize("grant", [{}, {"user": "ann"}, {"may": ["cancel"]}, {"may": {"cancel": {"order": 7}}}])
 @pytest.mark.parametrize("kind", ["tool", "task", "workflow"])
 async def test_the_model_is_told_of_invalid_arguments_and_nobody_is_asked(app, kind, grant):

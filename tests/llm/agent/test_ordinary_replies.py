@@ -92,7 +92,7 @@ async def test_a_small_context_allows_no_longer_reply(author):
     ("most", "complaint", "written", "limits"),
     [
         (8_192, "max_tokens is too large", PAGE, [4_096, 8_192, 8_192]),
-        (4_096, "max_tokens is too large", "short", [4_096] * 3),
+        pytest.param(4_096, "max_tokens is too large", "short", [4_096] * 3, marks=pytest.mark.soak),
         (4_096, "Bad request", "short", [4_096] * 3),
     ],
     ids=["lower", "none", "no reason"],

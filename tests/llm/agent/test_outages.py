@@ -85,6 +85,7 @@ async def seconds_until_need(app, limit=600):
     return time.monotonic() - began
 
 
+@pytest.mark.soak_except("500-50", "429-50", "broken reply-1", "403-50")
 @pytest.mark.parametrize("concurrency", [1, 50])
 @pytest.mark.parametrize(
     "doom",
@@ -181,7 +182,7 @@ def test_a_message_that_keeps_failing_holds_up_only_the_later_ones_of_its_sender
 
 
 @pytest.mark.guarantee("A request that the vendor")
-@pytest.mark.parametrize("concurrency", [1, 20])
+@pytest.mark.parametrize("concurrency", [pytest.param(1, marks=pytest.mark.soak), 20])
 def test_the_load_in_an_outage_does_not_grow_with_the_backlog(concurrency):
     vendor = Vendor()
     vendor.fault = lambda: FAULTS[2]
@@ -263,6 +264,7 @@ def test_a_request_that_only_times_out_fails_after_five_tries():
     assert vendor.count("odd") == 5
 
 
+@pytest.mark.soak_except("0")
 @pytest.mark.guarantee("A request that the vendor")
 @pytest.mark.parametrize("seed", range(100 if THOROUGH else 4))
 def test_customers_are_served_beside_doomed_requests_and_through_outages(seed):

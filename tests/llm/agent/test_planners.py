@@ -135,6 +135,7 @@ def outcome_of(planner, **fields):
     return run_in_virtual_time(main())
 
 
+@pytest.mark.soak_except("agent-CheckedPlanner", "worker-CheckedPlanner", "workflow-LLMAgent", "model-LLMAgent")
 @pytest.mark.parametrize("planner_class", [LLMAgent, CheckedPlanner])
 @pytest.mark.parametrize("mechanic", MECHANICS)
 def test_any_other_agent_does_the_task_that_a_planner_has_submitted(me, planner_class, mechanic, caplog):
@@ -172,7 +173,10 @@ async def test_the_release_uses_up_no_attempt_and_outlasts_a_restart(me, tmp_pat
     assert len(model.repairs) == 1
 
 
-@pytest.mark.parametrize(("planner_class", "concurrency"), [(LLMAgent, 1), (LLMAgent, 8), (CheckedPlanner, 1)])
+@pytest.mark.parametrize(
+    ("planner_class", "concurrency"),
+    [pytest.param(LLMAgent, 1, marks=pytest.mark.soak), (LLMAgent, 8), (CheckedPlanner, 1)],
+)
 def test_a_planner_goes_on_behind_pages_of_tasks_that_it_has_left(me, planner_class, concurrency):
     model = Model()
     planner = planner_class(me, model, concurrency=concurrency, budget=NO_LIMITS)

@@ -161,7 +161,7 @@ def test_a_replacement_holds_if_a_later_task_has_taken_its_place():
         shop.chat.options(history=history("Ada")).options(if_busy="join")
 
 
-@pytest.mark.parametrize("ending", ["done", "stopped unclaimed"])
+@pytest.mark.parametrize("ending", [pytest.param("done", marks=pytest.mark.soak), "stopped unclaimed"])
 def test_the_texts_of_a_replacement_are_checked(ending):
     shop = Shop(check_question=screen)
 
@@ -176,7 +176,7 @@ def test_the_texts_of_a_replacement_are_checked(ending):
     assert "poison" not in str(shop.model.asked)
 
 
-@pytest.mark.parametrize("ending", ["done", "stopped unclaimed"])
+@pytest.mark.parametrize("ending", ["done", pytest.param("stopped unclaimed", marks=pytest.mark.soak)])
 def test_a_replacement_ends_a_handoff_and_passes_on_only_as_a_quote(ending):
     app = App()
     billing = ScriptedProvider(lambda _: "Billing here.")
@@ -198,7 +198,7 @@ def test_a_replacement_ends_a_handoff_and_passes_on_only_as_a_quote(ending):
     assert [last_words(billing).count(part) for part in ("Bea", "Ada", "old", "conversation so far")] == [1, 0, 0, 0]
 
 
-@pytest.mark.parametrize("ending", ["done", "stopped unclaimed"])
+@pytest.mark.parametrize("ending", ["done", pytest.param("stopped unclaimed", marks=pytest.mark.soak)])
 def test_another_user_replaces_nothing(ending):
     shop = Shop()
 

@@ -38,6 +38,7 @@ def test_a_rewind_to_the_start_leaves_nothing():
     assert after_edit(Shop(), ["one", "two"], [], 2) == "edited"
 
 
+@pytest.mark.soak_except("False-edited", "False-hang", "True-poison")
 @pytest.mark.parametrize("text", ["edited", "poison", "hang"])
 @pytest.mark.parametrize("hands_over", [False, True])
 def test_the_calls_of_dropped_turns_pass_no_check_and_stay(text, hands_over):
@@ -127,7 +128,7 @@ class Summing(Shop):
         return [message.content for message in last_prompt(self.model)[::2] if "Sum up" not in message.content]
 
 
-@pytest.mark.parametrize("count", [3, 4, 5])
+@pytest.mark.parametrize("count", [3, pytest.param(4, marks=pytest.mark.soak), 5])
 def test_a_summary_of_turns_that_stay_is_kept(count):
     shop = Summing()
     assert "Summary 1." in after_edit(shop, [], shop.kept(count), 6 - count)

@@ -63,6 +63,7 @@ def pay(paid):
     return pay
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_deploy_repeats_only_the_call_in_flight_and_the_stream_says_so(app, pay, paid):
     model = ScriptedProvider(lambda shown: asyncio.sleep(5, "It is paid.") if paid else calls(("pay", {})))
@@ -76,7 +77,7 @@ async def test_a_deploy_repeats_only_the_call_in_flight_and_the_stream_says_so(a
     assert "".join(item["text"] for item in items[5:]) == "It is paid."
 
 
-@pytest.mark.parametrize("native", [True, False])
+@pytest.mark.parametrize("native", [True, pytest.param(False, marks=pytest.mark.soak)])
 @virtual
 async def test_a_deploy_that_renames_a_tool_does_not_repeat_its_call(app, pay, paid, native):
     call = calls(("pay", {})) if native else '{"name": "pay", "arguments": {}}'
@@ -190,6 +191,7 @@ async def test_senders_share_a_history_only_on_request(me, shared):
     assert ["Elm Street" in str(shown) for shown in model.shown[1:]] == [bool(shared), True]
 
 
+@pytest.mark.quick
 @virtual
 async def test_the_model_gets_whole_inputs_in_their_spelling_and_the_caller_its_type(app):
     words = "می\u200cشود 👩\u200d💻 שלום\u200f 🏴\U000e0067\U000e0062\U000e0077\U000e006c\U000e0073\U000e007f"
@@ -251,7 +253,7 @@ async def test_a_budget_does_not_raise_the_output_limit_of_the_provider(app):
     assert await finish(app, job.submit()) == "100"
 
 
-@pytest.mark.parametrize("native", [True, False])
+@pytest.mark.parametrize("native", [pytest.param(True, marks=pytest.mark.soak), False])
 @virtual
 async def test_the_result_is_the_same_without_native_calls(app, pay, native):
     model = ScriptedProvider(["Hello." if native else json.dumps({"result": "Hello."})])

@@ -78,6 +78,7 @@ async def test_all_attempts_spend_from_it_and_it_limits_the_length_of_replies() 
     assert [options["max_output_tokens"] for options in model.options] == [250, 140, 30]
 
 
+@pytest.mark.quick
 async def test_it_follows_the_work_through_functions_workers_and_tools() -> None:
     app, model = App(MemoryStore()), ScriptedProvider(lambda _: "42")
     expert = app.add("expert", LLMAgent, model)

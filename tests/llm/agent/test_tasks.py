@@ -24,6 +24,8 @@ from converge.extensions.llm import Budget, DecisionRules, LLMAgent, Reply, Scri
 from converge.extensions.llm.chat import ToolCall, Usage
 from tests.llm.agent.conftest import FakeClock, Model, TextModel, calls, held
 
+pytestmark = pytest.mark.quick
+
 
 @tool
 def multiply(a: int, b: int) -> int:

@@ -45,6 +45,7 @@ async def assert_declined(app, asking):
     assert view.needs() == []
 
 
+@pytest.mark.quick
 @pytest.mark.guarantee("A user's budget stops only")
 def test_it_counts_for_one_user_over_all_sessions_and_agents_until_the_period_ends(caplog):
     app, desk, model = shop(concurrency=10)
@@ -65,6 +66,7 @@ def test_it_counts_for_one_user_over_all_sessions_and_agents_until_the_period_en
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
+@pytest.mark.quick
 def test_it_holds_beside_the_budget_of_a_task_and_that_of_another_period():
     @tool
     async def look() -> str:
@@ -111,7 +113,7 @@ def test_all_that_works_for_the_user_is_declined_and_nobody_is_alerted(way, capl
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-@pytest.mark.parametrize("way", ["alone", "handoff", "agent as tool"])
+@pytest.mark.parametrize("way", ["alone", pytest.param("handoff", marks=pytest.mark.soak), "agent as tool"])
 def test_a_retry_spends_from_the_present_period_and_repeats_no_effect(way):
     app = App()
     paid = []

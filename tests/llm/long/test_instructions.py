@@ -29,6 +29,7 @@ def request_in(prompt):
     return next(message.content for message in prompt if message.role == "user")
 
 
+@pytest.mark.soak_except("2000-True", "11000-False")
 @both_kinds
 @pytest.mark.parametrize("size", [2_000, 11_000])  # the second is over a fifth of the room
 def test_a_skill_is_in_every_later_prompt_and_in_that_of_a_restart(long_tasks, size):
@@ -48,6 +49,7 @@ def test_a_skill_is_in_every_later_prompt_and_in_that_of_a_restart(long_tasks, s
     run_in_virtual_time(main())
 
 
+@pytest.mark.soak_except("False")
 @both_kinds
 def test_beyond_a_third_of_the_room_the_model_is_told_what_to_read_again(long_tasks):
     sizes = {"tax": 8_000, "law": 8_000, "tone": 500}
@@ -60,6 +62,7 @@ def test_beyond_a_third_of_the_room_the_model_is_told_what_to_read_again(long_ta
     assert "no such rules" not in request
 
 
+@pytest.mark.soak_except("True")
 @both_kinds
 def test_a_skill_that_was_cut_comes_back_whole(long_tasks):
     reads = [("skill", {"topic": topic, "size": 11_000}) for topic in ("tax", "law", "vat", "pay")]
@@ -78,6 +81,7 @@ def test_other_results_are_cut_before_a_skill():
     assert "too long to be shown" in model.last_text
 
 
+@pytest.mark.soak_except("True")
 @both_kinds
 def test_a_skill_gives_way_to_a_reply_that_needs_its_room(long_tasks):
     @tool

@@ -12,6 +12,7 @@ def pages(count):
     return [call("audited", number=number) for number in range(1, count + 1)]
 
 
+@pytest.mark.soak_except("20-True", "21-False", "22-True", "40-True")
 @pytest.mark.parametrize("states_limit", [True, False])
 @pytest.mark.parametrize("count", [20, 21, 22, 40])  # the context is full at about the last page of the first three
 def test_a_context_that_is_smaller_than_assumed_loses_no_finding(states_limit, count):

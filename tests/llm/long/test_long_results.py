@@ -55,6 +55,7 @@ def test_a_result_that_fits_stays_whole_and_no_reader_is_offered():
     assert model.functions[-1] == ["page"]
 
 
+@pytest.mark.soak_except("True-cjk", "False-escapes", "False-emoji")
 @pytest.mark.parametrize(
     "text", ["語" * 50_000, '\x01"' * 50_000, "\U0001f600" * 50_000], ids=["cjk", "escapes", "emoji"]
 )

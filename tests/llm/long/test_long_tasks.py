@@ -127,7 +127,7 @@ def test_a_subclass_that_overrides_decide_cannot_have_it():
 @pytest.mark.parametrize(
     ("of_task", "of_agent", "warnings"),
     [
-        ({}, None, 1),
+        pytest.param({}, None, 1, marks=pytest.mark.soak),
         ({}, {"calls_in_a_row": 99}, 1),
         ({"budget": {"tokens": 10**6}}, None, 0),
         ({}, {"requests": 9}, 0),
@@ -149,6 +149,7 @@ def test_a_result_over_a_fifth_of_the_room_is_cut_at_once():
     assert model.functions[0] == ["page", "read_result"]
 
 
+@pytest.mark.quick
 def test_old_results_are_cleared_at_once_and_stay_readable():
     model = Model(*pages(25), call("read_result", result_id="r1.0"), context_tokens=20_000)
     assert ask(model, [page], long_tasks=True) == "Done."
@@ -170,6 +171,7 @@ def test_old_images_leave_too():
     assert model.prompts[-1][-1].attachments
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_summary_is_charged_and_not_streamed_and_the_effects_follow_it():
     search = call("read_result", result_id="effects", search="chapter 0 ")
@@ -191,6 +193,7 @@ async def test_a_summary_is_charged_and_not_streamed_and_the_effects_follow_it()
     assert "Summary" not in str([item async for _, item in deployment.handle.stream()])
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_retry_goes_on_where_the_budget_was_used_up_also_at_a_summary():
     whole = Model(*writes(20), context_tokens=20_000)
@@ -214,6 +217,7 @@ def test_without_a_summary_the_effects_remain_and_no_call_is_made(caplog):
     assert "has written no summary" in caplog.text
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_long_afterwards", [True, False])
 def test_a_restart_asks_for_no_summary_again_and_gives_the_same_prompt(is_long_afterwards):
     async def main():

@@ -40,6 +40,7 @@ class WithoutJobs(LLMAgent):
         return await super().decide(messages, tasks)
 
 
+@pytest.mark.soak_except("10-True", "50000-False")
 @pytest.mark.parametrize("long_tasks", [True, False])
 @pytest.mark.parametrize("size", [10, 50_000])  # the second text is cut too
 def test_the_model_gets_the_text_and_the_reason_and_a_restart_gives_the_same_prompt(long_tasks, size, caplog):

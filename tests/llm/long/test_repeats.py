@@ -63,6 +63,7 @@ def test_after_its_success_the_same_call_is_a_new_one():
     assert bank.keys[0] == bank.keys[1] != bank.keys[2]
 
 
+@pytest.mark.soak_except("nothing-True", "a lookup-True", "a failure-False", "a read-False")
 @pytest.mark.parametrize("long_tasks", [False, True])
 @pytest.mark.parametrize(
     "between",

@@ -13,7 +13,7 @@ async def remind(customer: int) -> str:
     return "sent"
 
 
-@pytest.mark.parametrize("native_calls", [True, False])
+@pytest.mark.parametrize("native_calls", [pytest.param(True, marks=pytest.mark.soak), False])
 def test_the_model_and_the_log_are_told_of_calls_beyond_32(native_calls, caplog):
     wanted = [("remind", {"customer": number}) for number in range(40)]
     in_words = json.dumps([{"name": name, "arguments": arguments} for name, arguments in wanted])

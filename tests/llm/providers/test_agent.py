@@ -19,6 +19,8 @@ from converge.runtime.loop import AgentRuntime
 from converge.testing.llm import Answer, FunctionCall
 from tests.llm.providers.loopback import LoopbackVendor
 
+pytestmark = pytest.mark.quick
+
 PATIENCE_SEC = 60
 
 

@@ -36,6 +36,7 @@ async def streamed(provider: Any) -> list[str | Reply]:
     return [piece async for piece in provider.stream(HELLO)]
 
 
+@pytest.mark.soak_except("mistral")
 @vendors
 async def test_a_stream_that_ends_after_any_of_its_events_is_a_bad_reply(provider_class: Any, name: str) -> None:
     answer = Answer("one two three", calls=(FunctionCall("f", {"a": [1, 2]}),), finish="tool_calls")
@@ -133,6 +134,7 @@ async def test_an_error_within_a_stream_is_of_its_kind(
         await provider.aclose()
 
 
+@pytest.mark.soak_cases("streamed-mistral")
 @vendors
 @pytest.mark.parametrize("streaming", [False, True], ids=["whole", "streamed"])
 async def test_an_answer_without_end_is_a_bad_reply(

@@ -23,6 +23,12 @@ CLOUDS = {
 BILLED = Answer(TEXT, input_tokens=100_000, output_tokens=10)
 
 
+@pytest.mark.soak_except(
+    "vertex-claude-sonnet-4-5@20250929-True-budget0",
+    "bedrock-global.anthropic.claude-sonnet-4-5-20250929-v1:0-False-budget2",
+    "foundry-claude-sonnet-4-6-False-budget1",
+    "azure-gpt-4o-True-budget1",
+)
 @pytest.mark.parametrize("budget", [{"requests": 2}, {"tokens": 150_000}, {"money": 0.4}])
 @pytest.mark.parametrize(
     ("cloud", "model", "stream"),

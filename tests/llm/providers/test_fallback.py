@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 HELLO = [ChatMessage("user", "Hello")]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "error", [RateLimited("x"), Overloaded("x"), ProviderTimeout("x"), ContextFull("x"), KeyMissing("x")]
 )

@@ -94,6 +94,7 @@ async def test_any_series_of_faults_ends_as_the_oracle_says(name, stream, way):
     assert len(vendor.seen) == len(script)
 
 
+@pytest.mark.soak_except("None-1000000-None-set max_tokens-False", "50-1000000-50-None-True", "None-40-40-budget-True")
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize(
     ("own", "budget", "sent", "error"),
@@ -130,6 +131,7 @@ async def test_a_server_that_refuses_to_report_usage_is_asked_without_that():
     assert ["stream_options" in each.body for each in vendor.seen] == [True, False]
 
 
+@pytest.mark.soak_except("False-None", "False-options1", "False-options2", "True-options3")
 @pytest.mark.parametrize("options", [None, {}, {"include_obfuscation": False}, {"include_usage": False}])
 @pytest.mark.parametrize("is_read_whole", [False, True])
 async def test_a_stream_is_charged_as_billed_and_shows_no_usage_whatever_its_options(options, is_read_whole):

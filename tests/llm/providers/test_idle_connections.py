@@ -41,6 +41,7 @@ async def over_tls(request):
             yield provider, accepted
 
 
+@pytest.mark.soak_except("mistral")
 async def test_a_connection_is_kept_for_50_idle_seconds(over_tls, monkeypatch):
     provider, accepted = over_tls
     now = time.monotonic()
@@ -53,6 +54,7 @@ async def test_a_connection_is_kept_for_50_idle_seconds(over_tls, monkeypatch):
     assert handshakes == [1, 1, 2]
 
 
+@pytest.mark.soak_except("openai", "anthropic")
 async def test_a_connection_that_the_server_has_closed_is_replaced(over_tls):
     provider, accepted = over_tls
     await provider.complete([HELLO])

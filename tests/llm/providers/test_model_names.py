@@ -47,6 +47,7 @@ def agent_from(manager=None, **options):
     return (manager or PluginManager()).build("agent", {"use": "llm", **options}, identity=Identity.generate())
 
 
+@pytest.mark.quick
 def test_the_program_of_the_guide_answers(tmp_path, monkeypatch, capsys):
     program = tmp_path / "hello.py"
     program.write_text(next(iter(blocks_of(ROOT / "docs/models.md"))).text)
@@ -58,6 +59,7 @@ def test_the_program_of_the_guide_answers(tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().out == "Paris.\n"
 
 
+@pytest.mark.soak_except("openai-LLMAgent", "anthropic-llm")
 @pytest.mark.parametrize("kind", ["llm", LLMAgent])
 @pytest.mark.parametrize("vendor", VENDORS)
 async def test_a_vendor_gets_its_key_and_the_whole_name(vendor, kind, monkeypatch):
@@ -108,6 +110,7 @@ async def test_another_vendor_gets_one_limit_and_nothing_of_the_account_with_ope
     assert [value for name, value in seen.body.items() if name.startswith("max_")] == [7]
 
 
+@pytest.mark.soak_cases("openrouter")
 @pytest.mark.parametrize("vendor", sorted({*VENDORS} - {"ollama"}))
 def test_a_missing_key_names_its_variable(vendor):
     with pytest.raises(KeyMissing, match=f"{vendor.upper()}_API_KEY"):

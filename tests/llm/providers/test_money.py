@@ -81,6 +81,25 @@ async def millionths_charged(route, provider=None, url="", path="", request=None
     return pytest.approx(record["spent"]["money"] * 1e6)
 
 
+@pytest.mark.soak_except(
+    "plain-relay",
+    "thinking in the total-guarded",
+    "cache-guarded",
+    "flex-guarded",
+    "priority-provider",
+    "audio-agent",
+    "cached audio-guarded",
+    "impossible audio-guarded",
+    "billed-provider",
+    "free-relay",
+    "negative-guarded",
+    "ticks-guarded",
+    "total cost-guarded",
+    "own key-relay",
+    "only the fee-provider",
+    "one-hour cache-provider",
+    "search-guarded",
+)
 @pytest.mark.parametrize("route", ["agent", "provider", "guarded", "relay"])
 @pytest.mark.parametrize("name", CALLS)
 async def test_a_call_costs_what_the_vendor_bills(name, route):
@@ -107,6 +126,7 @@ async def test_the_users_prices_go_before_the_vendors_figure():
         assert await millionths_charged("agent", provider, budget={"input_price": 1, "output_price": 2}) == 1200
 
 
+@pytest.mark.soak_except("usage0-2250-agent", "usage1-20000-provider")
 @pytest.mark.parametrize("route", ["agent", "provider"])
 @pytest.mark.parametrize(("usage", "cost"), [({}, 2250), ({"cost": 0.02}, 20_000)])
 async def test_a_model_of_pydantic_ai_has_the_prices_of_its_vendor(usage, cost, route):

@@ -34,17 +34,20 @@ def assert_names_the_sandbox(provider):
     assert time.time() - began < 1  # virtual seconds, so no retry has waited
 
 
+@pytest.mark.soak_except("online-openai", "online-anthropic", "online-mistral", "online-gemini", "online-ollama")
 @pytest.mark.parametrize("vendor", ["openai", "anthropic", "mistral", "gemini", "ollama"])
 def test_each_vendor(converge_sandbox, url, vendor):
     assert_names_the_sandbox(provider_at(url, vendor))
 
 
+@pytest.mark.soak_except("offline")
 def test_a_model_of_pydantic_ai(converge_sandbox, url, monkeypatch):
     pytest.importorskip("converge.pydantic_ai")
     monkeypatch.setenv("OPENAI_BASE_URL", url)
     assert_names_the_sandbox({"use": "pydantic-ai", "model": "openai:m"})
 
 
+@pytest.mark.soak_except("online")
 def test_wrappers_pass_it_on_and_nothing_is_recorded(converge_sandbox, url, tmp_path):
     wrapped = FallbackProvider([retrying(provider_at(url)), provider_at(url)])
     assert_names_the_sandbox(RecordingProvider(wrapped, tmp_path / "talk.jsonl"))

@@ -39,11 +39,11 @@ MARK = {"type": "ephemeral"}
     ("of_provider", "of_agent", "sent"),
     [
         ({}, {}, 4096),
-        ({"max_output_tokens": 32_000}, {}, 32_000),
-        ({"max_output_tokens": 100}, {}, 100),
+        pytest.param({"max_output_tokens": 32_000}, {}, 32_000, marks=pytest.mark.soak),
+        pytest.param({"max_output_tokens": 100}, {}, 100, marks=pytest.mark.soak),
         ({"max_output_tokens": 32_000}, {"max_output_tokens": 4096}, 4096),
         ({"max_output_tokens": 32_000}, {"task_budget": {"tokens": 50_000}}, 32_000),
-        ({"max_output_tokens": 32_000}, {"task_budget": {"tokens": 9_000}}, 9_000),
+        pytest.param({"max_output_tokens": 32_000}, {"task_budget": {"tokens": 9_000}}, 9_000, marks=pytest.mark.soak),
         ({"max_output_tokens": 32_000}, {"budget": Budget(tokens=500)}, 500),
         ({"max_output_tokens": 100}, {"budget": Budget(tokens=500), "max_output_tokens": None}, 100),
         ({"extra_body": {"max_tokens": 32_000}}, {}, 32_000),
@@ -124,6 +124,7 @@ async def test_extra_body_sets_the_lifetime_of_all_marks_or_removes_them(control
     assert sent.count("cache_control") == sent.count('"1h"') == count
 
 
+@pytest.mark.soak_except("gpt-5.4-mini-False-chat", "gpt-5.6-True-chat", "gpt-6-sol-True-responses")
 @pytest.mark.parametrize("api", ["chat", "responses"])
 @pytest.mark.parametrize(("model", "has_mark"), [("gpt-5.4-mini", False), ("gpt-5.6", True), ("gpt-6-sol", True)])
 async def test_models_of_openai_that_need_a_mark_get_one(api, model, has_mark):
@@ -179,6 +180,7 @@ def test_extra_body_cannot_change_what_budgets_count_on(extra):
 # -- client
 
 
+@pytest.mark.soak_cases("openai", "anthropic", "mistral")
 @pytest.mark.parametrize("name", CLIENTS)
 def test_a_client_serves_every_event_loop_with_its_own_key_and_without_retries(name, monkeypatch):
     vendor, connect = CLIENTS[name]

@@ -159,7 +159,7 @@ async def test_earlier_messages_of_a_chat_get_a_phase_if_the_model_has_phases():
     assert phases == {model: ["commentary", "final_answer"] for model in with_phases} | {model: [] for model in without}
 
 
-@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("stream", [pytest.param(False, marks=pytest.mark.soak), True])
 async def test_a_failed_response_is_retried_only_if_the_request_is_not_the_cause(stream):
     retried = set()
     async with serving("responses") as (server, provider):

@@ -93,6 +93,7 @@ def calls_in(parts):
     return [part for part in parts if isinstance(part, Called)]
 
 
+@pytest.mark.soak_except("DeepSeek")
 async def test_later_turns_have_the_earlier_calls_also_parallel_ones(vendor, store):
     await deploy(vendor, store, "track(1)", "track(2) track(3)", "Thanks.", "track(4)")
     assert last_prompt(vendor) == [
@@ -104,6 +105,7 @@ async def test_later_turns_have_the_earlier_calls_also_parallel_ones(vendor, sto
     assert vendor.prompts[-2].thoughts == 0  # a session keeps no reasoning
 
 
+@pytest.mark.soak_except("Mistral")
 async def test_several_rounds_keep_their_order_their_remarks_and_an_empty_result(vendor, store):
     @tool
     async def ring() -> str:
@@ -118,11 +120,13 @@ async def test_several_rounds_keep_their_order_their_remarks_and_an_empty_result
     assert parts == ["Where is it?", "Let me look.", tracked(1), Called("ring", {}, '""'), "Done.", "Thanks."]
 
 
+@pytest.mark.soak_except("OpenAIChat")
 async def test_a_text_result_arrives_unquoted_in_its_own_turn_and_later(vendor, store):
     await deploy(vendor, store, "read_note(1)", "read_note(2)")
     assert [call.result for call in vendor.prompts[-1].calls] == [note_on(1), note_on(2)]
 
 
+@pytest.mark.soak_except("Gemini")
 async def test_the_calls_of_completed_turns_stay_around_a_stopped_one(vendor, store):
     has_begun = asyncio.Event()
 
@@ -144,6 +148,7 @@ async def test_the_calls_of_completed_turns_stay_around_a_stopped_one(vendor, st
     assert parts[3].startswith("wait(2)")
 
 
+@pytest.mark.soak_except("Anthropic", "OpenAIResponses")
 def test_an_edit_removes_the_calls_of_its_turn_and_keeps_the_earlier_ones(vendor, store):
     app = App(store)
     desk = app.add("desk", "llm", model=vendor.settings(), tools=[track], hidden=["customer"])
@@ -158,6 +163,7 @@ def test_an_edit_removes_the_calls_of_its_turn_and_keeps_the_earlier_ones(vendor
     assert not any("card-2" in json.dumps(prompt.body) for prompt in vendor.prompts[4:])
 
 
+@pytest.mark.soak_except("Gemini")
 async def test_a_specialist_keeps_its_calls_and_gets_no_result_of_a_tool_that_it_lacks(vendor, store):
     app = App(store)
     billing = app.add("billing", "llm", model=vendor.settings(), tools=[track])
@@ -172,6 +178,7 @@ async def test_a_specialist_keeps_its_calls_and_gets_no_result_of_a_tool_that_it
     assert "fragile" not in json.dumps(vendor.prompts[-1].body)
 
 
+@pytest.mark.soak_except("OpenAIChat-one", "Gemini-the last")
 @pytest.mark.parametrize(("tools", "calls"), [([track], [tracked(1)]), ([], [])], ids=["one", "the last"])
 async def test_the_result_of_a_removed_tool_is_no_longer_sent(vendor, store, tools, calls):
     await deploy(vendor, store, "track(1) read_note(2)", "read_note(3)")
@@ -186,6 +193,7 @@ class Kimi(OpenAIChat):
         return f"functions.track:{position}"
 
 
+@pytest.mark.soak_cases("Anthropic-Mistral")
 @pytest.mark.parametrize(("before", "after"), [*pairwise([*VENDORS, VENDORS[0]]), (Anthropic, Mistral)])
 async def test_a_deploy_changes_the_vendor_between_two_turns(store, before, after):
     with before(obey) as old, after(obey) as new:
@@ -195,6 +203,7 @@ async def test_a_deploy_changes_the_vendor_between_two_turns(store, before, afte
     assert calls_in(last_prompt(new)) == [tracked(1), tracked(2), tracked(3)]
 
 
+@pytest.mark.soak_except("Gemini")
 async def test_ids_that_a_server_uses_again_in_each_turn_become_unique(vendor, store):
     with Kimi(obey) as old:
         await deploy(old, store, "track(1)", "track(2)")

@@ -125,6 +125,7 @@ async def test_deepseek_gets_a_reasoning_field_in_each_earlier_reply(model, refu
     assert len(vendor.refusals) == refusals
 
 
+@pytest.mark.soak_except("OpenAIResponses")
 @pytest.mark.parametrize("kind", VENDORS)
 async def test_the_calls_beyond_32_are_made_in_the_next_round(kind):
     with kind(reading(40)) as vendor:

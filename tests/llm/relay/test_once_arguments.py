@@ -78,6 +78,23 @@ async def assert_each_keeps_its_result(call):
     assert first[1] != first[2]
 
 
+@pytest.mark.soak_cases(
+    "pydantic dataclass",
+    "set of attrs",
+    "tuple as key",
+    "object with a text",
+    "unstorable field",
+    "attrs",
+    "extra field",
+    "deque",
+    "user dict",
+    "bytearray",
+    "pattern",
+    "hidden in a set",
+    "hidden in a key",
+    "cycle",
+    "attrs with an unstorable field",
+)
 @pytest.mark.parametrize("kind", ALL)
 async def test_calls_in_another_order_keep_their_results(kind):
     await assert_each_keeps_its_result(lambda number: once(receipt)(ALL[kind](number)))
@@ -163,6 +180,17 @@ async def test_the_key_of_a_failed_call_goes_to_no_other_call():
     await assert_each_keeps_its_result(key_of_failure)
 
 
+@pytest.mark.soak_cases(
+    "dataclass",
+    "named tuple",
+    "model",
+    "root model",
+    "pydantic dataclass",
+    "struct",
+    "address",
+    "hidden in a key",
+    "cycle",
+)
 @pytest.mark.parametrize("kind", KEYS_OF_0_4)
 async def test_a_call_has_the_key_that_it_has_in_0_4(kind):
     async def body():
@@ -172,6 +200,7 @@ async def test_a_call_has_the_key_that_it_has_in_0_4(kind):
     assert await in_a_task(body) == KEYS_OF_0_4[kind]
 
 
+@pytest.mark.soak_cases("named tuple", "model", "set of attrs", "tuple as key", "struct", "address")
 @pytest.mark.parametrize("kind", KEYS_OF_0_4)
 async def test_a_result_of_0_4_is_used_unless_it_may_be_that_of_another_call(kind, caplog):
     async def body():

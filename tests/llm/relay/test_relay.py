@@ -27,6 +27,7 @@ def swallowing_errors(url):
         return str(error)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("agent", [swallowing_errors, lambda url: run_agent(url, lambda item: "Ordered.")])
 async def test_a_used_up_budget_fails_the_task_without_a_retry_whatever_the_framework_makes_of_it(agent):
     attempts = []
@@ -57,6 +58,7 @@ async def test_an_error_that_a_framework_returns_as_its_answer_fails_the_task_wi
         await in_a_task(body, retries=0)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("way", ["provider", "guarded client"])
 async def test_a_call_is_charged_once_whichever_way_it_passes(way):
     async def ask(url):

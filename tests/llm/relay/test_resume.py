@@ -45,6 +45,7 @@ def is_first_attempt():
     return current_call().epoch == 1
 
 
+@pytest.mark.quick_cases("True-openai")
 @pytest.mark.guarantee("Behind a relay, a task's")
 @pytest.mark.parametrize("vendor", ["openai", "anthropic"])
 @pytest.mark.parametrize("stream", [False, True])

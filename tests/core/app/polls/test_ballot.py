@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(params=["mapping", "store"])
 def open_box(request: pytest.FixtureRequest, open_store: Callable[[], VersionedStore]) -> Callable[[], BallotBox]:

@@ -50,6 +50,7 @@ def holder(tasks: TaskManager) -> str | None:
     return task.assigned_to
 
 
+@pytest.mark.quick
 def test_the_lowest_bid_gets_the_lease_and_nobody_else_the_task(
     both: tuple[ContractNet, TaskManager], clock: ManualClock
 ) -> None:
@@ -121,6 +122,7 @@ def test_a_failed_attempt_goes_to_the_next_bidder_while_retries_are_left_and_the
     assert net.get("t").awards == [("a", 1), ("b", 2)]
 
 
+@pytest.mark.soak_except("memory")
 def test_awards_that_nobody_starts_use_up_no_attempts(
     both: tuple[ContractNet, TaskManager], clock: ManualClock
 ) -> None:

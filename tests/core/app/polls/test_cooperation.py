@@ -37,6 +37,7 @@ def pool_of(*answers, app=None, **policies):
     return app, pool
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("rules", "sold"),
     [({}, ("b", 9)), ({"reverse": True}, ("a", 4)), ({"second_price": True}, ("b", 4)), ({"reserve_price": 10}, None)],
@@ -48,6 +49,7 @@ def test_an_auction_ends_once_all_have_bid_passed_or_failed(rules, sold, caplog)
     assert "d cannot answer: KeyError" in caplog.text
 
 
+@pytest.mark.quick
 def test_the_named_governance_decides_in_each_run():
     app, pool = pool_of("yes", "yes", "no", governance="democratic")
     assert [app.run(pool.vote("?", ["yes", "no"], timeout=1000)) for _ in range(2)] == ["yes", "yes"]
@@ -101,6 +103,7 @@ class Order:
     number: int
 
 
+@pytest.mark.quick
 async def test_each_subscriber_gets_each_event_once_and_a_failed_one_again():
     app, seen, failures = App(), asyncio.Queue(), [OSError()]
     orders = app.topic("orders", Order)

@@ -68,7 +68,7 @@ async def test_a_member_learns_which_poll_asks_and_its_terms(kind):
     ]
 
 
-@pytest.mark.parametrize("kind", [Plain, ByMessage, Model])
+@pytest.mark.parametrize("kind", [pytest.param(Plain, marks=pytest.mark.soak), ByMessage, Model])
 async def test_a_paused_member_votes_and_bids_again_after_the_pause(kind):
     app = App()
     board = app.pool("board", governance="democratic")

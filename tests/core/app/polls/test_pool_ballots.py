@@ -330,6 +330,7 @@ def test_leftovers_of_a_crash_after_the_end_are_removed_by_the_next_listing(cloc
     assert store.list("ballot-open:") == []
 
 
+@pytest.mark.soak_except("memory")
 def test_the_last_of_many_votes_closes_the_ballot(open_store: Callable[[], VersionedStore], clock: Any) -> None:
     store = open_store()
     pools = PoolManager(store)

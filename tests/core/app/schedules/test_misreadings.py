@@ -7,6 +7,8 @@ import pytest
 from converge.app import App
 from converge.extensions.storage.memory import MemoryStore
 
+pytestmark = pytest.mark.quick
+
 
 async def report() -> None: ...
 

@@ -47,6 +47,7 @@ class Process:
         return [hour for hour in hours if (self.look(NOON + hour * HOUR), self.work())[0]]
 
 
+@pytest.mark.quick
 @pytest.mark.guarantee("A scheduled function gets at")
 def test_a_period_has_one_task_however_many_processes_look() -> None:
     store = MemoryStore()
@@ -58,6 +59,7 @@ def test_a_period_has_one_task_however_many_processes_look() -> None:
     assert [process.look(NOON + 2 * HOUR) for process in processes] == [1, 1, 1]
 
 
+@pytest.mark.quick
 def test_what_was_missed_is_made_up_for_once() -> None:
     store = MemoryStore()
     assert Process(store).look(NOON) == 0
@@ -101,6 +103,7 @@ def test_intervals_are_the_same_in_every_process() -> None:
         )
 
 
+@pytest.mark.quick
 def test_expressions_are_read_in_their_time_zone() -> None:
     schedule = Schedule("30 9 * * mon-fri", "Europe/Berlin")
     monday = datetime(2026, 3, 30, 9, 30, tzinfo=ZoneInfo("Europe/Berlin"))  # the day after the clocks went forward
@@ -129,6 +132,7 @@ def test_what_is_no_schedule_is_refused_at_the_decorator() -> None:
         def greet(name: str) -> None: ...
 
 
+@pytest.mark.quick
 def test_a_running_app_calls_the_function() -> None:
     app = App()
     calls: list[float] = []

@@ -54,6 +54,7 @@ def skips(caplog):
     return [message for message in caplog.messages if " skips " in message]
 
 
+@pytest.mark.soak_except("in code")
 @pytest.mark.parametrize("kind", ["in code", "wait", "join", "replace"])
 async def test_behind_a_hung_run_nothing_piles_up_and_the_schedule_is_a_need_until_the_run_ends(kind):
     shop = Shop()
@@ -111,6 +112,7 @@ async def test_a_late_schedule_is_found_among_many_that_are_on_time():
         shop.may_end.set()
 
 
+@pytest.mark.soak_except("in code")
 @pytest.mark.parametrize("kind", ["in code", "wait", "join"])
 async def test_skipped_times_are_logged_once_an_hour_with_their_count(kind, caplog):
     shop = Shop()
@@ -137,7 +139,7 @@ async def test_many_schedules_of_a_function_share_one_warning(caplog):
     assert len(skips(caplog)) == 1
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("is_stored", [pytest.param(False, marks=pytest.mark.soak), True])
 async def test_a_time_is_skipped_while_the_last_run_waits_for_a_retry(is_stored):
     app = App()
 

@@ -50,6 +50,7 @@ async def hours(count=1):
     await asyncio.sleep(count * HOUR - time.time() % HOUR + 10)
 
 
+@pytest.mark.quick
 async def test_a_schedule_is_set_paused_resumed_backfilled_and_deleted():
     office = Office()
     schedule = office.report.schedule("ann")

@@ -74,6 +74,7 @@ def test_what_needs_a_journal_names_the_function_that_was_called_directly(call):
     run_in_virtual_time(main())
 
 
+@pytest.mark.quick
 def test_steps_run_anywhere_and_subtasks_and_questions_in_an_open_app():
     own = shop()
 

@@ -20,6 +20,8 @@ from converge.core.tools import current_call, tool
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.app.workflows.running import finish, virtual, work
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def app():

@@ -182,6 +182,7 @@ b = await ship()""".splitlines()
     return "\n".join(line if line.startswith(("+ ", "- ")) else f"  {line}" for line in lines)
 
 
+@pytest.mark.soak_except("dataclass-approved step", "attrs-step that waits for approval", "msgspec-finished subtask")
 @pytest.mark.parametrize(("model", "callee"), sample(product(MODELS, CALLEES), 7))
 @virtual
 async def test_parameters_and_fields_may_be_added_with_defaults(shop, model, callee):
@@ -245,6 +246,7 @@ MONTHS = """
 """
 
 
+@pytest.mark.quick
 @cases(
     ("body", "effects"),
     {

@@ -23,6 +23,7 @@ def flaky(options, body="return await world.do('book')"):
 # -- steps
 
 
+@pytest.mark.quick
 @virtual
 async def test_the_tries_of_a_step_share_a_key_and_a_long_backoff_parks_the_task(shop):
     shop.world.failures["book"] = 2
@@ -195,6 +196,7 @@ async def cancelled(shop, text, options=""):
     assert not shop.tasks.open_among(shop.tasks.find_ids(""))
 
 
+@pytest.mark.quick
 @cases(("text", "effects"), CLEANUPS, 4)
 @virtual
 async def test_a_cancel_runs_the_cleanup_once_and_nothing_else(shop, text, effects):
@@ -226,6 +228,7 @@ async def test_a_task_without_cleanup_gets_no_task_for_it(shop):
 # -- restarts
 
 
+@pytest.mark.quick
 @virtual
 async def test_the_handle_key_stream_and_parent_of_a_task_outlast_its_restarts(shop):
     shop.start("""
@@ -246,6 +249,7 @@ async def test_the_handle_key_stream_and_parent_of_a_task_outlast_its_restarts(s
     assert (len(shop.tasks.list_tasks()), len(shop.world.labels), len(shop.world.keys_of("pay"))) == (2, 3, 3)
 
 
+@pytest.mark.quick
 @cases(
     "more",
     {"a pending receive": "left = asyncio.create_task(receive('m')); await asyncio.sleep(0.5)", "unreceived": "pass"},

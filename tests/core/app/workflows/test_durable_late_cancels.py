@@ -60,6 +60,14 @@ return outcome
 """
 
 
+@pytest.mark.soak_except(
+    "approved()-plain-cancelled",
+    "board.vote('tea', ['yes'])-plain-cancelled",
+    "board.vote('tea', ['yes'])-forgiving-cancelled",
+    "sale()-plain-cancelled",
+    "slow.submit()-inside-cancelled",
+    "report()-inside-cancelled",
+)
 @pytest.mark.parametrize("end", sample(["cancelled", "failed", "pending"], 3))
 @pytest.mark.parametrize(("wait", "place"), CASES)
 @virtual

@@ -65,6 +65,7 @@ async def test_a_parent_that_has_not_run_the_compensation_resumes_the_subtask(sh
     assert (shop.world.effects, len(shop.world.keys_of("child"))) == ("child child", 1)
 
 
+@pytest.mark.quick
 @cases(
     ("seconds", "effects"),
     {"before the retry": (1, "pay ship refund"), "during the retry": (150, "pay ship refund ship")},

@@ -90,6 +90,7 @@ def why(app, task_id):
     return view.why(view.task(task_id)).text(0)
 
 
+@pytest.mark.soak_except("park-Rival-1", "park-Lister-1", "stop-NotDurable-1", "lost lease-NotDurable-1")
 @pytest.mark.parametrize("order", [1, pytest.param(-1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("other", [Rival, Lister, NotDurable])
 @pytest.mark.parametrize("how", ["park", "stop", "lost lease"])
@@ -111,7 +112,7 @@ async def test_only_the_kind_that_began_a_task_resumes_it(app, paid, how, other,
     assert (done.required_capabilities, done.constraints) == (["desk"], {"claim_ttl_sec": 3})
 
 
-@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("order", [pytest.param(1, marks=pytest.mark.soak), -1])
 @virtual
 async def test_kinds_that_run_side_by_side_each_resume_their_own(app, paid, order):
     async with desk(app, paid, *[Clerk, Rival][::order]).workers():

@@ -50,6 +50,7 @@ class Bank:
 KINDS = pytest.mark.parametrize("kind", ["step", "task", "workflow"])
 
 
+@pytest.mark.soak_except("max-step", "total-step")
 @KINDS
 @pytest.mark.parametrize("limit", ["max", "total"])
 @virtual
@@ -63,6 +64,7 @@ async def test_a_call_beyond_its_grant(kind, limit):
     assert await bank.fail(buy, user="ann", may={"debit": {"euros": {limit: 50}}}) == [-20, 20]
 
 
+@pytest.mark.soak_except("expired-step", "revoked-workflow")
 @KINDS
 @pytest.mark.parametrize("ending", ["expired", "revoked"])
 @virtual
@@ -81,6 +83,7 @@ async def test_a_call_after_the_end_of_its_grant(kind, ending):
     assert await bank.fail(buy, user="ann", **options) == [-20, 20]
 
 
+@pytest.mark.soak_except("replay-step", "restart-task")
 @KINDS
 @pytest.mark.parametrize("then", ["replay", "restart"])
 @virtual
@@ -111,6 +114,7 @@ async def test_of_parallel_steps_only_those_within_the_total_are_compensated():
     assert await bank.fail(buy, user="ann", may={"debit": {"euros": {"total": 50}}}) == [-30, 30]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("refusal", ["denied", "beyond the grant", "revoked while it waits"])
 @virtual
 async def test_a_step_that_needs_approval(refusal):
@@ -128,6 +132,7 @@ async def test_a_step_that_needs_approval(refusal):
     assert await bank.fail(buy, decide, user="ann", may=UP_TO_50) == []
 
 
+@pytest.mark.soak_except("task")
 @KINDS
 @virtual
 async def test_a_call_that_is_refused_only_in_its_second_try_is_compensated(kind):
@@ -151,7 +156,7 @@ async def test_a_subtask_that_ends_before_its_first_claim(ending):
     assert await bank.fail(buy, (lambda handle: handle.cancel()) if ending == "cancel" else None) == [-20, 20]
 
 
-@pytest.mark.parametrize("kind", ["task", "workflow"])
+@pytest.mark.parametrize("kind", ["task", pytest.param("workflow", marks=pytest.mark.soak)])
 @virtual
 async def test_a_subtask_whose_worker_rejects_its_arguments(kind, monkeypatch):
     bank = Bank(kind)

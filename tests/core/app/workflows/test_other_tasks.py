@@ -90,6 +90,7 @@ async def test_a_replay_does_not_cancel_a_later_task_of_the_same_id(shop):
     assert not shop.tasks.get_task("other").state.is_final
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_wait_for_another_task_parks_and_passes_a_check(shop, monkeypatch):
     monkeypatch.syspath_prepend(shop.file.parent)

@@ -48,7 +48,11 @@ class Counting(MemoryStore):
 
 @pytest.mark.parametrize(
     ("ending", "has_failed", "is_nested"),
-    [(ConnectionError, False, False), (ConnectionError, True, False), (partial(Retry, after=0.001), False, True)],
+    [
+        pytest.param(ConnectionError, False, False, marks=pytest.mark.soak),
+        (ConnectionError, True, False),
+        (partial(Retry, after=0.001), False, True),
+    ],
     ids=["completed", "compensated", "nested, in rounds of Retry"],
 )
 async def test_the_hundredth_rerun_reads_at_most_twice_as_much_as_the_tenth(ending, has_failed, is_nested):

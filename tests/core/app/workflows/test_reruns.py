@@ -66,6 +66,7 @@ def add_cashier(app, bank, *scripts):
 # -- agents
 
 
+@pytest.mark.quick
 @pytest.mark.guarantee("In a rerun, an equal")
 @pytest.mark.parametrize(
     ("scripts", "keys"),
@@ -221,6 +222,7 @@ def test_the_next_try_of_a_step_without_a_journal_is_a_rerun(app, bank):
     assert bank.balances == {"A": 10}
 
 
+@pytest.mark.soak_cases("7", "11", "14", "17", "23")
 @pytest.mark.guarantee("In a rerun, an equal")
 @pytest.mark.parametrize("seed", range(25))
 def test_whatever_a_model_does_in_its_runs_the_bank_is_right_once_the_stops_are_answered(app, bank, seed):
@@ -283,6 +285,7 @@ def failed_cleanups(app):
     return [task for task in app.tasks.list_tasks() if task.id.endswith("~cleanup") and task.state.value == "failed"]
 
 
+@pytest.mark.quick
 @pytest.mark.guarantee("In a rerun, an equal")
 def test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept(app, bank):
     shop = Shop(app, bank, failures=3)

@@ -10,6 +10,7 @@ from converge.app import AnswerFailed, App, answer, current_call, current_journa
 from tests.core.app.workflows.durable_programs import virtual
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("if_busy", ["wait", "replace"])
 @virtual
 async def test_a_restart_keeps_its_turn_and_loads_what_earlier_tasks_have_saved(if_busy):

@@ -51,6 +51,7 @@ def orders(store=None):
     return app, order, shipped
 
 
+@pytest.mark.quick
 def test_a_workflow_is_asked_and_changed_wherever_it_crashes(converge_sandbox):
     app, order, shipped = orders()
     rome = Parcel("Rome", date(2030, 1, 2))
@@ -73,6 +74,7 @@ def test_a_workflow_is_asked_and_changed_wherever_it_crashes(converge_sandbox):
     assert len(converge_sandbox.crash_at_every_step(scenario)) >= 9
 
 
+@pytest.mark.quick
 def test_many_callers_get_their_own_replies_and_forget_leaves_nothing(tmp_path):
     app, order, _ = orders(f"sqlite:{tmp_path / 'shop.db'}")
 
@@ -228,6 +230,7 @@ def test_a_step_finds_the_state_stored_and_bad_states_are_refused(tmp_path):
     assert app.run(job.submit()) == [0, 1, 2]
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_step_can_refuse(shop):
     step = "@app.step\nasync def price(): raise ValueError('sorry: sold out')\n---\n"

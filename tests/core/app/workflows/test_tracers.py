@@ -58,6 +58,7 @@ def order_of_facts(shop):
     return {key: [entry.get(field) for field in fields] for key, entry in (log.calls | log.marks).items()}
 
 
+@pytest.mark.soak_except("newrelic-True", "opentelemetry-False")
 @pytest.mark.parametrize("is_injected", [False, True])
 @pytest.mark.parametrize("tracer", TRACERS)
 @virtual
@@ -72,6 +73,7 @@ async def test_a_journal_is_the_same_under_a_tracer(shop, tmp_path_factory, trac
     assert {"end", "timeout"} <= {kind for kind, *_ in order_of_facts(shop).values()}
 
 
+@pytest.mark.soak_except("None-None", "ddtrace-newrelic", "newrelic-ddtrace", "opentelemetry-ddtrace")
 @pytest.mark.parametrize("later", [None, *TRACERS])
 @pytest.mark.parametrize("first", [None, *TRACERS])
 @virtual
@@ -97,6 +99,7 @@ async def test_a_journal_is_the_same_under_a_task_factory_that_is_set_after_the_
     assert order_of_facts(traced) == order_of_facts(shop)
 
 
+@pytest.mark.soak_except("opentelemetry")
 @pytest.mark.parametrize("later", [None, *TRACERS])
 @virtual
 async def test_branches_keep_the_names_that_0_7_gave_them_under_a_tracer(shop, monkeypatch, later):
@@ -111,6 +114,7 @@ async def test_branches_keep_the_names_that_0_7_gave_them_under_a_tracer(shop, m
     assert sorted(shop.world.labels) == RACE_EFFECTS
 
 
+@pytest.mark.soak_except("ddtrace")
 @pytest.mark.parametrize("tracer", TRACERS)
 @virtual
 async def test_a_workflow_whose_branch_waits_at_a_queue_leaves_its_worker(shop, tracer):
@@ -121,6 +125,7 @@ async def test_a_workflow_whose_branch_waits_at_a_queue_leaves_its_worker(shop, 
             assert shop.state == "pending"
 
 
+@pytest.mark.soak_except("ddtrace")
 @pytest.mark.parametrize("tracer", TRACERS)
 @virtual
 async def test_a_gather_of_subtasks_is_not_replayed_for_each_of_them(shop, tracer):

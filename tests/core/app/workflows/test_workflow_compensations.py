@@ -29,6 +29,7 @@ async def slow(what: str) -> int:
 HOUR = 3600
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("ending", ["cancel", "deadline", "failure"])
 @virtual
 async def test_each_ending_but_a_result_compensates_newest_first(shop, ending):
@@ -42,6 +43,7 @@ async def test_each_ending_but_a_result_compensates_newest_first(shop, ending):
     assert [*map(list, shop.steps())][:2] == [["book", "undone"], ["book", "undone"]]
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_workflow_that_completes_is_not_compensated(shop):
     shop.start(TWO)
@@ -51,6 +53,7 @@ async def test_a_workflow_that_completes_is_not_compensated(shop):
     assert shop.tasks.get_task(shop.task_id + "~cleanup") is None
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_step_that_a_crash_has_cut_short_is_compensated_with_none(shop):
     shop.world.seconds["book:b"] = 100

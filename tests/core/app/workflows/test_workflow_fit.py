@@ -49,6 +49,7 @@ MISFITS = {
 }
 
 
+@pytest.mark.quick_cases("renamed")
 @pytest.mark.guarantee("A workflow runs no step")
 @cases(("text", "reason"), MISFITS)
 @virtual
@@ -99,6 +100,7 @@ FITS = {
 }
 
 
+@pytest.mark.quick_cases("ahead of the task")
 @cases(("text", "effects"), FITS)
 @virtual
 async def test_a_harmless_edit_fits(shop, text, effects):
@@ -123,6 +125,7 @@ async def test_an_approval_may_be_dropped_or_added(shop, old, new):
     assert shop.world.effects == "bill"
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_fix_with_changed_fits_the_tasks_from_before_and_after_the_bad_deploy(shop):
     handles = []
@@ -153,6 +156,7 @@ async def make_misfit(shop, text=RENAMED, options=""):
     assert shop.state == "pending"
 
 
+@pytest.mark.quick
 @virtual
 async def test_retry_changed_accepts_the_new_code_under_the_same_id(shop):
     await make_misfit(shop)

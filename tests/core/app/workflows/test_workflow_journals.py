@@ -71,6 +71,7 @@ async def test_nothing_is_stored_for_a_forgotten_task(shop, seconds):
     assert [key for key, value in shop.records().items() if "private" in repr(value) or JOURNAL in key] == []
 
 
+@pytest.mark.quick
 @virtual
 async def test_the_step_that_failed_is_shown_as_failed_also_after_a_retry_has_run_it(shop):
     shop.world.failures["ship"] = 1

@@ -68,6 +68,7 @@ def _importable(shop, monkeypatch):
     monkeypatch.syspath_prepend(shop.file.parent)
 
 
+@pytest.mark.quick
 @cases("way", WAYS)
 @virtual
 async def test_a_value_is_not_validated_again_after_a_deploy(shop, way):

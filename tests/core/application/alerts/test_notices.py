@@ -63,6 +63,7 @@ class Shop:
         return [need.kind for need in StoreView(self.store).needs()]
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_need_is_told_once_and_resolved_without_a_customers_data():
     shop = Shop(dashboard="https://dash.example/")

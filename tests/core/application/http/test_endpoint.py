@@ -134,6 +134,7 @@ def metric(text: str, line: str) -> float:
     return float(found.rpartition(" ")[2])
 
 
+@pytest.mark.quick
 async def test_one_process_says_how_its_agents_are(tmp_path: Path) -> None:
     async with running(tmp_path) as site:
         assert json.loads(await site.becomes("/ready", 200)) == {"ready": True, "agents": 3, "not_ready": []}

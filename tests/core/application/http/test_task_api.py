@@ -130,6 +130,7 @@ async def test_a_task_says_why_it_waits_and_has_the_fields_of_the_description(ur
     assert (await call(url, "GET /tasks/a%2Fb%20%C3%A9"))[0] == 202
 
 
+@pytest.mark.quick
 async def test_a_key_submits_once(url: str) -> None:
     first, again, other = [await call(url, "POST /tasks/add", f'{{"a": {a}}}', Idempotency_Key="k") for a in (1, 1, 2)]
     assert (again, other[0]) == (first, 409)
@@ -200,6 +201,7 @@ async def open_stream(url: str, source="127.0.0.1") -> tuple[asyncio.StreamReade
     return reader, writer
 
 
+@pytest.mark.quick
 async def test_a_stream_is_live_resumes_and_ends_with_the_task(url: str, tasks: TaskManager) -> None:
     tasks.claim("a", tasks.submit(Task("t")))
     reader, writer = await open_stream(url)

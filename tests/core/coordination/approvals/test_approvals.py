@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from converge.core.store import VersionedStore
     from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 WIRE = InvokeTool("wire_money", {"euros": 10})
 
 

@@ -36,6 +36,8 @@ from converge.core.plain import pack, unpack
 from converge.core.task import Task
 from converge.core.topic import Topic
 
+pytestmark = pytest.mark.quick
+
 ALICE = Identity.generate()
 TOPIC = Topic("news", {"n": 1})
 DECISIONS: list[Decision] = [

@@ -172,6 +172,7 @@ async def test_an_answer_given_while_the_agent_was_away_counts_after_its_start(
     assert (outcome.decision, outcome.status, bank.wired) == (WIRE, "done", [10])
 
 
+@pytest.mark.soak_except("memory")
 async def test_what_was_begun_when_the_process_ended_is_not_begun_again(store: Store, world: World, bank: Bank) -> None:
     hang = InvokeTool("hang")
     agent = Scripted([hang])

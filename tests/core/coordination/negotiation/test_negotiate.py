@@ -111,6 +111,7 @@ async def test_it_says_why_there_is_no_deal(converge_sandbox, options, reason):
     assert reason in table.reason
 
 
+@pytest.mark.soak_except("False-20-20", "True-500-100")
 @pytest.mark.parametrize(("own", "ends_after"), [(20, 20), (500, 100)])
 @pytest.mark.parametrize("is_date", [False, True])
 async def test_the_earlier_of_a_partys_deadline_and_the_timeout_applies(converge_sandbox, own, ends_after, is_date):
@@ -135,6 +136,7 @@ class Agreeable(Member):
         return {"move": "accept"}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("terms", [False, 0, "", Terms(1), Contract(price=Decimal("9.50"), due=date(2027, 1, 2))])
 async def test_terms_keep_their_type_among_all_kinds_of_parties(converge_sandbox, terms):
     app = App()

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from converge.core.store import VersionedStore
     from tests.core.coordination.conftest import ManualClock
 
+pytestmark = pytest.mark.quick
+
 PROPOSED, ACCEPTED = NegotiationState.PROPOSED, NegotiationState.ACCEPTED
 REJECTED, EXPIRED = NegotiationState.REJECTED, NegotiationState.EXPIRED
 

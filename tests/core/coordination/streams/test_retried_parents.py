@@ -64,6 +64,7 @@ async def send_all(handle, *items):
         await handle.send("add", item)
 
 
+@pytest.mark.soak_except("open-0", "failed-0", "completed-2")
 @pytest.mark.parametrize("depth", [0, 2])
 @pytest.mark.parametrize("cart_is", ["open", "failed", "completed"])
 @virtual
@@ -89,6 +90,7 @@ async def test_each_event_arrives_once_and_equal_ones_of_one_run_all_arrive(cart
         assert await (await shop.retry(buy)) == [["fig", second, "fig", "fig"]] * 3
 
 
+@pytest.mark.quick
 @virtual
 async def test_a_workflow_that_runs_anew_gets_all_events_again():
     shop = Shop()

@@ -27,6 +27,7 @@ async def items(handle, after=None):
     return [item async for _, item in handle.stream(after=after)]
 
 
+@pytest.mark.quick
 async def test_items_arrive_while_the_task_runs_and_all_before_the_stream_ends():
     app, seen = App(), asyncio.Event()
 

@@ -53,6 +53,7 @@ class StoreTransportContract(TransportContract):
         return medium
 
 
+@pytest.mark.soak_cases("test_what_an_agent_that_reads_nothing_does_not_get_is_refused_or_counted")
 class TestOnSQLite(StoreTransportContract):
     kind = "sqlite"
 

@@ -12,6 +12,8 @@ from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry, default_registry
 from converge.plugins import default_manager
 
+pytestmark = pytest.mark.quick
+
 NEWS, SPORT = Topic("news"), Topic("sport")
 
 

@@ -15,6 +15,8 @@ from converge.network.identity_registry import IdentityRegistry
 from converge.network.replay_window import ReplayWindow
 from converge.network.transport.base import Transport
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB, EVIL = (Identity.generate() for _ in range(3))
 NEWS = Topic("news")
 

@@ -9,6 +9,8 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.network.errors import Undeliverable
 from tests.core.network.transport.test_store_transport import ALICE, BOB, CAROL, NEWS, Village, cleaned, numbers
 
+pytestmark = pytest.mark.quick
+
 
 class Networked(MemoryStore):
     networked = True

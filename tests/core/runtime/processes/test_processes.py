@@ -23,6 +23,7 @@ def one_process(tmp_path_factory):
     sharing.app._client.store.close()
 
 
+@pytest.mark.quick
 async def test_functions_take_turns_and_a_task_without_a_process_is_not_claimed(tmp_path):
     app, gates = sharing.app, [tmp_path / name for name in "abc"]
     async with app.workers():

@@ -173,6 +173,7 @@ async def test_the_effects_of_a_tool_end_with_its_time(call: Caller, tmp_path: P
     await caller.executor.close()
 
 
+@pytest.mark.soak_except("fork-child-and returns", "fork-daemon-and waits")
 @pytest.mark.guarantee("A tool in a process")
 @pytest.mark.parametrize("wait", [True, False], ids=["and waits", "and returns"])
 @pytest.mark.parametrize("kind", ["child", pytest.param("escaped child", marks=pytest.mark.soak), "daemon"])
