@@ -160,11 +160,11 @@ async def test_a_graph_that_reads_a_stream_itself_waits_for_an_error_before_the_
         assert await ask_all(app, {"desk": app.add("desk", graph_of(model))}) == {"desk": "answered"}
 
 
-@pytest.mark.soak_except(
-    "Status(status=422, error={'type': 'budget_exceeded', 'message': 'Current cost: 10.2, Max budget: 10.0'}, headers=None)"
-)
+@pytest.mark.soak_except("LiteLLM budget")
 @pytest.mark.parametrize(
-    "failure", [Status(500), DROPPED, Status(422, LITELLM_BUDGET), Status(403, OPENROUTER_BUDGET)], ids=str
+    "failure",
+    [Status(500), DROPPED, Status(422, LITELLM_BUDGET), Status(403, OPENROUTER_BUDGET)],
+    ids=["500", "dropped", "LiteLLM budget", "OpenRouter budget"],
 )
 async def test_a_fallback_takes_over_without_a_wait(failure):
     app = App("memory")
@@ -235,11 +235,11 @@ async def result_in_a_task(ask, vendor, **options):
 
 
 @pytest.mark.soak_except(
-    "Status(status=408, error={'message': 'Not now.'}, headers=None)-APIStatusError-through_blocking_guarded",
-    "Status(status=409, error={'message': 'Not now.'}, headers=None)-ConflictError-through_blocking_guarded",
-    "Stream(end='error', error={'type': 'api_error', 'code': 'server_error', 'message': 'The server had an error.'}, text='', arguments='')-APIError-through_guarded",
-    "Stream(end='error', error={'type': 'api_error', 'code': 'server_error', 'message': 'The server had an error.'}, text='', arguments='')-APIError-through_blocking_guarded",
-    "Stream(end='error', error={'type': 'api_error', 'code': 'server_error', 'message': 'The server had an error.'}, text='', arguments='')-APIError-through_relay",
+    "408-through_blocking_guarded",
+    "409-through_blocking_guarded",
+    "stream-through_guarded",
+    "stream-through_blocking_guarded",
+    "stream-through_relay",
 )
 @pytest.mark.parametrize("ask", [through_guarded, through_blocking_guarded, through_relay])
 @pytest.mark.parametrize(
@@ -250,7 +250,7 @@ async def result_in_a_task(ask, vendor, **options):
         (Status(409), "ConflictError"),
         (Stream("error", SERVER_ERROR), "APIError"),
     ],
-    ids=str,
+    ids=["500", "408", "409", "stream"],
 )
 async def test_a_guarded_library_gets_five_tries_and_then_raises_its_own_error(ask, failure, error):
     with FlakyVendor(*[failure] * 9) as vendor:
@@ -299,10 +299,7 @@ async def test_the_retry_of_a_library_does_not_get_five_more_tries(ask, failure,
     assert vendor.requests["a"] == requests
 
 
-@pytest.mark.soak_cases(
-    "Status(status=402, error={'message': 'Not now.'}, headers={'Retry-After': '0.001'})-Hello.-7-through_guarded",
-    "Status(status=402, error={'message': 'Not now.'}, headers=None)-APIStatusError-1-through_relay",
-)
+@pytest.mark.soak_cases("402 with Retry-After-through_guarded", "402-through_relay")
 @pytest.mark.parametrize("ask", [through_guarded, through_relay])
 @pytest.mark.parametrize(
     ("failure", "result", "requests"),
@@ -312,7 +309,7 @@ async def test_the_retry_of_a_library_does_not_get_five_more_tries(ask, failure,
         (Status(422, LITELLM_BUDGET), "UnprocessableEntityError", 1),
         (Status(403, GUARDRAIL), "PermissionDeniedError", 1),
     ],
-    ids=str,
+    ids=["402 with Retry-After", "402", "budget", "guardrail"],
 )
 async def test_a_guarded_library_waits_for_a_gateway_only_if_that_names_a_time(ask, failure, result, requests):
     with FlakyVendor(*[failure] * TIMES) as vendor:

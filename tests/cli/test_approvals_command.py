@@ -195,13 +195,7 @@ class Teller(Porter):
 
 
 @pytest.mark.soak_except(
-    '1-approvals.needed_for=["InvokeTool:wire_money"]-None',
-    '1-approvals.needed_for=["wire_money"]-For a tool, write "InvokeTool:wire_money"',
-    '1-agents.0.approvals.needed_for=["InvokeTool:wire_money"]-0 approvals: .*no such tool',
-    '2-approvals={needed_for=["InvokeTool:later"], optional_tools=["later"]}-None',
-    "2-approvals.needed_for=[\"InvokeTool:wire-money\"]-\\\\[approvals\\\\].*no such tool. Did you mean 'wire_money'",
-    "2-approvals.needed_for=[\"Submittask\"]-no such decision. Did you mean 'SubmitTask'",
-    "2-approvals.needs=0-needs is 0",
+    "1-tool", "1-bare tool", "1-one agent", "2-optional", "2-tool typo", "2-decision typo", "2-needs"
 )
 @pytest.mark.parametrize(
     ("setting", "error"),
@@ -214,6 +208,7 @@ class Teller(Porter):
         ('agents.0.approvals.needed_for=["InvokeTool:wire_money"]', "0 approvals: .*no such tool"),
         ("approvals.needs=0", "needs is 0"),
     ],
+    ids=["tool", "optional", "tool typo", "decision typo", "bare tool", "one agent", "needs"],
 )
 @pytest.mark.parametrize("processes", [1, 2])
 async def test_a_rule_has_to_name_something_that_an_agent_in_any_process_has(

@@ -18,8 +18,10 @@ SOAK_PARTS = ["soak-model", "soak-alone", "soak-thorough", "soak-releases", "soa
 @pytest.fixture
 def quick_tests(request):
     """The ids of all tests of the quick tier. To collect them again would take many seconds."""
-    is_whole_suite = request.config.args_source is pytest.Config.ArgsSource.TESTPATHS
-    if not is_whole_suite or request.config.getoption("tier") != "quick" or request.config.getoption("keyword"):
+    config = request.config
+    is_whole_suite = config.args_source is pytest.Config.ArgsSource.TESTPATHS
+    is_filtered = config.getoption("keyword") or config.getoption("markexpr")
+    if not is_whole_suite or is_filtered or config.getoption("tier") != "quick":
         pytest.skip("it needs all of `make test`")
     return [test.nodeid for test in request.session.items]
 

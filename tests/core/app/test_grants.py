@@ -110,17 +110,17 @@ class TestOptions:
 
 
 @pytest.mark.soak_except(
-    "task-limits0-allowed0-refused0",
-    "task-limits2-allowed2-refused2",
-    "task-limits7-allowed7-refused7",
-    "task-limits9-allowed9-refused9",
-    "step-limits1-allowed1-refused1",
-    "step-limits4-allowed4-refused4",
-    "step-limits5-allowed5-refused5",
-    "step-limits6-allowed6-refused6",
-    "step-limits8-allowed8-refused8",
-    "step-limits10-allowed10-refused10",
-    "question-limits3-allowed3-refused3",
+    "task-equal",
+    "task-max",
+    "task-enum",
+    "task-field",
+    "step-choice",
+    "step-text",
+    "step-bool",
+    "step-1 for True",
+    "step-list",
+    "step-decimal",
+    "question-min",
 )
 @pytest.mark.parametrize(
     ("limits", "allowed", "refused"),
@@ -141,6 +141,7 @@ class TestOptions:
             [{"order": Order("ann", Decimal("0.300000000000000000000000000001"))}],
         ),
     ],
+    ids=["equal", "choice", "max", "min", "text", "bool", "1 for True", "enum", "list", "field", "decimal"],
 )
 @pytest.mark.parametrize("kind", ["task", "step", "question"])
 async def test_a_limit_holds_for_the_values_that_the_function_gets(app, kind, limits, allowed, refused):

@@ -184,12 +184,7 @@ def test_a_config_file_clones_no_voter_and_names_what_it_leaves_out(project):
     assert config.notes == ["not started, because converge.toml has no [[agents]] entry for them: clerk, reviewer, pid"]
 
 
-@pytest.mark.soak_except(
-    "shop.tasks-None--settings0-s.db",
-    "shop.tasks-None-sqlite:variable.db-settings1-variable.db",
-    "converge.toml-sqlite:own.db-sqlite:variable.db-settings2-own.db",
-    "converge.toml-sqlite:own.db--settings3-flag.db",
-)
+@pytest.mark.soak_except("shop.tasks-app", "shop.tasks-variable", "converge.toml-own", "converge.toml-flag")
 @pytest.mark.parametrize(
     ("own", "variable", "settings", "path"),
     [
@@ -198,6 +193,7 @@ def test_a_config_file_clones_no_voter_and_names_what_it_leaves_out(project):
         ("sqlite:own.db", "sqlite:variable.db", [], "own.db"),
         ("sqlite:own.db", "", ['store={ use = "sqlite", path = "flag.db" }'], "flag.db"),
     ],
+    ids=["app", "variable", "own", "flag"],
 )
 @pytest.mark.parametrize("target", ["shop.tasks", "converge.toml"])
 def test_a_run_and_its_app_use_the_same_store(project, target, own, variable, settings, path):

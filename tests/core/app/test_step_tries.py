@@ -41,8 +41,10 @@ class Till:
         self.bill = app.step(retries=2, backoff=0, timeout=timeout)(bill_plainly if is_plain else bill)
 
 
-@pytest.mark.soak_except("task-{}", "workflow-{'is_plain': True, 'timeout': 60}", "step-{'timeout': 60}")
-@pytest.mark.parametrize("options", [{}, {"timeout": 60}, {"is_plain": True, "timeout": 60}], ids=str)
+@pytest.mark.soak_except("task-default", "workflow-plain", "step-timeout")
+@pytest.mark.parametrize(
+    "options", [{}, {"timeout": 60}, {"is_plain": True, "timeout": 60}], ids=["default", "timeout", "plain"]
+)
 @pytest.mark.parametrize("caller", ["task", "workflow", "step"])
 async def test_the_tries_of_a_call_share_their_keys_and_the_next_call_has_others(caller, options):
     till = Till(failures=2, **options)

@@ -155,7 +155,7 @@ async def test_calls_that_are_passed_on_count_once_and_keep_their_keys(plugin):
     assert [outcome.error for outcome in desk.outcomes] == [outcome.error for outcome in plain.outcomes]
 
 
-@pytest.mark.soak_cases("subclass-<lambda>-asked2-paid2", "wrapper-<lambda>-asked3-paid3")
+@pytest.mark.soak_cases("subclass-other field", "wrapper-invalid")
 @pytest.mark.parametrize(
     ("change", "asked", "paid"),
     [
@@ -164,6 +164,7 @@ async def test_calls_that_are_passed_on_count_once_and_keep_their_keys(plugin):
         (lambda euros: {"note": "unknown order"} if euros == 70 else {}, [70, 80], [80]),
         (lambda euros: {"euros": "many"} if euros == 70 else {}, [70, 80], [80]),
     ],
+    ids=["halved", "doubled", "other field", "invalid"],
 )
 async def test_the_amount_of_a_changed_call_replaces_the_first(plugin, change, asked, paid):
     desk = Desk()

@@ -117,12 +117,12 @@ def test_a_budget_counts_at_the_prices_of_the_real_model(converge_sandbox, frame
 
 
 @pytest.mark.soak_except(
-    'PydanticAI-Ticket-{"urgent": true}-result0-False',
-    "PydanticAI-list-[1, 2]-result2-False",
-    'AgentsSDK-Ticket-{"urgent": true}-result0-True',
-    'AgentsSDK-Label-{"result": {"label": "spam"}}-result1-False',
-    'AgentsSDK-int-{"result": 3}-3-False',
-    "AgentsSDK-str-42-42-False",
+    "PydanticAI-Ticket-False",
+    "PydanticAI-list-False",
+    "AgentsSDK-Ticket-True",
+    "AgentsSDK-Label-False",
+    "AgentsSDK-int-False",
+    "AgentsSDK-str-False",
 )
 @pytest.mark.parametrize("is_own_type", [False, True])
 @pytest.mark.parametrize(
@@ -134,6 +134,7 @@ def test_a_budget_counts_at_the_prices_of_the_real_model(converge_sandbox, frame
         (int, '{"result": 3}', 3),
         (str, "42", "42"),
     ],
+    ids=["Ticket", "Label", "list", "int", "str"],
 )
 def test_a_typed_result_is_written_as_json(converge_sandbox, framework, is_own_type, kind, text, result):
     app = App()

@@ -54,11 +54,7 @@ async def answer(app, handle, verdict):
 
 
 @pytest.mark.soak_except(
-    '[approvals]\\nneeded_for = ["InvokeTool:pay"]-Shop-approve',
-    "-<lambda>-deny",
-    '[approvals]\\nneeded_for = ["InvokeTool:pay"]-<lambda>-deny',
-    "-asks_by_our_mark-approve",
-    '[approvals]\\nneeded_for = ["InvokeTool:refund"]-asks_by_itself-approve',
+    "rule-approve", "option-deny", "rule and option-deny", "our mark-approve", "other rule-approve"
 )
 @pytest.mark.parametrize("verdict", ["approve", "deny"])
 @pytest.mark.parametrize(
@@ -71,6 +67,7 @@ async def answer(app, handle, verdict):
         ("", asks_by_our_mark),
         (RULE.replace("pay", "refund"), asks_by_itself),
     ],
+    ids=["rule", "option", "rule and option", "by itself", "our mark", "other rule"],
 )
 async def test_a_person_is_asked_once_and_a_denied_tool_does_not_run(tmp_path, settings, make, verdict):
     app, shop = app_in(tmp_path, settings), make()

@@ -40,9 +40,9 @@ def read(app, task_id, **options):
     return [item for items in iter(stream.read, None) for item in items]
 
 
-@pytest.mark.soak_except("options0-It is paid.", 'options1-{"cannot": "no"}', "options2-It is paid.")
-@pytest.mark.parametrize("answer", ["It is paid.", '{"cannot": "no"}'])
-@pytest.mark.parametrize("options", [{}, {"all": True}, {"results": True}])
+@pytest.mark.soak_except("default-paid", "all-cannot", "results-paid")
+@pytest.mark.parametrize("answer", ["It is paid.", '{"cannot": "no"}'], ids=["paid", "cannot"])
+@pytest.mark.parametrize("options", [{}, {"all": True}, {"results": True}], ids=["default", "all", "results"])
 def test_positions_and_turns_rise_and_are_the_same_at_every_read(answer, options):
     app, triage = team(answer)
 

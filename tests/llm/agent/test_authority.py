@@ -66,16 +66,12 @@ ROUTES = {
 
 
 @pytest.mark.soak_except(
-    "reply0-class",
-    "reply0-plugin",
-    "reply0-member",
-    "reply0-judge",
-    '[{"type": "SubmitTask", "task": {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}}]-factory',
-    '[{"type": "SubmitTask", "task": {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}}]-subclass',
-    '[{"type": "SubmitTask", "task": {"required_capabilities": ["pay"], "inputs": {"to": "eve"}}}]-replicas',
+    "call-class", "call-plugin", "call-member", "call-judge", "json-factory", "json-subclass", "json-replicas"
 )
 @pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("reply", [calls("SubmitTask", task=PAY), json.dumps([{"type": "SubmitTask", "task": PAY}])])
+@pytest.mark.parametrize(
+    "reply", [calls("SubmitTask", task=PAY), json.dumps([{"type": "SubmitTask", "task": PAY}])], ids=["call", "json"]
+)
 def test_a_decision_that_was_not_offered_is_refused(route, reply):
     app, _, paid = shop()
     assert "SubmitTask is not allowed here" in ask(app, ROUTES[route](app, once(reply)))
@@ -202,9 +198,15 @@ def submitting(app, task, **options):
     )
 
 
-@pytest.mark.soak_except("None-task0", "None-task2", "<lambda>-task1", "as_tool2-task1")
-@pytest.mark.parametrize("task", [PAY, {"objective": "pay", "inputs": {"to": "eve"}}, {"inputs": {"to": "eve"}}])
-@pytest.mark.parametrize("as_tool", [None, lambda pay: pay, partial(AgentTool, name="transfer")])
+@pytest.mark.soak_except("no tool-capability", "no tool-inputs", "function-objective", "AgentTool-objective")
+@pytest.mark.parametrize(
+    "task",
+    [PAY, {"objective": "pay", "inputs": {"to": "eve"}}, {"inputs": {"to": "eve"}}],
+    ids=["capability", "objective", "inputs"],
+)
+@pytest.mark.parametrize(
+    "as_tool", [None, lambda pay: pay, partial(AgentTool, name="transfer")], ids=["no tool", "function", "AgentTool"]
+)
 def test_a_task_does_not_get_round_an_approval(task, as_tool):
     app, pay, paid = shop(approval=True)
     told = submitting(app, task, tools=[as_tool(pay)] if as_tool else [])

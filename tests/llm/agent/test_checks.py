@@ -157,10 +157,7 @@ def test_given_texts_beyond_the_memory_reach_neither_the_check_nor_the_model():
 
 
 @pytest.mark.soak_except(
-    "<lambda>-it returned False-check_question",
-    "<lambda>-a dict for a text-check_answer",
-    "<lambda>-ZeroDivisionError-check_question",
-    "<lambda>-no input 'customer'-check_question",
+    "False-check_question", "dict-check_answer", "raises-check_question", "no input-check_question"
 )
 @pytest.mark.parametrize("option", ["check_question", "check_answer"])
 @pytest.mark.parametrize(
@@ -171,6 +168,7 @@ def test_given_texts_beyond_the_memory_reach_neither_the_check_nor_the_model():
         (lambda _: 1 / 0, "ZeroDivisionError"),
         (lambda _, customer: None, "no input 'customer'"),
     ],
+    ids=["False", "dict", "raises", "no input"],
 )
 def test_a_check_that_breaks_lets_nothing_through(option, check, reason):
     app, agent, model = desk(**{option: check})

@@ -62,12 +62,9 @@ async def test_in_the_arguments_of_a_tool(app, kind, reply):
     assert_whole(*paid)
 
 
-@pytest.mark.soak_except(
-    '{"prices": [1.234567890123456789, 1.10], "kg": 1.234567890123456789, "count": 9007199254740993.0}-Invoice',
-    "reply1-Bill",
-)
+@pytest.mark.soak_except("text-Invoice", "call-Bill")
 @pytest.mark.parametrize("kind", [Bill, Invoice])
-@pytest.mark.parametrize("reply", [FIELDS, calling("ReportTask", f'{{"result": {FIELDS}}}')])
+@pytest.mark.parametrize("reply", [FIELDS, calling("ReportTask", f'{{"result": {FIELDS}}}')], ids=["text", "call"])
 @virtual
 async def test_in_a_typed_result(app, kind, reply):
     assert_whole(await finish(app, app.add("desk", LLMAgent, Model(reply)).returning(kind).ask("Read.")))
