@@ -49,7 +49,7 @@ def mark_cases(owner: pytest.Function | pytest.Class, names_by_test: dict[pytest
                 test.add_marker(marker.name.partition("_")[0])
 
 
-def mark_cases_in(collector: pytest.Collector, tests: list[pytest.Function]) -> None:
+def mark_cases_in(collector: pytest.Module | pytest.Class, tests: list[pytest.Function]) -> None:
     """Apply the case markers of the functions in a file or class, and those of the class itself."""
     cases_by_function: dict[str, list[pytest.Function]] = {}
     for test in tests:
@@ -67,6 +67,8 @@ def pytest_make_collect_report(
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     """Apply the case markers while all cases are there, before an id on the command line or `-m` chooses among them."""
     report = yield
+    if not isinstance(collector, pytest.Module | pytest.Class):
+        return report
     try:
         mark_cases_in(collector, [node for node in report.result if isinstance(node, pytest.Function)])
     except pytest.Collector.CollectError as error:

@@ -44,11 +44,12 @@ def collected(paths, *options):
     return {line.removeprefix("tests/") for line in lines if "::" in line}
 
 
-def collect_source(source, folder, *options):
+def collect_source(source, folder, *options, target=""):
     """Let pytest collect a file with this source, with the markers of this repository, and return the ended process."""
     (folder / "test_sample.py").write_text(f"import pytest\n{source}")
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-c", "pyproject.toml", "-p", "tests.markers"]
-    return subprocess.run([*command, *options, folder], cwd=ROOT, capture_output=True, text=True, check=False)
+    command += [*options, f"{folder}/{target}"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 MARKED_CASES = """
@@ -80,6 +81,12 @@ class TestPlugin(Contract): ...
 def test_a_case_is_in_the_slowest_tier_that_its_markers_name(option, tests, tmp_path):
     lines = collect_source(MARKED_CASES, tmp_path, option).stdout.splitlines()
     assert [line.rpartition("::")[2] for line in lines if "::" in line] == tests
+
+
+@pytest.mark.slow
+def test_a_case_that_is_chosen_by_its_id_keeps_its_tier(tmp_path):
+    done = collect_source(MARKED_CASES, tmp_path, "-msoak", target="test_sample.py::test_product[3]")
+    assert done.returncode == pytest.ExitCode.OK
 
 
 @pytest.mark.slow
