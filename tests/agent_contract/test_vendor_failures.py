@@ -98,6 +98,15 @@ async def ask_all(app, added):
     return dict(zip(added, outcomes, strict=True))
 
 
+@pytest.mark.soak_cases(
+    "408",
+    "409",
+    "a connection that is dropped",
+    "402",
+    "402 with Retry-After",
+    "a guardrail",
+    "in a stream, a server error",
+)
 @pytest.mark.guarantee("Each kind of agent waits")
 @pytest.mark.parametrize(("failure", "expected"), FAILURES.values(), ids=FAILURES)
 async def test_all_agents_wait_or_all_fail(failure, expected):
@@ -143,7 +152,7 @@ async def test_an_added_agent_frees_its_slot_when_an_outage_lasts_too_long(monke
             assert await desk.ask("Hi.") == ANSWER
 
 
-@pytest.mark.parametrize("api", ["chat", "responses"])
+@pytest.mark.parametrize("api", ["chat", pytest.param("responses", marks=pytest.mark.soak)])
 async def test_a_graph_that_reads_a_stream_itself_waits_for_an_error_before_the_first_text(api):
     app = App("memory")
     with FlakyVendor(Stream("error", SERVER_ERROR)) as vendor:
@@ -151,8 +160,11 @@ async def test_a_graph_that_reads_a_stream_itself_waits_for_an_error_before_the_
         assert await ask_all(app, {"desk": app.add("desk", graph_of(model))}) == {"desk": "answered"}
 
 
+@pytest.mark.soak_except("LiteLLM budget")
 @pytest.mark.parametrize(
-    "failure", [Status(500), DROPPED, Status(422, LITELLM_BUDGET), Status(403, OPENROUTER_BUDGET)], ids=str
+    "failure",
+    [Status(500), DROPPED, Status(422, LITELLM_BUDGET), Status(403, OPENROUTER_BUDGET)],
+    ids=["500", "dropped", "LiteLLM budget", "OpenRouter budget"],
 )
 async def test_a_fallback_takes_over_without_a_wait(failure):
     app = App("memory")
@@ -222,6 +234,13 @@ async def result_in_a_task(ask, vendor, **options):
     return await in_a_task(body)
 
 
+@pytest.mark.soak_except(
+    "408-through_blocking_guarded",
+    "409-through_blocking_guarded",
+    "stream-through_guarded",
+    "stream-through_blocking_guarded",
+    "stream-through_relay",
+)
 @pytest.mark.parametrize("ask", [through_guarded, through_blocking_guarded, through_relay])
 @pytest.mark.parametrize(
     ("failure", "error"),
@@ -231,7 +250,7 @@ async def result_in_a_task(ask, vendor, **options):
         (Status(409), "ConflictError"),
         (Stream("error", SERVER_ERROR), "APIError"),
     ],
-    ids=str,
+    ids=["500", "408", "409", "stream"],
 )
 async def test_a_guarded_library_gets_five_tries_and_then_raises_its_own_error(ask, failure, error):
     with FlakyVendor(*[failure] * 9) as vendor:
@@ -269,7 +288,7 @@ async def test_the_relay_passes_on_the_events_of_a_model_that_thinks_for_long(mo
     ("ask", "failure", "error", "requests"),
     [
         (through_guarded, DROPPED, "APIConnectionError", 6),  # nothing tells the library not to try once more
-        (through_guarded, SILENT, "APITimeoutError", 6),
+        pytest.param(through_guarded, SILENT, "APITimeoutError", 6, marks=pytest.mark.soak),
         (through_blocking_guarded, Stream("silence"), "APITimeoutError", 6),
         (through_relay, DROPPED, "InternalServerError", 5),
     ],
@@ -280,6 +299,7 @@ async def test_the_retry_of_a_library_does_not_get_five_more_tries(ask, failure,
     assert vendor.requests["a"] == requests
 
 
+@pytest.mark.soak_cases("402 with Retry-After-through_guarded", "402-through_relay")
 @pytest.mark.parametrize("ask", [through_guarded, through_relay])
 @pytest.mark.parametrize(
     ("failure", "result", "requests"),
@@ -289,7 +309,7 @@ async def test_the_retry_of_a_library_does_not_get_five_more_tries(ask, failure,
         (Status(422, LITELLM_BUDGET), "UnprocessableEntityError", 1),
         (Status(403, GUARDRAIL), "PermissionDeniedError", 1),
     ],
-    ids=str,
+    ids=["402 with Retry-After", "402", "budget", "guardrail"],
 )
 async def test_a_guarded_library_waits_for_a_gateway_only_if_that_names_a_time(ask, failure, result, requests):
     with FlakyVendor(*[failure] * TIMES) as vendor:

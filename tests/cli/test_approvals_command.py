@@ -36,6 +36,7 @@ def asked(tmp_path: Path) -> str:
         return Approvals(store).ask("a" * 64, decision, about="InvokeTool wire \x1b[2J")
 
 
+@pytest.mark.quick
 def test_what_waits_is_listed_shown_and_approved(converge: Converge, asked: str) -> None:
     listed = converge("approvals", "list", *STORE)
     assert listed.code == 0
@@ -193,6 +194,9 @@ class Teller(Porter):
 """
 
 
+@pytest.mark.soak_except(
+    "1-tool", "1-bare tool", "1-one agent", "2-optional", "2-tool typo", "2-decision typo", "2-needs"
+)
 @pytest.mark.parametrize(
     ("setting", "error"),
     [
@@ -204,6 +208,7 @@ class Teller(Porter):
         ('agents.0.approvals.needed_for=["InvokeTool:wire_money"]', "0 approvals: .*no such tool"),
         ("approvals.needs=0", "needs is 0"),
     ],
+    ids=["tool", "optional", "tool typo", "decision typo", "bare tool", "one agent", "needs"],
 )
 @pytest.mark.parametrize("processes", [1, 2])
 async def test_a_rule_has_to_name_something_that_an_agent_in_any_process_has(

@@ -109,6 +109,19 @@ class TestOptions:
             assert "from 0 to 5" in await outcome(limited.submit(6))
 
 
+@pytest.mark.soak_except(
+    "task-equal",
+    "task-max",
+    "task-enum",
+    "task-field",
+    "step-choice",
+    "step-text",
+    "step-bool",
+    "step-1 for True",
+    "step-list",
+    "step-decimal",
+    "question-min",
+)
 @pytest.mark.parametrize(
     ("limits", "allowed", "refused"),
     [
@@ -128,6 +141,7 @@ class TestOptions:
             [{"order": Order("ann", Decimal("0.300000000000000000000000000001"))}],
         ),
     ],
+    ids=["equal", "choice", "max", "min", "text", "bool", "1 for True", "enum", "list", "field", "decimal"],
 )
 @pytest.mark.parametrize("kind", ["task", "step", "question"])
 async def test_a_limit_holds_for_the_values_that_the_function_gets(app, kind, limits, allowed, refused):
@@ -155,6 +169,7 @@ async def test_a_limit_holds_for_the_values_that_the_function_gets(app, kind, li
 
 
 class TestUsers:
+    @pytest.mark.quick
     async def test_all_that_a_task_leads_to_knows_the_user(self, app):
         @app.step
         async def step() -> str | None:
@@ -306,6 +321,7 @@ class TestTotals:
         assert "total of 10," in refused
         assert paid == 100
 
+    @pytest.mark.quick
     async def test_a_period_counts_for_the_user_across_tasks(self, app, pay):
         def pay_for(user, euros):
             may = {"pay": {"euros": {"total": 100, "per": timedelta(days=1)}}}

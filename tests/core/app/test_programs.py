@@ -52,6 +52,7 @@ def _forget_imports() -> Iterator[None]:
             del sys.modules[name]
 
 
+@pytest.mark.quick
 def test_each_process_has_a_worker_of_each_function_and_one_has_the_agent(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     (tmp_path / "converge.toml").write_text(
@@ -183,6 +184,7 @@ def test_a_config_file_clones_no_voter_and_names_what_it_leaves_out(project):
     assert config.notes == ["not started, because converge.toml has no [[agents]] entry for them: clerk, reviewer, pid"]
 
 
+@pytest.mark.soak_except("shop.tasks-app", "shop.tasks-variable", "converge.toml-own", "converge.toml-flag")
 @pytest.mark.parametrize(
     ("own", "variable", "settings", "path"),
     [
@@ -191,6 +193,7 @@ def test_a_config_file_clones_no_voter_and_names_what_it_leaves_out(project):
         ("sqlite:own.db", "sqlite:variable.db", [], "own.db"),
         ("sqlite:own.db", "", ['store={ use = "sqlite", path = "flag.db" }'], "flag.db"),
     ],
+    ids=["app", "variable", "own", "flag"],
 )
 @pytest.mark.parametrize("target", ["shop.tasks", "converge.toml"])
 def test_a_run_and_its_app_use_the_same_store(project, target, own, variable, settings, path):

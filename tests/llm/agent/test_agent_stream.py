@@ -40,8 +40,9 @@ def read(app, task_id, **options):
     return [item for items in iter(stream.read, None) for item in items]
 
 
-@pytest.mark.parametrize("answer", ["It is paid.", '{"cannot": "no"}'])
-@pytest.mark.parametrize("options", [{}, {"all": True}, {"results": True}])
+@pytest.mark.soak_except("default-paid", "all-cannot", "results-paid")
+@pytest.mark.parametrize("answer", ["It is paid.", '{"cannot": "no"}'], ids=["paid", "cannot"])
+@pytest.mark.parametrize("options", [{}, {"all": True}, {"results": True}], ids=["default", "all", "results"])
 def test_positions_and_turns_rise_and_are_the_same_at_every_read(answer, options):
     app, triage = team(answer)
 
@@ -62,6 +63,7 @@ def test_positions_and_turns_rise_and_are_the_same_at_every_read(answer, options
     assert TaskStream(app.tasks, task_id, **options).last(3) == live[-3:]
 
 
+@pytest.mark.quick
 def test_a_page_answers_the_approval_that_the_stream_names():
     app, triage = team()
 

@@ -65,8 +65,13 @@ ROUTES = {
 }
 
 
+@pytest.mark.soak_except(
+    "call-class", "call-plugin", "call-member", "call-judge", "json-factory", "json-subclass", "json-replicas"
+)
 @pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("reply", [calls("SubmitTask", task=PAY), json.dumps([{"type": "SubmitTask", "task": PAY}])])
+@pytest.mark.parametrize(
+    "reply", [calls("SubmitTask", task=PAY), json.dumps([{"type": "SubmitTask", "task": PAY}])], ids=["call", "json"]
+)
 def test_a_decision_that_was_not_offered_is_refused(route, reply):
     app, _, paid = shop()
     assert "SubmitTask is not allowed here" in ask(app, ROUTES[route](app, once(reply)))
@@ -130,7 +135,7 @@ def with_writer(app, reply, topics=()):
     return ask(app, app.add("writer", writer))
 
 
-@pytest.mark.parametrize("topics", [[], [Topic("news")]])
+@pytest.mark.parametrize("topics", [pytest.param([], marks=pytest.mark.soak), [Topic("news")]])
 def test_a_message_or_an_event_offers_nothing(topics):
     app, _, paid = shop()
     with_writer(app, lambda _: calls("SubmitTask", task=PAY), topics)
@@ -193,8 +198,15 @@ def submitting(app, task, **options):
     )
 
 
-@pytest.mark.parametrize("task", [PAY, {"objective": "pay", "inputs": {"to": "eve"}}, {"inputs": {"to": "eve"}}])
-@pytest.mark.parametrize("as_tool", [None, lambda pay: pay, partial(AgentTool, name="transfer")])
+@pytest.mark.soak_except("no tool-capability", "no tool-inputs", "function-objective", "AgentTool-objective")
+@pytest.mark.parametrize(
+    "task",
+    [PAY, {"objective": "pay", "inputs": {"to": "eve"}}, {"inputs": {"to": "eve"}}],
+    ids=["capability", "objective", "inputs"],
+)
+@pytest.mark.parametrize(
+    "as_tool", [None, lambda pay: pay, partial(AgentTool, name="transfer")], ids=["no tool", "function", "AgentTool"]
+)
 def test_a_task_does_not_get_round_an_approval(task, as_tool):
     app, pay, paid = shop(approval=True)
     told = submitting(app, task, tools=[as_tool(pay)] if as_tool else [])

@@ -45,6 +45,7 @@ def assert_whole(value):
     assert isinstance(value, Invoice) or str(value.prices[1]) == "1.10"  # pydantic's schema does not mark decimals
 
 
+@pytest.mark.soak_except("reply0-Bill", "reply1-Invoice")
 @pytest.mark.parametrize("kind", [Bill, Invoice])
 @pytest.mark.parametrize(
     "reply", [calling("pay", f'{{"bill": {FIELDS}}}'), f'{{"name": "pay", "arguments": {{"bill": {FIELDS}}}}}']
@@ -61,8 +62,9 @@ async def test_in_the_arguments_of_a_tool(app, kind, reply):
     assert_whole(*paid)
 
 
+@pytest.mark.soak_except("text-Invoice", "call-Bill")
 @pytest.mark.parametrize("kind", [Bill, Invoice])
-@pytest.mark.parametrize("reply", [FIELDS, calling("ReportTask", f'{{"result": {FIELDS}}}')])
+@pytest.mark.parametrize("reply", [FIELDS, calling("ReportTask", f'{{"result": {FIELDS}}}')], ids=["text", "call"])
 @virtual
 async def test_in_a_typed_result(app, kind, reply):
     assert_whole(await finish(app, app.add("desk", LLMAgent, Model(reply)).returning(kind).ask("Read.")))
