@@ -32,7 +32,7 @@ class DraftStream(TaskStream):
         self._has_asked = False
         self._followed: StreamSource | None = None  # the stream whose drafts it hears
         self._stop_hearing: Callable[[], None] = lambda: None
-        self._draft: Draft | None = None  # the latest of `_followed`
+        self._latest_draft: Draft | None = None  # of `_followed`
         self._shown: dict[str, tuple[StreamSource, Draft]] = {}  # the latest draft that it has returned, by task
 
     def start_drafts(self, *, has_asked: bool = False) -> None:
@@ -71,7 +71,7 @@ class DraftStream(TaskStream):
 
     def _take_draft(self) -> Items:
         self._follow_source()
-        draft = self._draft
+        draft = self._latest_draft
         items = [] if draft is None else self._merger.add_draft(draft)
         if draft is not None and items:
             source = self._merger.source
@@ -92,9 +92,9 @@ class DraftStream(TaskStream):
             # A draft from another thread may have been on its way when the source changed.
             if source is not self._followed:
                 return
-            if self._draft is not None and draft.order <= self._draft.order:
+            if self._latest_draft is not None and draft.order <= self._latest_draft.order:
                 return
-            self._draft = draft
+            self._latest_draft = draft
             if self._poll is not None:
                 self._poll.offer_draft(self, is_ahead=draft.pages_before > source.next_page)
 
@@ -105,4 +105,4 @@ class DraftStream(TaskStream):
         if self._followed is not None:
             self._stop_hearing()
         self._followed = None
-        self._draft = None
+        self._latest_draft = None
