@@ -10,7 +10,7 @@ import pytest
 from converge.app import GiveUp, Worker
 from converge.app._workflows.attempt.journal_writer import JournalWriter
 from converge.chat import _thread_list, chat_api
-from converge.coordination._retention.allowance import STEP_UNITS
+from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._retention.sweep import Sweep
 from converge.coordination._tasks.ends.journal_seals import JournalSeals
 from converge.coordination.task_io import SessionNotes
@@ -478,12 +478,12 @@ def test_a_specialist_is_retried_only_through_its_turn(page, shop):
         shop.app.tasks.requeue(specialist.id)
 
 
-@pytest.mark.parametrize("page_size", [1, STEP_UNITS])  # with 1, retention reaches the specialist before its turn
+@pytest.mark.parametrize("page_size", [1, STEP_ALLOWANCE])  # with 1, retention reaches the specialist before its turn
 @pytest.mark.parametrize("is_retry", [False, True])
 def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(
     page, shop, is_retry, page_size, monkeypatch
 ):
-    monkeypatch.setattr("converge.coordination._retention.tasks.STEP_UNITS", page_size)
+    monkeypatch.setattr("converge.coordination._retention.tasks.STEP_ALLOWANCE", page_size)
     if is_retry:
         task_id = shop.app.tasks.requeue(stop_before_approval(page, shop, "BILLING CALL refund:A"))
     else:

@@ -22,7 +22,7 @@ LISTS = "[" + "[]," * 40_000 + "[]]"
     ids=["json", "a row", "a cell", "a row of many lines", "a header", "marks in a string"],
 )
 def test_each_format_has_its_limits(name, text, error, tmp_path, monkeypatch):
-    monkeypatch.setattr(_json_size, "_MAX_MARKS", 1_000)
+    monkeypatch.setattr(_json_size, "_MAX_DELIMITERS", 1_000)
     monkeypatch.setattr(_rows, "_MAX_COLUMNS", 1_000)
     monkeypatch.setattr(_rows, "_MAX_CHARACTERS", 200_000)
     monkeypatch.chdir(tmp_path)

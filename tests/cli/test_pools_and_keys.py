@@ -150,7 +150,7 @@ def test_keys_are_rotated_and_revoked(converge, board):
     assert board.tasks.get_task("held").assigned_to is None
     assert "security 0.50 key revoked" in words(converge("pools", "show", "board"))
     board.start("east", {"style": "58" * 32})
-    board.names.change(["style"], lambda record: record.with_heir(KEYS["style"], "58" * 32, 1.0))
+    board.names.change(["style"], lambda record: record.with_successor(KEYS["style"], "58" * 32, 1.0))
     assert [*states(converge, "style").values()] == ["replaced", "live"]
     for wrong, error in (("5e", "too short"), ("", "too short"), ("ffff", "no key has an id")):
         assert error in converge("keys", "revoke", wrong).err

@@ -20,7 +20,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
 from converge.inspection import StoreView
-from converge.inspection._why import Facts, Level, Name, Reason, Time, why
+from converge.inspection._why import Level, Name, Reason, SystemSnapshot, Time, why
 from converge.network.discovery import AgentDescriptor, DiscoveryService
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.coordination.conftest import ManualClock
@@ -110,7 +110,7 @@ DIMENSIONS = [[*STATES], [*REQUIREMENTS], [*DEPENDENCIES], [*TERMS], [*AGENTS]]
 def explain(state: str, requirements: str, dependencies: str, terms: str, agents: str) -> Reason:
     task, (constraints, contract) = STATES[state], TERMS[terms]
     task = evolve(task, constraints=task.constraints | constraints, depends_on=DEPENDENCIES[dependencies])
-    facts = Facts(
+    facts = SystemSnapshot(
         now=NOW,
         task=OTHERS.get,
         agents={agent.id: agent for agent in AGENTS[agents]},
@@ -189,7 +189,7 @@ def test_every_combination_of_states_gives_a_well_formed_sentence() -> None:
 
 def test_a_chain_of_any_length_is_followed_to_its_cause() -> None:
     chain = {str(number): new(str(number), "edit", str(number + 1)) for number in range(2_000)}
-    assert why(chain["0"], Facts(now=NOW, task=chain.get, agents={"w": WRITER})).blocker == "1999"
+    assert why(chain["0"], SystemSnapshot(now=NOW, task=chain.get, agents={"w": WRITER})).blocker == "1999"
 
 
 def test_a_time_beyond_the_calendar_is_shown_as_a_number() -> None:
@@ -197,7 +197,9 @@ def test_a_time_beyond_the_calendar_is_shown_as_a_number() -> None:
 
 
 def sentence(task: TaskRecord, *agents: AgentStatus, **facts: Any) -> str:
-    return why(task, Facts(now=NOW, task=OTHERS.get, agents={each.id: each for each in agents}, **facts)).text(NOW)
+    return why(task, SystemSnapshot(now=NOW, task=OTHERS.get, agents={each.id: each for each in agents}, **facts)).text(
+        NOW
+    )
 
 
 def test_stray_spaces_in_a_name_are_visible() -> None:

@@ -20,7 +20,7 @@ _TICK_MS: Final = 100
 _QUIET_SEC: Final = 0.3  # saves that are closer together are one change
 _IGNORED_FILES: Final = (".*", "flycheck_*", "*_flymake.py")  # the temporary files of editors that end in .py
 _IGNORED_FOLDERS: Final = (".*", "__pycache__", "__pypackages__", "node_modules", "site-packages")
-_IGNORED_FOLDER_MARKS: Final = frozenset({"pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"})
+_IGNORED_FOLDER_MARKERS: Final = frozenset({"pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"})
 
 
 class _Snapshot(NamedTuple):
@@ -91,7 +91,7 @@ class ProjectFiles:
         sources = [self._target]
         for name, folders, files in os.walk(self.root, followlinks=True):
             folder = Path(name)
-            is_foreign = folder != self.root and not _IGNORED_FOLDER_MARKS.isdisjoint((*folders, *files))
+            is_foreign = folder != self.root and not _IGNORED_FOLDER_MARKERS.isdisjoint((*folders, *files))
             if is_foreign or folder.resolve() in found.folders:
                 folders.clear()
                 continue

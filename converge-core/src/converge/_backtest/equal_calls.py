@@ -1,7 +1,7 @@
 """Whether a new call gives its function the same values as a recorded one, however each is written. No I/O.
 
-A *spelling* is one way to write a call: with `20` or with `20.0`, and with or without a value that is the default. A
-journal finds a call by a digest of its spelling, so a backtest tries the spellings that the past may have used.
+A *variant* is one way to write a call: with `20` or with `20.0`, and with or without a value that is the default. A
+journal finds a call by a digest of its variant, so a backtest tries the variants that the past may have used.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
     from converge.app._workflows.identity.call_terms import Path
     from converge.core.plain import Plain
 
-_MAX_SPELLINGS: Final = 3_000  # their number grows exponentially with the parameters
+_MAX_VARIANTS: Final = 3_000  # their number grows exponentially with the parameters
 _ABSENT: Final[Any] = object()
 
 
 def identities_of(
     request: Request, approved: Request | None, recorded: Iterable[PastCall], hidden: Collection[str]
 ) -> Iterator[str]:
-    """Yield the identity of each spelling of a call, its own first. An approval has those of its `approved` step."""
+    """Yield the identity of each variant of a call, its own first. An approval has those of its `approved` step."""
     if approved is None:
-        yield from (identity_of(spelling, hidden) for spelling in _spellings(request, recorded, hidden))
+        yield from (identity_of(variant, hidden) for variant in _variants(request, recorded, hidden))
         return
     yield identity_of(request, hidden)
-    for spelling in _spellings(approved, recorded, hidden):
-        content = spelling.arguments if spelling.content is None else spelling.content
+    for variant in _variants(approved, recorded, hidden):
+        content = variant.arguments if variant.content is None else variant.content
         yield identity_of(request._replace(content=content), hidden)
 
 
@@ -63,8 +63,8 @@ def finding_on_new(request: Request, text: str, replaced: PastCall | None, hidde
     return f"would {verb} {text}", f"would {verb} {request.name} with other {changed}"
 
 
-def _spellings(request: Request, recorded: Iterable[PastCall], hidden: Collection[str]) -> Iterator[Request]:
-    """Yield `request`, and then its other spellings. A tool's are among the `recorded` calls, which a model wrote."""
+def _variants(request: Request, recorded: Iterable[PastCall], hidden: Collection[str]) -> Iterator[Request]:
+    """Yield `request`, and then its other variants. A tool's are among the `recorded` calls, which a model wrote."""
     yield request
     terms = request.terms
     if isinstance(terms, ToolTerms):
@@ -81,9 +81,9 @@ def _spellings(request: Request, recorded: Iterable[PastCall], hidden: Collectio
         for past in recorded:
             if past.name == request.name:
                 omissible.update(past.terms.get("default_digests", {}).items())
-        spell = partial(_spell_arguments, defaults=terms.defaults, omissible=omissible)
-        forms = chain.from_iterable(map(spell, [request.arguments, *earlier]))
-        yield from (request._replace(arguments=arguments) for arguments in islice(forms, _MAX_SPELLINGS))
+        vary = partial(_argument_variants, defaults=terms.defaults, omissible=omissible)
+        forms = chain.from_iterable(map(vary, [request.arguments, *earlier]))
+        yield from (request._replace(arguments=arguments) for arguments in islice(forms, _MAX_VARIANTS))
 
 
 def changed_defaults(request: Request, past: PastCall) -> list[str]:
@@ -133,12 +133,12 @@ def left_at_default(request: Request) -> list[str]:
 # -- steps and subtasks
 
 
-def _spell_arguments(
+def _argument_variants(
     arguments: Any,  # noqa: ANN401  # plain data
     defaults: Mapping[str, Plain],
     omissible: Collection[tuple[str, str]],
 ) -> Iterator[Plain]:
-    """Yield the spellings of the arguments of a step, or of the request for a subtask.
+    """Yield the variants of the arguments of a step, or of the request for a subtask.
 
     `omissible` has the name and the digest of each value that a call may leave out.
     """
@@ -148,11 +148,11 @@ def _spell_arguments(
         forms = (value, _with_numbers_as(int, value), _with_numbers_as(float, value))
         choices[name] = [*{repr(form): form for form in forms}.values()]
         if (name, default_digest(value)) in omissible:
-            # The first spellings are to be those that differ least from the new call.
+            # The first variants are to be those that differ least from the new call.
             choices[name].insert(1 if name in given else 0, _ABSENT)
     for values in _fewest_changes_first([*choices.values()]):
-        spelled = {name: value for name, value in zip(choices, values, strict=True) if value is not _ABSENT}
-        yield spelled if isinstance(arguments, dict) else [arguments[0], spelled, *arguments[2:]]
+        chosen = {name: value for name, value in zip(choices, values, strict=True) if value is not _ABSENT}
+        yield chosen if isinstance(arguments, dict) else [arguments[0], chosen, *arguments[2:]]
 
 
 def _fewest_changes_first(choices: list[list[Plain]]) -> Iterator[tuple[Plain, ...]]:
@@ -216,7 +216,7 @@ def _recorded_defaults(past: PastCall) -> list[tuple[Path, Plain]]:
 
 
 def _with_former_defaults(terms: ToolTerms, arguments: dict[str, Any], past: PastCall) -> dict[str, Any]:
-    """Return the `arguments` of the past, and spell out each default that the tool no longer has."""
+    """Return the `arguments` of the past, and vary out each default that the tool no longer has."""
     present_defaults = dict(terms.left_out(arguments))
     new_values = _with_defaults(terms, terms.arguments)
     former = []

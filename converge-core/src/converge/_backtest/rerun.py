@@ -381,7 +381,7 @@ class Rerun:
         return self._is_lookup(call) and call.name in self._shared.prompt_parts
 
     def _identities_of(self, request: Request) -> Iterator[str]:
-        """Yield the identity of a call, and those of its other spellings."""
+        """Yield the identity of a call, and those of its other variants."""
         recorded = [] if self._past is None else self._past.calls
         step = self._made.get(entry_key_of_approved(request))
         return identities_of(request, step and step.request, recorded, self._replay.hidden_inputs)

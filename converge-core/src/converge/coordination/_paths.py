@@ -36,7 +36,7 @@ def find_overlap(task: Task | TaskRecord, held: Iterable[Task | TaskRecord]) -> 
     for other in held:
         if other.id != task.id and len({task.pool_id, other.pool_id} - {None}) < 2:
             with suppress(ValueError):  # invalid paths block nothing
-                mine, theirs = paths_of(task), paths_of(other)
-                if any(one[: len(two)] == two[: len(one)] for one in mine for two in theirs):
+                paths, other_paths = paths_of(task), paths_of(other)
+                if any(one[: len(two)] == two[: len(one)] for one in paths for two in other_paths):
                     return other.id
     return None

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from converge.core.store import VersionedStore
 
-TICKET_MARK: Final = ".ticket"
+TICKET_SUFFIX: Final = ".ticket"
 """Ends the id of a question that has a ticket."""
 
 _PREFIX = "question-ticket:"
@@ -80,7 +80,7 @@ class Tickets:
         return self._deletions.add(tickets)
 
     def _store_new(self, requests: list[None]) -> list[str]:
-        tickets = [new_id() + TICKET_MARK for _ in range(len(requests) + (_SPARE if self._used else 0))]
+        tickets = [new_id() + TICKET_SUFFIX for _ in range(len(requests) + (_SPARE if self._used else 0))]
         self._store.put_many({_PREFIX + ticket: {"since": time.time()} for ticket in tickets})
         self._spare.extend(tickets[len(requests) :])
         return tickets[: len(requests)]

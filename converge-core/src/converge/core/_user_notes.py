@@ -1,8 +1,8 @@
 """The note that says whose words a record may hold, so that `converge forget --user` finds it.
 
 A task works for one user at most, who is named in its grants. But its events, votes and questions lead to tasks and
-records that work for nobody. Those get a *note*: a list with the `mark_of` each such user. A note grants nothing,
-counts towards no budget, and does not set `current_call().user`.
+records that work for nobody. Those get a *note*: a list with the `digest_of_user` of each such user. A note grants
+nothing, counts towards no budget, and does not set `current_call().user`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ handled_users: ContextVar[tuple[str, ...]] = ContextVar("converge_handled_users"
 """The note of the message or poll request that the calling code handles. Such code has no task to carry it."""
 
 
-def mark_of(user: str) -> str:
+def digest_of_user(user: str) -> str:
     """Return what stands for a user in a note. A note travels in messages and stays in shared records, so it has no id.
 
     converge-langgraph computes the same digest, for its notes and for the labels of its namespaces.
@@ -38,41 +38,41 @@ def mark_of(user: str) -> str:
     return hashlib.sha256(user.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
-def marks_in(note: object) -> list[str]:
-    """Return the marks in a stored note, which may be missing or damaged."""
-    return [mark for mark in note if isinstance(mark, str)] if isinstance(note, list) else []
+def user_digests_in(note: object) -> list[str]:
+    """Return the digests in a stored note, which may be missing or damaged."""
+    return [user_digest for user_digest in note if isinstance(user_digest, str)] if isinstance(note, list) else []
 
 
-def with_user(marks: Iterable[str], user: str | None) -> list[str]:
-    """Return a note with these marks, and with that of `user`."""
-    return sorted({*marks} if user is None else {*marks, mark_of(user)})
+def with_user(user_digests: Iterable[str], user: str | None) -> list[str]:
+    """Return a note with these digests, and with that of `user`."""
+    return sorted({*user_digests} if user is None else {*user_digests, digest_of_user(user)})
 
 
 def users_of_task(constraints: Mapping[str, Plain]) -> list[str]:
     """Return the note for what a task writes: its own note, and the user for whom it works."""
-    return with_user(marks_in(constraints.get(NOTED_USERS)), user_of(constraints.get(GRANTS)))
+    return with_user(user_digests_in(constraints.get(NOTED_USERS)), user_of(constraints.get(GRANTS)))
 
 
-def note_users(task: Task, marks: Iterable[str]) -> None:
-    """Add these marks to the note of a new task. Call it once the task has its grants, whose user needs no note."""
-    noted = {*marks, *marks_in(task.constraints.get(NOTED_USERS))}
+def note_users(task: Task, user_digests: Iterable[str]) -> None:
+    """Add these digests to the note of a new task. Call it once the task has its grants, whose user needs no note."""
+    noted = {*user_digests, *user_digests_in(task.constraints.get(NOTED_USERS))}
     if (user := user_of(task.constraints.get(GRANTS))) is not None:
-        noted.discard(mark_of(user))
+        noted.discard(digest_of_user(user))
     if noted:
         task.constraints[NOTED_USERS] = [*sorted(noted)]
 
 
-def noted_payload(payload: dict[str, Plain], marks: Iterable[str]) -> dict[str, Plain]:
+def noted_payload(payload: dict[str, Plain], user_digests: Iterable[str]) -> dict[str, Plain]:
     """Return the payload of a message with a note, unless that is empty. It is first, since a log may cut the rest."""
-    note: list[Plain] = [*marks]
+    note: list[Plain] = [*user_digests]
     return {USERS_IN_PAYLOAD: note, **payload} if note else payload
 
 
 @contextmanager
-def handling(marks: Iterable[str]) -> Iterator[None]:
+def handling(user_digests: Iterable[str]) -> Iterator[None]:
     """Put this note on all that the block submits, publishes and sends."""
     earlier = handled_users.get()
-    handled_users.set((*marks,))
+    handled_users.set((*user_digests,))
     try:
         yield
     finally:

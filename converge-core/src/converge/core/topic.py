@@ -59,9 +59,9 @@ class Topic:
             return True
         if self.namespace != other.namespace or self.version != other.version:
             return False
-        theirs = other._fields[1]
+        other_fields = other._fields[1]
         return all(
-            name in theirs and pack_limited(value, name) == pack_limited(theirs[name], name)
+            name in other_fields and pack_limited(value, name) == pack_limited(other_fields[name], name)
             for name, value in self._fields[1].items()
         )
 

@@ -337,10 +337,10 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
 def _innermost_span() -> Span | SpanContext | None:
     ours = _current.get()
-    theirs = _opentelemetry.current()
-    if theirs is None or theirs is ours.covered:
+    otel_span = _opentelemetry.current()
+    if otel_span is None or otel_span is ours.covered:
         return ours.span
-    return SpanContext(*_opentelemetry.ids_of(theirs))
+    return SpanContext(*_opentelemetry.ids_of(otel_span))
 
 
 def _make_current(span: Span | SpanContext | None) -> Callable[[], None]:

@@ -206,10 +206,10 @@ class DeadLetterQueue:
         return None
 
 
-def _hand_over_dead_letters(store: VersionedStore, old: str, heir: str) -> None:
+def _hand_over_dead_letters(store: VersionedStore, old: str, successor: str) -> None:
     """Move the dead letters of a key to the key that has replaced it."""
     if found := store.get_many(store.list(f"{_PREFIX}{old}:")):
-        store.put_many({key.replace(old, heir, 1): value for key, (value, _) in found.items()})
+        store.put_many({key.replace(old, successor, 1): value for key, (value, _) in found.items()})
         store.delete_many(found)
 
 

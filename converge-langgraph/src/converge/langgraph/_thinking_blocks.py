@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from langchain_core.messages import BaseMessage
     from langchain_core.outputs import ChatGeneration
 
-_MARK: Final = "converge:dropped_thinking"  # a key of `response_metadata`
+_DROPPED_KEY: Final = "converge:dropped_thinking"  # a key of `response_metadata`
 _REJECTION: Final = re.compile(r"signature\W+in\W+thinking", re.IGNORECASE)
 _THINKING_TYPES: Final = ("thinking", "redacted_thinking", "reasoning_content")  # the last is that of Bedrock
 
@@ -34,13 +34,13 @@ def without_thinking(messages: list[BaseMessage]) -> list[BaseMessage]:
 
 def mark_reply(generation: ChatGeneration) -> None:
     """Note in a reply, or in a chunk of one, that its request had no earlier thinking."""
-    generation.message.response_metadata[_MARK] = True
+    generation.message.response_metadata[_DROPPED_KEY] = True
 
 
 def without_dropped_thinking(messages: list[BaseMessage]) -> list[BaseMessage]:
     """Return `messages` without the thinking blocks before the latest reply that `mark_reply` has marked."""
     for position in reversed(range(len(messages))):
-        if _MARK in messages[position].response_metadata:
+        if _DROPPED_KEY in messages[position].response_metadata:
             return [*without_thinking(messages[:position]), *messages[position:]]
     return messages
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from converge.pydantic_ai._steps import Steps
 
-_FINISH_REASONS: Final[dict[str, Any]] = {ours: theirs for theirs, ours in FINISH.items()}
+_FINISH_REASONS: Final[dict[str, Any]] = {reason: pydantic_reason for pydantic_reason, reason in FINISH.items()}
 
 ADAPTER: Final = "pydantic-ai"
 

@@ -319,7 +319,7 @@ async def test_a_message_outlives_the_mailbox_that_accepted_it(village):
 async def test_a_running_agent_keeps_its_mailbox_between_cleanups_however_short_the_retention(village):
     alice, bob = await village.start(ALICE), await village.start(BOB, retention_sec=5)
     village.clock.time += 29
-    assert mailboxes(alice).has_box(BOB.fingerprint)
+    assert mailboxes(alice).has_mailbox(BOB.fingerprint)
     await alice.send(village.to(BOB, 1))
     assert await numbers(bob, 1) == [1]
 
@@ -342,7 +342,7 @@ async def test_who_lives_in_a_mailbox_keeps_it_and_what_is_in_it_over_a_leap_of_
     sweeps = mailboxes(alice)._clean_at
     await until(lambda: mailboxes(alice)._clean_at > sweeps)
     assert (await bob.receive(PATIENCE)).payload == {"n": 1}
-    await until(lambda: mailboxes(alice).has_box(BOB.fingerprint))
+    await until(lambda: mailboxes(alice).has_mailbox(BOB.fingerprint))
     assert village.store().list("mail:")
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from converge.core.task import Task
 
 _INPUTS: Final = {"vote": {"question", "options"}, "bid": {"item"}}
-_MARKS: Final = " \t\r\n\"'`*"
+_PADDING: Final = " \t\r\n\"'`*"
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
 
 
@@ -68,5 +68,5 @@ def _parse_amount(answer: object) -> Plain:
 
 def _normalize(value: object) -> str | Decimal:
     """Return `value` without its case, quotes, emphasis and full stop."""
-    text = str(value).lstrip(_MARKS).rstrip(_MARKS + ".!").casefold()
+    text = str(value).lstrip(_PADDING).rstrip(_PADDING + ".!").casefold()
     return Decimal(text) if _NUMBER.fullmatch(text) else text

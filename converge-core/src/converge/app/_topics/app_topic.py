@@ -21,7 +21,7 @@ from converge.coordination._topics.subscriptions import Subscription, subscripti
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_in_thread, call_user_code
-from converge.core._user_notes import USERS_IN_PAYLOAD, handling, marks_in, noted_payload
+from converge.core._user_notes import USERS_IN_PAYLOAD, handling, noted_payload, user_digests_in
 from converge.core.agent import Agent
 from converge.core.message import Message
 from converge.core.store import versioned
@@ -285,7 +285,7 @@ class _Subscriber(Agent):
         tries = self._failed.pop(key, None) or Tries()
         current_tries.set(tries)
         try:
-            with continuing(message.traceparent), handling(marks_in(message.payload.get(USERS_IN_PAYLOAD))):
+            with continuing(message.traceparent), handling(user_digests_in(message.payload.get(USERS_IN_PAYLOAD))):
                 if self._callee.is_async:
                     await call_user_code(self._callee.call, [event], {})
                 else:

@@ -73,9 +73,11 @@ class Naming:
         self._could_replace = True  # at the last look
         self._alive: set[str] = set()  # the nodes, at the last look
         self._left_at: dict[str, float] = {}  # when those that have stopped since the last news did so
-        self._inherited: set[tuple[str, str]] = set()  # old keys and their heirs
+        self._inherited: set[tuple[str, str]] = set()  # old keys and their successors
         self._to_forget: set[str] = set()  # those old keys that have ended, until the transport knows
-        self._mail_to_move: list[tuple[Named, str, list[str]]] = []  # heir, old key and its peers, as of the last look
+        self._mail_to_move: list[
+            tuple[Named, str, list[str]]
+        ] = []  # successor, old key and its peers, as of the last look
         self._moving_mail = asyncio.Lock()
         self._told: set[object] = set()  # what has been logged
 
@@ -251,10 +253,10 @@ class Naming:
         return former
 
     def _replace(self, named: Named, key: str, seen: Replica) -> NameRecord:
-        """Make `named` the heir of `key`, unless that has changed since it was `seen`."""
+        """Make `named` the successor of `key`, unless that has changed since it was `seen`."""
 
         def replace(record: NameRecord) -> NameRecord:
-            return record.with_heir(key, named.key, time.time()) if record.replicas.get(key) == seen else record
+            return record.with_successor(key, named.key, time.time()) if record.replicas.get(key) == seen else record
 
         self._records |= self.names.change([named.name], replace)
         return self._records[named.name]

@@ -141,8 +141,8 @@ class PoolChanges:
         stored = self._pools._records.get(pool_id)
         named = named_in(model, table)
         for member, agent in agents:
-            spellings = {member.name, name_of(member.config, member.number), member.identity.fingerprint}
-            if agent._way_to_answer(VOTE) == UNABLE and not spellings.isdisjoint(named):
+            aliases = {member.name, name_of(member.config, member.number), member.identity.fingerprint}
+            if agent._way_to_answer(VOTE) == UNABLE and not aliases.isdisjoint(named):
                 text = f"the governance of pool {pool_id!r} names {member.name}, which cannot vote; {_HOW}"
                 raise ConfigError(member.config.place, text)
         others = [text for text in model.extra_options() if text not in named and text not in stored.members]

@@ -296,13 +296,13 @@ def _to_plain(value: object, where: str) -> Plain:
     if write is not None:
         return write(value)
     copy: Plain = unpack_own(pack(value, where))
-    return {_MARK: "plain", "value": copy} if isinstance(copy, dict) and _MARK in copy else copy
+    return {_TAG_KEY: "plain", "value": copy} if isinstance(copy, dict) and _TAG_KEY in copy else copy
 
 
 def _from_plain(value: Any) -> object:  # noqa: ANN401  # as _to_plain returned it
-    if not isinstance(value, dict) or _MARK not in value:
+    if not isinstance(value, dict) or _TAG_KEY not in value:
         return value
-    return _READERS[value[_MARK]](value["value"])
+    return _READERS[value[_TAG_KEY]](value["value"])
 
 
 def _make_readable(value: Plain) -> Plain:
@@ -318,13 +318,13 @@ def _make_readable(value: Plain) -> Plain:
     return value
 
 
-_MARK = "$"  # the key that marks what is not plain data by itself
+_TAG_KEY = "$"  # the key that marks what is not plain data by itself
 
 
 def _task_data(task: Task) -> Plain:
     topic = None if task.topic is None else task.topic.to_dict()
     given = {name: getattr(task, name) for name in _TASK_FIELDS} | {"topic": topic}
-    return {_MARK: "task", "value": unpack_own(pack(given, "Task"))}
+    return {_TAG_KEY: "task", "value": unpack_own(pack(given, "Task"))}
 
 
 def _task_from_plain(data: object) -> Task:
@@ -335,7 +335,7 @@ def _task_from_plain(data: object) -> Task:
 
 
 _WRITERS: dict[type, Callable[[Any], Plain]] = {
-    Message: lambda message: {_MARK: "message", "value": message.to_bytes()},
+    Message: lambda message: {_TAG_KEY: "message", "value": message.to_bytes()},
     Task: _task_data,
 }
 _READERS: dict[str, Callable[[Any], object]] = {

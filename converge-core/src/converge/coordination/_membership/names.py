@@ -109,12 +109,12 @@ class NameRecord:
         """Return the record without a replica."""
         return evolve(self, replicas={other: each for other, each in self.replicas.items() if other != key})
 
-    def with_heir(self, key: str, heir: str, now: float) -> NameRecord:
-        """Return the record in which `heir` has replaced `key`, and the keys that this one had replaced."""
-        record = self.changed(key, heir=heir, replaced_at=now)
+    def with_successor(self, key: str, successor: str, now: float) -> NameRecord:
+        """Return the record in which `successor` has replaced `key`, and the keys that this one had replaced."""
+        record = self.changed(key, heir=successor, replaced_at=now)
         for other, replica in self.replicas.items():
-            if replica.heir == key and other != heir:
-                record = record.changed(other, heir=heir)
+            if replica.heir == key and other != successor:
+                record = record.changed(other, heir=successor)
         return record
 
 

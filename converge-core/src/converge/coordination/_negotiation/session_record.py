@@ -135,13 +135,13 @@ class NegotiationSession:
 
     def same_session_as(self, other: NegotiationSession) -> bool:
         """Return whether both were opened with the same arguments."""
-        mine = self.proposals[0]
-        theirs = other.proposals[0]
+        first = self.proposals[0]
+        other_first = other.proposals[0]
         return (
             (self.participants, self.deadline, self.max_rounds)
             == (other.participants, other.deadline, other.max_rounds)
-            and (mine.number, mine.agent_id) == (theirs.number, theirs.agent_id)
-            and same(mine.content, theirs.content)
+            and (first.number, first.agent_id) == (other_first.number, other_first.agent_id)
+            and same(first.content, other_first.content)
         )
 
     def expired(self, now: float) -> NegotiationSession:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 _PREFIX = "ballot:"
 _OPEN = "ballot-open:"
 _log = logging.getLogger("converge.coordination.ballots")
-_mappings = threading.Lock()  # one for all: several boxes may share a mapping, which has no lock of its own
+_mappings = threading.Lock()  # one for all: several ballot boxes may share a mapping, which has no lock of its own
 
 
 class BallotBox:
@@ -464,19 +464,37 @@ def _store_vote_as_answer(store: VersionedStore, call: Call, agent_id: str, opti
 
 
 def _seat_in(store: VersionedStore, ballot: Ballot, agent_id: str) -> str:
-    """Return the id under which an agent votes in `ballot`."""
+    """Return the id under which `ballot` stores the vote of an agent: its seat, which all its replicas share."""
     elector = _elector_id(store, ballot, read_key(store, agent_id))
     return ballot.replicas.get(elector, elector)
 
 
 def _elector_id(store: VersionedStore, ballot: Ballot, key: Key) -> str:
-    """Return the id under which a key votes: that of its name, if the key has joined the pool since the opening."""
-    if ballot.pool_id is None or key.name is None or ballot.is_elector(key.id):
+    """Return the id under which the agent with the signing key `key` votes in `ballot`.
+
+    Usually that is the key's id. But a ballot lists its voters when it opens, and a named agent may get a new key
+    later, as in a deploy. If the pool has admitted that key, it votes under the id that the ballot lists for the name.
+    """
+    if ballot.pool_id is None or key.name is None:
         return key.id
-    record = Names(store).find([key.name]).get(key.name)
-    spellings = (key.name, None if record is None else record.shown)
-    found = [seat for seat, name in ballot.names.items() if name in spellings]
-    return found[0] if found and _is_member(store, ballot.pool_id, key.id) else key.id
+    if ballot.is_elector(key.id):
+        return key.id
+
+    listed_id = _listed_id_of_name(store, ballot, key.name)
+    if listed_id is not None and _is_member(store, ballot.pool_id, key.id):
+        return listed_id
+    return key.id
+
+
+def _listed_id_of_name(store: VersionedStore, ballot: Ballot, name: str) -> str | None:
+    """Return the id that `ballot` lists for the agent called `name`, or None."""
+    # The ballot may have the name as it is shown to people: `mailer-1` for the first of several agents `mailer`.
+    record = Names(store).find([name]).get(name)
+    shown_name = None if record is None else record.shown
+    for listed_id, listed_name in ballot.names.items():
+        if listed_name in (name, shown_name):
+            return listed_id
+    return None
 
 
 def _is_member(store: VersionedStore, pool_id: str, agent_id: str) -> bool:

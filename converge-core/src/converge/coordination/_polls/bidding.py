@@ -136,10 +136,10 @@ class BiddingProtocol:
             raise self._refusal_error(key.who, f"its key is {key.ending.state}")
         if call is not None:
             return self._store_bid_as_answer(call, agent_id, amount, content)
-        twins = self._twins_of(key)
+        other_replicas = self._other_replicas_of(key)
 
         def accept(record: AuctionRecord) -> AuctionRecord:
-            if any(map(record.bid_of, twins)):
+            if any(map(record.bid_of, other_replicas)):
                 raise self._refusal_error(agent_id, f"another replica of {key.name} has made its bid")
             return record.accept(agent_id, amount, content, self._clock.time())
 
@@ -160,7 +160,7 @@ class BiddingProtocol:
             raise self._refusal_error(call.shown, "the auction has ended")
         return Bid(agent_id, amount, content, stored[0].at or now)
 
-    def _twins_of(self, key: Key) -> set[str]:
+    def _other_replicas_of(self, key: Key) -> set[str]:
         """Return the other keys of a name, where a bid of theirs would set the price for this one."""
         if key.name is None or self.auction_type is not AuctionType.SECOND_PRICE_SEALED_BID:
             return set()

@@ -35,14 +35,16 @@ def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_i
     Whoever the governance names is asked even without a seat: that agent may not have started yet. If the ballot
     `earlier_id` was withdrawn, the new one goes on with its electorate, its rules and its votes.
     """
-    box = ballots.PoolBallots(pools)
-    ballot = box.get(call.poll)
+    pool_ballots = ballots.PoolBallots(pools)
+    ballot = pool_ballots.get(call.poll)
     if ballot is not None and ballot.is_closed:
         return ballot
     seats = Seats(pools.store, pools._records.get(call.pool))
-    if ballot is None and earlier_id is not None and (earlier := box.get(earlier_id)) and earlier.is_withdrawn:
+    if ballot is None and earlier_id is not None and (earlier := pool_ballots.get(earlier_id)) and earlier.is_withdrawn:
         reopened = evolve(earlier, closed_at=None, is_withdrawn=False, reason=None, abstained=[], missing={})
-        ballot = box._create(evolve(reopened, id=call.poll, opened_at=box._clock.time(), deadline=call.deadline))
+        ballot = pool_ballots._create(
+            evolve(reopened, id=call.poll, opened_at=pool_ballots._clock.time(), deadline=call.deadline)
+        )
     if ballot is None:
         draft = Ballot(
             id=call.poll,
@@ -56,7 +58,9 @@ def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_i
         )
         table = pools.governance_table(call.pool)
         named = [] if table is None else named_in(pools.governance(call.pool, table), table)
-        ballot = box._create(box._with_electorate(draft, seats, [text for text in named if seats.find(text) is None]))
+        ballot = pool_ballots._create(
+            pool_ballots._with_electorate(draft, seats, [text for text in named if seats.find(text) is None])
+        )
     required = {*named_in(pools.governance(call.pool, ballot.governance), ballot.governance), *ballot.extra_options}
     common = {"governance": ballot.governance.get("use"), "rules": ballots._rules_by_name(ballot)}
 

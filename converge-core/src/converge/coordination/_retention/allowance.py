@@ -12,29 +12,29 @@ if TYPE_CHECKING:
 
     from converge.core._store.key_search import KeyPages
 
-STEP_UNITS: Final = 100
-"""The allowance of a step. A unit pays for one record with what is read beside it, or for about two statements."""
+STEP_ALLOWANCE: Final = 100
+"""What one step may cost. One record with what is read beside it costs 1, and so do about two statements."""
 
 type Job = Iterator[int]
-"""Reads a page each time it is advanced. It yields the units that its next page needs at least, up to `STEP_UNITS`."""
+"""Reads a page each time it is advanced. It yields the least cost of its next page, up to `STEP_ALLOWANCE`."""
 
-_KEYS_PER_UNIT: Final = 5
+_KEYS_PER_UNIT: Final = 5  # listing this many keys costs 1
 _STEP_BYTES: Final = 4 * 2**20
 
 
 class Allowance:
-    """The units that the running step has left. The jobs of a sweep share it, and the last page may overdraw it."""
+    """What the running step may still cost. The jobs of a sweep share it, and the last page may overdraw it."""
 
     def __init__(self) -> None:
-        self.left = STEP_UNITS
+        self.left = STEP_ALLOWANCE
 
     def renew(self) -> None:
         """Begin the next step."""
-        self.left = STEP_UNITS
+        self.left = STEP_ALLOWANCE
 
-    def spend(self, units: int) -> None:
-        """Note that a job has used these units."""
-        self.left -= units
+    def spend(self, cost: int) -> None:
+        """Note that a job has done work of this cost."""
+        self.left -= cost
 
     def list_keys(self, pages: KeyPages) -> list[str]:
         """Return as many of the next keys as the rest of the step pays for."""
@@ -49,5 +49,5 @@ class Allowance:
         """
         byte_counts = [sizes.get(key, 0) for key in keys]
         count = len(keys[next(iter(commit_ranges(byte_counts, _STEP_BYTES)))])
-        self.spend(sum(byte_counts[:count]) * STEP_UNITS // _STEP_BYTES)
+        self.spend(sum(byte_counts[:count]) * STEP_ALLOWANCE // _STEP_BYTES)
         return count

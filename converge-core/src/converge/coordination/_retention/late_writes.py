@@ -2,8 +2,8 @@
 
 `Forgetting` lists the ids of such tasks in a record under `LATE`.
 
-Retention must not hold up a worker, so it runs in short steps (`sweep.py`). Each step has an `Allowance` of units,
-which stand for reads and statements. A job is a generator: before it goes on, it yields how many units it needs, and
+Retention must not hold up a worker, so it runs in short steps (`sweep.py`). Each step has an `Allowance`, which
+limits its reads and statements. A job is a generator: before it goes on, it yields the cost of its next page, and
 the sweep resumes it in a step that has so many left.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.coordination._retention.allowance import STEP_UNITS
+from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._tasks.ends.deletion import LATE, LATE_SEC
 from converge.core._store.key_search import KeyPages
 
@@ -41,8 +41,8 @@ def delete_late_writes(manager: TaskManager, allowance: Allowance) -> Job:
     ordered = sorted(task_ids)
     for start in range(0, len(ordered), _IDS_AT_ONCE):
         # Each batch waits for a step of its own, and uses up all of its allowance.
-        yield STEP_UNITS
-        allowance.spend(STEP_UNITS)
+        yield STEP_ALLOWANCE
+        allowance.spend(STEP_ALLOWANCE)
         # A new task may have one of the ids by now, and then the records are that task's.
         gone = forgetting.ids_not_in_use(ordered[start : start + _IDS_AT_ONCE])
         keys = [key for task_id in gone for key in feature_keys[task_id]]
@@ -83,7 +83,7 @@ def _find(
             yield 1
         unread = allowance.list_keys(pages)
         while unread:
-            page = unread[:STEP_UNITS]
+            page = unread[:STEP_ALLOWANCE]
             yield len(page)
             count = allowance.count_readable(page, store._sizes_of(page) or {})
             allowance.spend(count)

@@ -6,7 +6,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.coordination._retention.allowance import STEP_UNITS
+from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
 from converge.coordination._sessions.note_layout import BESIDE, FACTS_USED_AT, history_of
 from converge.coordination._usage.records import ERASED
@@ -42,7 +42,7 @@ KERNEL_RECORDS: Final = (
 """The kinds of records that expire and belong to no feature."""
 _FACTS: Final = RecordKind(SESSION, ended_at=FACTS_USED_AT, retention="facts_sec")  # they share the prefix of histories
 _STATES: Final = RecordKind(SESSION, ended_at="used_at", retention="session_states_sec")  # likewise
-_UNITS_OF_PAGE: Final = 3  # the statements that its records share
+_COST_OF_PAGE: Final = 3  # the statements that its records share
 _log = logging.getLogger("converge.coordination.retention")  # the public name that users configure
 
 
@@ -82,8 +82,8 @@ class ExpiredRecords:
         due_at = self._due_at[kind.prefix] = {}  # filled again, which drops the keys that no longer exist
         unread: list[str] = []
         while unread or not pages.is_at_end:
-            if len(unread) >= STEP_UNITS or pages.is_at_end:
-                yield min(len(unread), STEP_UNITS)
+            if len(unread) >= STEP_ALLOWANCE or pages.is_at_end:
+                yield min(len(unread), STEP_ALLOWANCE)
                 unread = self._delete_page(kind, unread)
                 continue
 
@@ -99,15 +99,15 @@ class ExpiredRecords:
 
     def _delete_page(self, kind: RecordKind, unread: list[str]) -> list[str]:
         """Read the first of these records, and delete those that have expired. Return the keys still to be read."""
-        page = unread[:STEP_UNITS]
-        self._allowance.spend(len(page) + _UNITS_OF_PAGE)
+        page = unread[:STEP_ALLOWANCE]
+        self._allowance.spend(len(page) + _COST_OF_PAGE)
         if kind.prefix == SESSION:
             page = self._without_young_ranks(kind, page)
         if not page:
-            return unread[STEP_UNITS:]
+            return unread[STEP_ALLOWANCE:]
         readable = self._allowance.count_readable(page, self._store._sizes_of(page) or {})
         later_notes = self._delete_if_expired(kind, page[:readable])
-        return [*page[readable:], *later_notes, *unread[STEP_UNITS:]]
+        return [*page[readable:], *later_notes, *unread[STEP_ALLOWANCE:]]
 
     # So a file is downloaded only just before its deletion, and only if it is in a history or no answer has followed.
     def _without_young_ranks(self, kind: RecordKind, keys: list[str]) -> list[str]:

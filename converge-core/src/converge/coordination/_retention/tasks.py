@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
 
-from converge.coordination._retention.allowance import STEP_UNITS
+from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._tasks.ends.executions import Executions, is_repeated, is_retry
 from converge.coordination._tasks.ends.needed import still_needed
 from converge.coordination._tasks.store import id_of
@@ -36,12 +36,12 @@ _FEW_KEPT: Final = 100  # fewer are read again with the newly expired tasks, so 
 _LONG_PAGES: Final = 30  # of a journal or a stream, whose keys are listed for the deletion
 
 # What deleting a task takes of the allowance. A task that is kept, and any other one, takes 1.
-_UNITS_OF_PAGE: Final = 5  # the statements that its tasks share
-_UNITS_OF_TURN: Final = 3  # its chat may lack the answer
-_UNITS_OF_FAILURE: Final = 3  # a retry or a cleanup may need its journal
-_UNITS_OF_FAILED_TURN: Final = 10  # its session gets a note of its calls
-_UNITS_OF_LONG_TASK: Final = 10
-_UNITS_OF_EXECUTIONS: Final = 25  # they are found through the executions of each ancestor
+_COST_OF_PAGE: Final = 5  # the statements that its tasks share
+_COST_OF_TURN: Final = 3  # its chat may lack the answer
+_COST_OF_FAILURE: Final = 3  # a retry or a cleanup may need its journal
+_COST_OF_FAILED_TURN: Final = 10  # its session gets a note of its calls
+_COST_OF_LONG_TASK: Final = 10
+_COST_OF_EXECUTIONS: Final = 25  # they are found through the executions of each ancestor
 
 
 @define
@@ -86,7 +86,7 @@ class ExpiredTasks:
             if seconds < math.inf
             for lane in self._tasks.lanes_of(state)
         }
-        self._page_size = STEP_UNITS  # shrinks while the tasks are costly, as the rest of a page is read again
+        self._page_size = STEP_ALLOWANCE  # shrinks while the tasks are costly, as the rest of a page is read again
         self._has_deleted_failure = False
 
     @property
@@ -153,7 +153,7 @@ class ExpiredTasks:
         readable = self._allowance.count_readable(keys, self._tasks.store._sizes_of(keys) or {})
         handled, going = self._choose(old[:readable])
         is_cut_short = len(handled) < len(old)
-        self._page_size = min(2 * len(handled), STEP_UNITS) if is_cut_short else STEP_UNITS
+        self._page_size = min(2 * len(handled), STEP_ALLOWANCE) if is_cut_short else STEP_ALLOWANCE
 
         forgetting = self._manager._forgetting
         forgetting.note_unfinished_turns(record for record, _ in going.values())
@@ -185,10 +185,10 @@ class ExpiredTasks:
                 self._allowance.spend(1)
                 continue
             going[record.id] = (record, entry.version)
-            self._allowance.spend(_units_of(record, is_long=record.id in long))
+            self._allowance.spend(_cost_of(record, is_long=record.id in long))
             if record.id in with_executions:
-                self._allowance.spend(_UNITS_OF_EXECUTIONS)
-        self._allowance.spend(_UNITS_OF_PAGE)
+                self._allowance.spend(_COST_OF_EXECUTIONS)
+        self._allowance.spend(_COST_OF_PAGE)
 
         self._group_executions(going, with_executions)
         return handled, going
@@ -245,16 +245,16 @@ class ExpiredTasks:
         return self._kept_until < record.ended_at <= self._manager._clock.time() - kept_sec
 
 
-def _units_of(record: TaskRecord, *, is_long: bool) -> int:
+def _cost_of(record: TaskRecord, *, is_long: bool) -> int:
     """Return what deleting this task takes of the allowance, apart from the search for its executions."""
     is_turn = "session" in record.constraints
     if record.has_failed and is_turn:
-        return _UNITS_OF_FAILED_TURN
+        return _COST_OF_FAILED_TURN
     if is_long:
-        return _UNITS_OF_LONG_TASK
+        return _COST_OF_LONG_TASK
     if record.has_failed or "cleans_up" in record.constraints:
-        return _UNITS_OF_FAILURE
-    return _UNITS_OF_TURN if is_turn else 1
+        return _COST_OF_FAILURE
+    return _COST_OF_TURN if is_turn else 1
 
 
 def _option_of(state: str) -> str:

@@ -27,7 +27,7 @@ from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import NOTED_USERS, digest, journal_id, parent_of
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
-from converge.core._user_notes import marks_in
+from converge.core._user_notes import user_digests_in
 from converge.core.store import Write
 
 if TYPE_CHECKING:
@@ -227,8 +227,8 @@ def save_state(
     session = _first_session(tasks, task)
     lane = history_lane(session)
     owner: dict[str, Plain] = {}
-    marks = marks_in(task.constraints.get(NOTED_USERS))
-    listing_keys = [noted_sessions_prefix(mark) + digest(session) for mark in marks]
+    user_digests = user_digests_in(task.constraints.get(NOTED_USERS))
+    listing_keys = [noted_sessions_prefix(user_digest) + digest(session) for user_digest in user_digests]
     if (user := user_of(task.constraints.get(GRANTS))) is not None:
         owner["user"] = digest(user)
         listing_keys.append(user_session_key(user, session))

@@ -10,7 +10,7 @@ from uuid import UUID
 
 from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC
 from converge.core._lineage import digest
-from converge.core._user_notes import USERS_IN_PAYLOAD, marks_in, note_users
+from converge.core._user_notes import USERS_IN_PAYLOAD, note_users, user_digests_in
 from converge.core.errors import ForeignRecord
 from converge.core.task import Task
 
@@ -64,7 +64,7 @@ class Subscription(NamedTuple):
             constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, "once_key": task_id},
             required_capabilities=[self.capability],
         )
-        note_users(task, marks_in(message.payload.get(USERS_IN_PAYLOAD)))
+        note_users(task, user_digests_in(message.payload.get(USERS_IN_PAYLOAD)))
         return task
 
 

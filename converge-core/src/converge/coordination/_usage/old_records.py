@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _FOLD_AFTER_SEC: Final = {USERS: 2 * DAY_SEC, AGENTS: 2 * HOUR_SEC}
 _READERS_GONE_SEC: Final = 600
 _FORGET_IDS_SEC: Final = 3 * DAY_SEC
-_UNITS_OF_OWNER: Final = 10  # of an `Allowance`, for its statements
+_COST_OF_OWNER: Final = 10  # of an `Allowance`, for its statements
 
 
 def fold_old_records(store: VersionedStore, clock: Clock, allowance: Allowance) -> Job:
@@ -53,8 +53,8 @@ def fold_old_records(store: VersionedStore, clock: Clock, allowance: Allowance) 
             keys = allowance.list_keys(pages)
             due = [key for key in keys if _is_old(key, now) or _owner_of(key) in erased]
             for prefix in dict.fromkeys(map(_owner_prefix, due)):
-                yield _UNITS_OF_OWNER
-                allowance.spend(_UNITS_OF_OWNER)
+                yield _COST_OF_OWNER
+                allowance.spend(_COST_OF_OWNER)
                 fold_owner(store, prefix, now)
 
 

@@ -92,7 +92,7 @@ class ChargeWriter:
     def flush(self) -> None:
         """Store what no commit has taken along, as after a Stop or during a long tool. Store errors propagate."""
         with self._commit_lock:
-            self._commit_with_riders([], self._store.compare_and_set_many)
+            self._commit_with_usage([], self._store.compare_and_set_many)
             self._finish(self._store.compare_and_set_many)
 
     def commit(self, write: Callable[[list[Write]], list[_Outcome]], writes: list[Write]) -> list[_Outcome]:
@@ -100,37 +100,35 @@ class ChargeWriter:
         if not self._unsaved:
             return write(writes)
         with self._commit_lock:
-            outcomes = self._commit_with_riders(writes, write)
+            outcomes = self._commit_with_usage(writes, write)
             try:
                 self._finish(write)
             except Exception as error:  # noqa: BLE001  # a store may raise anything, and `writes` are stored
                 _log.info("some charges have to wait for a later commit: %s", error)
             return outcomes
 
-    def _commit_with_riders(
-        self, writes: list[Write], write: Callable[[list[Write]], list[_Outcome]]
-    ) -> list[_Outcome]:
+    def _commit_with_usage(self, writes: list[Write], write: Callable[[list[Write]], list[_Outcome]]) -> list[_Outcome]:
         with self._lock:
             records = [*self._unsaved.values()]
-            riders = [record.next_write() for record in records]
+            usage_writes = [record.next_write() for record in records]
         # By this key, a deletion knows that the task has records; see `task_layout.owned`.
         new_of_tasks = [record for record in records if not record.version and record.prefix.startswith(COST)]
         markers = [Write(record.prefix + "0", {}, 0) for record in new_of_tasks]
 
-        outcomes = write([*riders, *markers, *writes]) if riders or writes else []
+        outcomes = write([*usage_writes, *markers, *writes]) if usage_writes or writes else []
         self._refused = []
-        for record, rider, version in zip(records, riders, outcomes, strict=False):
+        for record, usage_write, version in zip(records, usage_writes, outcomes, strict=False):
             if isinstance(version, int):
-                self._note_stored(record, rider.value, version)
+                self._note_stored(record, usage_write.value, version)
             else:
                 self._refused.append(record)
-        return outcomes[len(riders) + len(markers) :]
+        return outcomes[len(usage_writes) + len(markers) :]
 
     def _finish(self, write: Callable[[list[Write]], list[_Outcome]]) -> None:
         """Write again what the last commit has refused, and see that no late charge has restored an erased name."""
         if self._refused:
             self._read_again(self._refused)
-            self._commit_with_riders([], write)
+            self._commit_with_usage([], write)
         if self._unchecked:
             erase_if_late(self._store, self._unchecked)
             self._unchecked = {}

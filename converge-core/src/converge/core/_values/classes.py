@@ -78,9 +78,9 @@ class ClassChooser:
             return Choice(successor, Relation.REPLACED)
         # A subclass that adds no field, such as `Rejected(Verdict)`, may be the one that was renamed.
         subclasses = [kind for kind in family if kind not in named]
-        twins = [kind for kind in subclasses if fields_of(kind).keys() == sent.fields.keys()]
-        if twins:
-            raise _ambiguous(sent, [successor, *twins])
+        with_same_fields = [kind for kind in subclasses if fields_of(kind).keys() == sent.fields.keys()]
+        if with_same_fields:
+            raise _ambiguous(sent, [successor, *with_same_fields])
         return Choice(successor, Relation.RENAMED)
 
     def _find_own_class(self, sent: SentObject, family: list[type] | None) -> type | None:

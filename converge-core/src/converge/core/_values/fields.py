@@ -25,7 +25,7 @@ PRIVATE: Final = "__pydantic_private__"
 EXTRA: Final = "__pydantic_extra__"
 CACHED_CLASSES: Final = 1_024
 
-_DATA_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", FIELDS_SET)
+_DATA_CLASS_ATTRIBUTES = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", FIELDS_SET)
 _VALIDATORS_WITHIN = ("validator", "member_validator", "key_validator", "value_validator")
 _EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, str, int, float, bytes)
 
@@ -100,7 +100,7 @@ def _is_of_attrs(check: object) -> bool:
 @lru_cache(CACHED_CLASSES)
 def is_record(kind: type) -> bool:
     """Return whether this is a dataclass, or a class of attrs, msgspec or pydantic."""
-    return any(hasattr(kind, mark) for mark in _DATA_MARKS)
+    return any(hasattr(kind, mark) for mark in _DATA_CLASS_ATTRIBUTES)
 
 
 def is_model(kind: type) -> bool:
@@ -219,8 +219,8 @@ def _fields_of_struct(kind: Any) -> list[Field]:  # noqa: ANN401  # a class of m
 
 def _field_of_pydantic(name: str, info: Any) -> Field:  # noqa: ANN401  # pydantic is optional
     aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
-    spellings = [*aliases, info.alias, name, info.serialization_alias]
-    keys = dict.fromkeys(key for key in spellings if isinstance(key, str))
+    candidates = [*aliases, info.alias, name, info.serialization_alias]
+    keys = dict.fromkeys(key for key in candidates if isinstance(key, str))
     return Field(
         name,
         with_metadata(info.annotation, info.metadata),

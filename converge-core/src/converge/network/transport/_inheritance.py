@@ -10,7 +10,7 @@ from converge.core._store.records import Follower
 from converge.core.errors import MessageDecodeError
 from converge.core.message import Message
 from converge.core.store import DELETED, update
-from converge.network.transport._mail_format import _BOX, _MAIL, _READ, _parse_item
+from converge.network.transport._mail_format import _MAIL, _MAILBOX, _READ, _parse_item
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -22,33 +22,35 @@ if TYPE_CHECKING:
 
 
 class Inheritance:
-    """Moves what is, or later arrives, in the mailbox of `old` to that of `heir`, or else `into` a function.
+    """Moves what is, or later arrives, in the mailbox of `old` to that of `successor`, or else `into` a function.
 
-    An event of which the heir has a copy of its own stays, and so do the subscriptions: the old key may come back. So
-    the old mailbox keeps filling with events that its heirs handle. For one caller at a time.
+    An event of which the successor has its own copy stays, and so do the subscriptions: the old key may come back. So
+    the old mailbox keeps filling with events that its successors handle. For one caller at a time.
     """
 
     def __init__(
-        self, store: VersionedStore, old: str, heir: str, into: Callable[[list[Message]], Awaitable[None]] | None
+        self, store: VersionedStore, old: str, successor: str, into: Callable[[list[Message]], Awaitable[None]] | None
     ) -> None:
         self._store = store
         self._old = old
-        self._heir = heir
+        self._successor = successor
         self._into = into
         self._follower = Follower(store, f"{_MAIL}{old}:")
 
     async def move(self, topics: Collection[Topic], others: Collection[str]) -> int:
-        """Move the new messages that the heir, which subscribes to `topics`, lacks. Return their number.
+        """Move the new messages that the successor, which subscribes to `topics`, lacks. Return their number.
 
         Those that one of the `others` has handled stay.
         """
         store = self._store
         cursor = self._follower.cursor
         try:
-            if not (items := await _call(store, self._items_that_heir_lacks, topics, others)):
+            if not (items := await _call(store, self._items_successor_lacks, topics, others)):
                 return 0
             if self._into is None:
-                copies = {item.key.replace(self._old, self._heir, 1): [item.expires_at, item.frame] for item in items}
+                copies = {
+                    item.key.replace(self._old, self._successor, 1): [item.expires_at, item.frame] for item in items
+                }
                 await _call(store, store.put_many, copies)
             else:
                 await self._into([Message.from_bytes(item.frame) for item in items])
@@ -58,16 +60,18 @@ class Inheritance:
             raise
         return len(items)
 
-    def _items_that_heir_lacks(self, topics: Collection[Topic], others: Collection[str]) -> list[Item]:
+    def _items_successor_lacks(self, topics: Collection[Topic], others: Collection[str]) -> list[Item]:
         _, changes = self._follower.poll()
         items = [item for key, value, _ in changes if value is not DELETED and (item := _parse_item(key, value))]
         if not items:
             return []
         store = self._store
-        _, waiting = store.changes(0, f"{_MAIL}{self._heir}:")  # before the digests, which are written before deletions
+        _, waiting = store.changes(
+            0, f"{_MAIL}{self._successor}:"
+        )  # before the digests, which are written before deletions
         own = (_decode_message(item) for key, value, _ in waiting if (item := _parse_item(key, value)))
         known = {_digest(message) for message in own if message is not None}
-        known |= _handled_by(store, [self._heir])
+        known |= _handled_by(store, [self._successor])
         lacking: list[tuple[str, Item]] = []
         for item in items:
             message = _decode_message(item)
@@ -75,18 +79,18 @@ class Inheritance:
                 continue
             if message.recipient is not None or not message.topics or any(each in topics for each in message.topics):
                 lacking.append((_digest(message), item))
-        handled = _handled_by(store, {self._old, *others} - {self._heir}) if lacking else set()
+        handled = _handled_by(store, {self._old, *others} - {self._successor}) if lacking else set()
         return [item for digest, item in lacking if digest not in handled]
 
 
 async def change_mailbox(store: VersionedStore, agent_id: str, **fields: Plain) -> None:
     """Set fields in the record of a mailbox, if there is one."""
 
-    def change(box: Any) -> Any:  # noqa: ANN401  # what a store holds
-        changed = box and box | fields
-        return box if changed == box else changed
+    def change(mailbox: Any) -> Any:  # noqa: ANN401  # what a store holds
+        changed = mailbox and mailbox | fields
+        return mailbox if changed == mailbox else changed
 
-    await _call(store, update, store, _BOX + agent_id, change)
+    await _call(store, update, store, _MAILBOX + agent_id, change)
 
 
 def _digest(message: Message) -> str:
@@ -95,7 +99,7 @@ def _digest(message: Message) -> str:
 
 
 async def _call[T](store: VersionedStore, call: Callable[..., T], *args: object) -> T:
-    # The thread of the mailboxes exists only while a transport is started, and an heir inherits before its start.
+    # The thread of the mailboxes exists only while a transport is started, and a successor inherits before its start.
     return await asyncio.to_thread(call, *args) if store.blocking else call(*args)
 
 

@@ -10,7 +10,7 @@ from converge.core.store import DELETED
 from converge.core.topic import Topic
 
 _MAIL = "mail:"
-_BOX = "mailbox:"
+_MAILBOX = "mailbox:"
 _READ = "read:"
 _log = logging.getLogger("converge.network.transport._mailboxes")  # the name that users may have configured
 
@@ -33,7 +33,7 @@ def _read_key(agent_id: str, digest: str, until: float) -> str:
 
 
 def _prefixes_of(agent_id: str) -> tuple[str, str]:
-    return f"{_MAIL}{agent_id}:", _BOX + agent_id
+    return f"{_MAIL}{agent_id}:", _MAILBOX + agent_id
 
 
 def _item_key(agent_id: str, sender: str, expires_at: float, size: int) -> str:
@@ -72,7 +72,7 @@ def _parse_item(key: str, value: object) -> Item | None:
     return None
 
 
-def _box_of(record: object) -> tuple[tuple[Topic, ...], float]:
+def _parse_mailbox(record: object) -> tuple[tuple[Topic, ...], float]:
     match record:
         case {"topics": [*topics], "until": int() | float() as until}:
             try:

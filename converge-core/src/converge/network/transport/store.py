@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen, validators
 
-from converge.core._tickets import TICKET_MARK
+from converge.core._tickets import TICKET_SUFFIX
 from converge.core.clock import SystemClock
 from converge.core.errors import ConvergeError, MessageDecodeError
 from converge.core.message import DEFAULT_FRAME_BYTES, Message
@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 __all__ = ["StoreMailboxes", "StoreTransport", "StoreTransportOptions"]
 
 _MAX_ID_BYTES = 900
-_LATE_SEC, _LATE_SHARE = 1.0, 8  # an acknowledgement may wait so long, while those that wait hold 1/8 of the mailbox
+_DEFER_SEC = 1.0  # the commit of an acknowledgement may wait this long,
+_DEFER_SHARE = 8  # while the deferred ones hold less than 1/8 of the mailbox
 _log = logging.getLogger(__name__)
 
 
@@ -99,9 +100,9 @@ class StoreTransport(Transport):
         self._early: list[Item] | None = None  # what came during the start
         self._taken: set[str] = set()  # keys of the items that wait here or are held
         self._read: dict[str, float] = {}  # digests of what was acknowledged, and until when they are remembered
-        self._left: dict[str, str] = {}  # acknowledged, but the write has failed or is put off: key, digest
-        self._late_bytes = 0  # of those that are put off
-        self._late_timer: asyncio.TimerHandle | None = None
+        self._pending_acks: dict[str, str] = {}  # digests by item key; their commit has failed or is deferred
+        self._deferred_bytes = 0
+        self._flush_timer: asyncio.TimerHandle | None = None
         self._inheritances: dict[str, Inheritance] = {}  # by former key
 
     @property
@@ -125,7 +126,7 @@ class StoreTransport(Transport):
             self._early = None
             for item in (*waiting, *early):
                 self.deliver(item)
-            await mailboxes.keep_box(self)
+            await mailboxes.renew_mailbox(self)
         except BaseException:
             await self.stop()
             raise
@@ -134,7 +135,7 @@ class StoreTransport(Transport):
         """Close the mailbox. Unacknowledged messages are redelivered after the next start."""
         mailboxes = self._mailboxes
         items = self._items
-        written = None if self._late_timer is None else self._write_left()
+        written = None if self._flush_timer is None else self._flush_acks()
         self._mailboxes = self._items = self._early = None
         if mailboxes is None or items is None:
             return
@@ -155,7 +156,7 @@ class StoreTransport(Transport):
             self._taken.add(item.key)
             self._items.put(item, item.sender)
 
-    def box(self) -> tuple[set[Topic], float]:
+    def describe_mailbox(self) -> tuple[set[Topic], float]:
         """Return the mailbox's subscriptions, and until when it has to be kept if the agent goes now."""
         return self.subscriptions, self._now() + self._retention
 
@@ -170,13 +171,13 @@ class StoreTransport(Transport):
         """Start receiving messages sent to `topic`."""
         self.subscriptions.add(topic)
         if self._mailboxes is not None:
-            await self._mailboxes.keep_box(self)
+            await self._mailboxes.renew_mailbox(self)
 
     async def unsubscribe(self, topic: Topic) -> None:
         """Stop receiving messages sent to `topic`. Does nothing if not subscribed."""
         self.subscriptions.discard(topic)
         if self._mailboxes is not None:
-            await self._mailboxes.keep_box(self)
+            await self._mailboxes.renew_mailbox(self)
 
     def check_sendable(self, message: Message) -> None:
         """Raise if the transport is closed or `message` is too large; see `Transport.check_sendable`."""
@@ -216,7 +217,7 @@ class StoreTransport(Transport):
             await self._sent(messages[0].recipient, self._ask_about(mailboxes, messages))
             return
         for recipient in {each.recipient for each in messages}:
-            if recipient is None or not mailboxes.has_box(recipient) or not self._has_room(mailboxes, recipient, 0):
+            if recipient is None or not mailboxes.has_mailbox(recipient) or not self._has_room(mailboxes, recipient, 0):
                 await mailboxes.catch_up()
                 return
 
@@ -231,7 +232,7 @@ class StoreTransport(Transport):
             items, used = mailboxes.load(agent_id)  # with those that were read since it asked
             count_fits = items + len(messages) <= self._maxsize
             size_fits = used + len(messages) * DEFAULT_FRAME_BYTES <= self._max_bytes
-            return not (mailboxes.has_box(agent_id) and count_fits and size_fits)
+            return not (mailboxes.has_mailbox(agent_id) and count_fits and size_fits)
 
         await mailboxes._refresh(recipients, is_doubtful, is_direct=is_direct)
 
@@ -244,7 +245,7 @@ class StoreTransport(Transport):
 
     def _recipients(self, mailboxes: StoreMailboxes, message: Message, size: int) -> list[str]:
         if message.recipient is not None:
-            if not mailboxes.has_box(message.recipient):
+            if not mailboxes.has_mailbox(message.recipient):
                 raise Undeliverable(
                     message.recipient,
                     "no agent of that id has a mailbox in this store; start it with the same store, or correct the id",
@@ -320,7 +321,7 @@ class StoreTransport(Transport):
         Store errors propagate; the messages are then removed by the next call. The questions of `ask` that have a
         ticket, and their answers, are removed up to a second later.
         """
-        items = self._left
+        items = self._pending_acks
         for message in messages:
             key = self._held.pop(message, None)
             if key is not None and message.verify():
@@ -330,23 +331,28 @@ class StoreTransport(Transport):
                 items[key] = ""
         if not items:
             return
-        if all(map(_has_ticket, messages)) and len(items) < self._maxsize / _LATE_SHARE:
-            self._late_bytes += sum(len(message.to_bytes()) for message in messages)
-            if messages and self._late_bytes < self._max_bytes / _LATE_SHARE:
-                self._late_timer = self._late_timer or asyncio.get_running_loop().call_later(
-                    _LATE_SEC, self._write_left
+        if all(map(_has_ticket, messages)) and len(items) < self._maxsize / _DEFER_SHARE:
+            self._deferred_bytes += sum(len(message.to_bytes()) for message in messages)
+            if messages and self._deferred_bytes < self._max_bytes / _DEFER_SHARE:
+                self._flush_timer = self._flush_timer or asyncio.get_running_loop().call_later(
+                    _DEFER_SEC, self._flush_acks
                 )
                 return
-        await asyncio.shield(self._write_left())  # a stop that cancels this does not undo the commit
+        await asyncio.shield(self._flush_acks())  # a stop that cancels this does not undo the commit
 
-    def _write_left(self) -> asyncio.Future[None]:
-        if self._late_timer is not None:
-            self._late_timer.cancel()
-        items = self._left
-        self._left = {}
-        self._late_bytes = 0
-        self._late_timer = None
-        return self._forget(items)
+    def _flush_acks(self) -> asyncio.Future[None]:
+        """Start the commit that removes all acknowledged messages from the mailbox, and return its future.
+
+        It includes the acknowledgements that were deferred, and those whose commit has failed. If this one fails too,
+        `_on_acknowledged` puts them back into `_pending_acks`.
+        """
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        self._flush_timer = None
+        self._deferred_bytes = 0
+        acks = self._pending_acks
+        self._pending_acks = {}
+        return self._forget(acks)
 
     async def discard(self, message: Message) -> None:
         """Remove a refused message from the mailbox without remembering it; see `Transport.discard`."""
@@ -384,7 +390,7 @@ class StoreTransport(Transport):
 
     def _on_acknowledged(self, items: Mapping[str, str], done: asyncio.Future[None]) -> None:
         if done.cancelled() or done.exception() is not None:
-            self._left |= items
+            self._pending_acks |= items
             _log.warning("%s: failed to store %d acknowledgements", self.agent_id, len(items))
         else:
             self._taken.difference_update(items)
@@ -397,4 +403,4 @@ class StoreTransport(Transport):
 
 def _has_ticket(message: Message) -> bool:
     """Return whether this is a question with a ticket, or its answer. Once the ticket is gone, a repeat is harmless."""
-    return (message.in_reply_to or message.id).endswith(TICKET_MARK)
+    return (message.in_reply_to or message.id).endswith(TICKET_SUFFIX)

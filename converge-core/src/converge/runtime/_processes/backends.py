@@ -47,10 +47,10 @@ class ForkBackend:
     def start(self, options: str, lifeline: int, descriptors: Sequence[int]) -> None:
         """Ask the guard for a worker. A guard that has died is replaced at the next try."""
         if self._guard is None:
-            control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with theirs:
+            control, guard_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with guard_end:
                 try:
-                    guard = _launch(_python_command("guard", theirs.fileno()), [theirs.fileno()])
+                    guard = _launch(_python_command("guard", guard_end.fileno()), [guard_end.fileno()])
                     self._guard = guard, control
                 except OSError:
                     control.close()

@@ -3,7 +3,7 @@
 It has no store, no keys and no sockets but its own channel. Its standard output goes to standard error, and its input
 is empty. Its runtime cancels a call with SIGINT, which raises `KeyboardInterrupt` in it.
 
-A request on the channel brings one call, or several of the same tool. If no ticket is left for a further call, the
+A request on the channel brings one call, or several of the same tool. If no permit is left for a further call, the
 runtime has taken that call back. `frames.py` has the protocol.
 """
 
@@ -53,20 +53,20 @@ _MAX_BUG_BYTES = 100_000  # so that an answer stays below the `_MAX_OVERHEAD` of
 _Answer = tuple[str, list[str] | bytes]
 
 
-def main(options: str, channel: int, log: int, flags: int, tickets: int) -> NoReturn:
+def main(options: str, channel: int, log: int, flags: int, permits: int) -> NoReturn:
     """Run the calls that arrive on `channel`, then end the process.
 
     `options` is JSON with its limits, its settings and the `framework_modules`.
     """
     try:
-        for descriptor in (channel, log, tickets):
+        for descriptor in (channel, log, permits):
             os.set_inheritable(descriptor, False)
         shared = mmap.mmap(flags, FLAG_BYTES)
         os.close(flags)
         limits, settings, frameworks = json.loads(options)
         Frameworks.modules = tuple(frameworks)
         connection = socket.socket(fileno=channel)
-        server = _CallServer(connection, shared, log, tickets, ToolLimits(**limits), TaskProcesses(**settings))
+        server = _CallServer(connection, shared, log, permits, ToolLimits(**limits), TaskProcesses(**settings))
         with suppress(KeyboardInterrupt, ConnectionError):  # cancelled just before or after a call
             server.run()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -85,7 +85,7 @@ class _CallServer:
         channel: socket.socket,
         flags: mmap.mmap,
         log: int,
-        tickets: int,
+        permits: int,
         limits: ToolLimits,
         settings: TaskProcesses,
     ) -> None:
@@ -94,7 +94,7 @@ class _CallServer:
         self._flags = flags
         self._limits = limits
         self._settings = settings
-        self._tickets = tickets
+        self._permits = permits
         self._pid = os.getpid()
         self._log = LogSender(log)
         self._log.patch_logging()
@@ -134,7 +134,7 @@ class _CallServer:
 
                 is_reusable = self._is_reusable()
                 can_go_on = number < len(calls) and is_reusable and time.monotonic() < begin_by
-                goes_on = can_go_on and self._take_ticket()
+                goes_on = can_go_on and self._take_permit()
                 self._channel.sendall(encode_answer(*answer, is_reusable, goes_on))
 
                 try:  # after the answer, so that no caller waits for it
@@ -145,10 +145,10 @@ class _CallServer:
                 if not goes_on:
                     break
 
-    def _take_ticket(self) -> bool:
-        """Take the ticket for the next call. Return False if the runtime has taken that call back."""
+    def _take_permit(self) -> bool:
+        """Take the permit for the next call. Return False if the runtime has taken that call back."""
         try:
-            return bool(os.read(self._tickets, 1))
+            return bool(os.read(self._permits, 1))
         except OSError:  # none is left, or the call has closed the pipe
             return False
 

@@ -12,7 +12,7 @@ worker → runtime   ["loaded"] when the tool is imported and `run` begins (at i
                    "rejected" replaces "failed" if the tool itself has raised `ToolParameterError`;
                    before those, any number of `REQUESTS`, each answered by ["ok", …] or [error, text]
 
-The two also share flags in memory, which cost no system call and outlive the worker, and a pipe of tickets. The runtime
+The two also share flags in memory, which cost no system call and outlive the worker, and a pipe of permits. The runtime
 writes a byte to that pipe for each further call, and the worker reads one before it says that it goes on. So the
 runtime takes calls back by reading the rest, and no call is both begun and taken back.
 """

@@ -1,11 +1,11 @@
 """What a worker sends for one log record, and how its runtime hands that to the handlers.
 
 A module that sets up logging when it is imported has done so in both processes. The worker's copy of a handler is its
-*twin*. A twin filters and formats the record, since only the worker has the task's context variables and the objects
-in the record. The runtime's handler then writes the text, so that a file has one writer, which can rotate it.
+*duplicate*. A duplicate filters and formats the record, since only the worker has the task's context variables and the
+objects in the record. The runtime's handler then writes the text, so that a file has one writer, which can rotate it.
 
-A handler without a twin, such as that of pytest, gets a copy of the record as plain data. It runs with those context
-variables of the task whose values are plain data.
+A handler without a duplicate, such as that of pytest, gets a copy of the record as plain data. It runs with those
+context variables of the task whose values are plain data.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class RecordCopy(TypedDict):
     error: ErrorCopy | None
 
 
-class TwinOutput(TypedDict):
-    """What a twin on `logger` has made of a record. `record` is None if its filters have dropped that."""
+class DuplicateOutput(TypedDict):
+    """What a duplicate on `logger` has made of a record. `record` is None if its filters have dropped that."""
 
     logger: str
     setup: str
@@ -51,7 +51,8 @@ class Sent(TypedDict):
     variables: dict[str, Any]
     passed_filters: list[str]
     """The names of the filters of its logger in the worker."""
-    twins: list[TwinOutput]
+    twins: list[DuplicateOutput]
+    """What the duplicates have made of the record."""
     written_by: list[list[str]]
     """The logger and the fingerprint of each handler in the worker that has written it itself."""
     is_tracked: bool
@@ -59,12 +60,12 @@ class Sent(TypedDict):
 
 
 def fingerprint(handler: logging.Handler) -> str:
-    """Return the class and the file of a handler, by which its twin in the other process is recognised."""
+    """Return the class and the file of a handler, by which its duplicate in the other process is recognised."""
     return f"{type(handler).__name__} {getattr(handler, 'baseFilename', '')!a}"
 
 
 def _setup_of(handler: logging.Handler) -> str:
-    """Return the fingerprint, the format and the filters. A twin that lacks a filter must not do the filtering."""
+    """Return the fingerprint, the format and the filters. A duplicate that lacks a filter must not do the filtering."""
     formatter = handler.formatter
     filters = [_name_of(log_filter) for log_filter in handler.filters if not _is_ours(log_filter)]
     return f"{fingerprint(handler)} {type(formatter).__name__} {getattr(formatter, '_fmt', '')!a} {filters}"
@@ -81,15 +82,17 @@ def _is_ours(log_filter: object) -> bool:
 # -- in the worker
 
 
-def pack_record(record: logging.LogRecord, twins: Mapping[str, list[logging.Handler]], sender: logging.Handler) -> Sent:
-    """Return what to send for `record`. `twins` are by the name of their logger."""
+def pack_record(
+    record: logging.LogRecord, duplicates: Mapping[str, list[logging.Handler]], sender: logging.Handler
+) -> Sent:
+    """Return what to send for `record`. `duplicates` are by the name of their logger."""
     untouched = _copy_record(record)
     loggers = [*_loggers_above(record.name)]
     outputs = []
     written_by = []
     for logger in loggers:
-        for twin in twins.get(logger.name, ()):
-            output = _output_of(twin, logger.name, record) if record.levelno >= twin.level else None
+        for duplicate in duplicates.get(logger.name, ()):
+            output = _output_of(duplicate, logger.name, record) if record.levelno >= duplicate.level else None
             if output is not None:
                 outputs.append(output)
         for handler in logger.handlers:
@@ -111,16 +114,18 @@ def pack_record(record: logging.LogRecord, twins: Mapping[str, list[logging.Hand
     )
 
 
-def _output_of(twin: logging.Handler, logger: str, record: logging.LogRecord) -> TwinOutput | None:
+def _output_of(duplicate: logging.Handler, logger: str, record: logging.LogRecord) -> DuplicateOutput | None:
     """Filter and format `record`. Return None if the formatter fails, which the runtime's handler then reports."""
-    answer: object = twin.filter(record)
+    answer: object = duplicate.filter(record)
     if not answer:
-        return TwinOutput(logger=logger, setup=_setup_of(twin), record=None, text="")
+        return DuplicateOutput(logger=logger, setup=_setup_of(duplicate), record=None, text="")
     if isinstance(answer, logging.LogRecord):
         record = answer
     filtered = _copy_record(record)
     with suppress(Exception):
-        return TwinOutput(logger=logger, setup=_setup_of(twin), record=filtered, text=twin.format(record))
+        return DuplicateOutput(
+            logger=logger, setup=_setup_of(duplicate), record=filtered, text=duplicate.format(record)
+        )
     return None
 
 
@@ -148,7 +153,7 @@ class _Event(dict[str, Any]):
 
 
 class _FormattedRecord(logging.LogRecord):
-    """A record that a twin has formatted."""
+    """A record that a duplicate has formatted."""
 
     __slots__ = ("text",)  # not in `vars(record)`, which formatters take for extra fields
 
@@ -194,7 +199,7 @@ def handle_record(sent: Sent) -> None:
 
 
 def _hand_over(record: logging.LogRecord, sent: Sent, logger: str, handler: logging.Handler) -> None:
-    """Have one handler of `logger` write the record, or what its twin has made of it."""
+    """Have one handler of `logger` write the record, or what its duplicate has made of it."""
     output = _take_output(sent["twins"], logger, handler)
     written_by = sent["written_by"]
     is_written = bool(written_by) if isinstance(handler, Fallback) else [logger, fingerprint(handler)] in written_by
@@ -210,8 +215,8 @@ def _hand_over(record: logging.LogRecord, sent: Sent, logger: str, handler: logg
         _emit_formatted(formatted, handler)
 
 
-def _take_output(outputs: list[TwinOutput], logger: str, handler: logging.Handler) -> TwinOutput | None:
-    """Remove and return the output of the twin of `handler`. Handlers that look alike are paired in their order."""
+def _take_output(outputs: list[DuplicateOutput], logger: str, handler: logging.Handler) -> DuplicateOutput | None:
+    """Remove and return the output of the duplicate of `handler`. Handlers that look alike are paired in order."""
     for index, output in enumerate(outputs):
         if output["logger"] == logger and output["setup"] == _setup_of(handler):
             return outputs.pop(index)

@@ -86,8 +86,8 @@ class LogSender(logging.Handler):
         """The name of the agent that has sent the call."""
         self.is_importing = False
         self._pipe = pipe
-        self._theirs = LogSetup(loggers={}, has_root_handler=False, files=[])
-        self._twins: dict[str, list[logging.Handler]] = {}  # by the name of their logger
+        self._runtime_setup = LogSetup(loggers={}, has_root_handler=False, files=[])
+        self._duplicates: dict[str, list[logging.Handler]] = {}  # of the runtime's handlers, by logger name
         self._root: tuple[list[logging.Handler], int] = [], logging.root.level  # for `restore`
 
     def patch_logging(self) -> None:
@@ -96,7 +96,7 @@ class LogSender(logging.Handler):
         open_file = logging.FileHandler._open
 
         def open_without_emptying(handler: logging.FileHandler) -> TextIOWrapper:
-            if ascii(handler.baseFilename) in self._theirs["files"]:
+            if ascii(handler.baseFilename) in self._runtime_setup["files"]:
                 handler.mode = handler.mode.replace("w", "a").replace("x", "a")
             return open_file(handler)
 
@@ -113,34 +113,46 @@ class LogSender(logging.Handler):
         try:
             basic_config(**options)
         finally:
-            if self._theirs["has_root_handler"]:  # then a handler without a twin shows that it did nothing there
-                theirs = self._theirs["loggers"][root.name]["handlers"]
-                root.handlers = [handler for handler in root.handlers if fingerprint(handler) in theirs]
+            # If the runtime has a root handler but lacks a new one, `basicConfig` has done nothing there.
+            if self._runtime_setup["has_root_handler"]:
+                in_runtime = self._runtime_setup["loggers"][root.name]["handlers"]
+                root.handlers = [handler for handler in root.handlers if fingerprint(handler) in in_runtime]
             root.addHandler(self)
 
     def follow(self, setup: LogSetup | None = None) -> None:
-        """Take the levels of the runtime's `setup` (default: the last one), and set the twins of its handlers aside.
+        """Make the loggers of this worker match those of the runtime, and send their records there.
 
-        They would log each record a second time. `log_records.py` says what they are kept for.
+        `setup` describes the runtime's logging. Without it, the last one is applied again, as after an import.
         """
         if setup is not None:
-            root_before = self._theirs["loggers"].get(logging.root.name)
-            if root_before is not None and root_before["level"] is not None:
-                logging.root.setLevel(logging.WARNING)  # for a runtime that has gone back to the default
-            self._theirs = setup
+            self._replace_runtime_setup(setup)
         _enable_own_loggers()
-        for name, theirs in self._theirs["loggers"].items():
+        for name, in_runtime in self._runtime_setup["loggers"].items():
             logger = logging.getLogger(name)
-            logger.disabled = theirs["is_disabled"]  # this loop makes loggers that a later `dictConfig` disables
-            if theirs["level"] is not None and logger.level != theirs["level"]:
-                logger.setLevel(theirs["level"])
-            if twins := [handler for handler in logger.handlers if fingerprint(handler) in theirs["handlers"]]:
-                self._twins[name] = twins
-                logger.handlers = [handler for handler in logger.handlers if handler not in twins]
-            is_handled_apart = theirs["handlers"] and not logger.propagate  # its records never reach the root logger
-            if logger is logging.root or is_handled_apart:
-                logger.addHandler(self)
+            _copy_level(logger, in_runtime)
+            self._redirect_handlers(logger, in_runtime["handlers"])
         self._root = [*logging.root.handlers], logging.root.level
+
+    def _replace_runtime_setup(self, setup: LogSetup) -> None:
+        """Keep `setup`, and reset a root level that came from the former one. The runtime may have dropped it."""
+        former_root = self._runtime_setup["loggers"].get(logging.root.name)
+        if former_root is not None and former_root["level"] is not None:
+            logging.root.setLevel(logging.WARNING)
+        self._runtime_setup = setup
+
+    def _redirect_handlers(self, logger: logging.Logger, runtime_handlers: list[str]) -> None:
+        """Have the runtime write the records of `logger`. `runtime_handlers` are the fingerprints of its handlers."""
+        # A handler that both processes have would write each record twice. So this process detaches its duplicate,
+        # and keeps it only to filter and format records; see `log_records.py`.
+        duplicates = [handler for handler in logger.handlers if fingerprint(handler) in runtime_handlers]
+        if duplicates:
+            self._duplicates[logger.name] = duplicates
+            logger.handlers = [handler for handler in logger.handlers if handler not in duplicates]
+
+        # The records of a logger that does not propagate never reach the root logger.
+        is_handled_apart = runtime_handlers and not logger.propagate
+        if logger is logging.root or is_handled_apart:
+            logger.addHandler(self)
 
     def restore(self) -> None:
         """End a call, and undo its `basicConfig(force=True)` or its change of the root level."""
@@ -152,7 +164,7 @@ class LogSender(logging.Handler):
             logging.root.setLevel(level)
 
     def addFilter(self, _: object) -> None:  # noqa: N802  # the name of the base class
-        """Ignore a filter that a program adds to all root handlers. It would run again in a twin, or in the runtime."""
+        """Ignore a filter that a program adds to all root handlers. The other handlers would run it a second time."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one record to the pipe, in pieces, with the trace and the attempt of the running call."""
@@ -161,7 +173,7 @@ class LogSender(logging.Handler):
             vars(record).setdefault("task_id", call.task_id)
         token = logged_agent.set(self.agent)
         try:
-            sent = pack_record(record, self._twins, self)
+            sent = pack_record(record, self._duplicates, self)
         finally:
             logged_agent.reset(token)
         traceparent = None if call is None else call.traceparent
@@ -176,6 +188,14 @@ class LogSender(logging.Handler):
                 is_last = start + size >= len(data)
                 header = _HEADER.pack(os.getpid(), len(piece), is_first, is_last)
                 os.write(self._pipe, header + piece)
+
+
+def _copy_level(logger: logging.Logger, in_runtime: LoggerSetup) -> None:
+    """Give a logger of the worker the level that it has in the runtime, and disable it only if it is disabled there."""
+    # `LogSender.follow` creates loggers, which a later `dictConfig` in the worker disables.
+    logger.disabled = in_runtime["is_disabled"]
+    if in_runtime["level"] is not None and logger.level != in_runtime["level"]:
+        logger.setLevel(in_runtime["level"])
 
 
 class LogReceiver:

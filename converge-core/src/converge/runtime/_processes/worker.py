@@ -1,7 +1,7 @@
 """A worker process, as its runtime sees it.
 
 Five things connect the two: the channel (`frames.py`, `remote.py`), the lifeline (`backends.py`), a pipe for log
-records (`logs.py`), the flags in shared memory, and the pipe of tickets.
+records (`logs.py`), the flags in shared memory, and the pipe of permits.
 """
 
 from __future__ import annotations
@@ -72,33 +72,33 @@ class ToolWorker:
     """A new worker process, which runs one call at a time. Raises `OSError` if `backend` cannot start it."""
 
     def __init__(self, backend: Backend, options: str, limits: ToolLimits) -> None:
-        # `theirs` closes our copies of what the process gets. `ours` closes the rest, here only if the start fails.
-        with ExitStack() as theirs, ExitStack() as ours:
+        # `child_ends` closes our copies of what the process gets. `parent_ends` closes the rest if the start fails.
+        with ExitStack() as child_ends, ExitStack() as parent_ends:
             self._channel, channel = socket.socketpair()
-            ours.enter_context(self._channel)
-            theirs.enter_context(channel)
+            parent_ends.enter_context(self._channel)
+            child_ends.enter_context(channel)
 
             self._lifeline = _WorkerLifeline()
-            ours.callback(self._lifeline.close)
-            theirs.enter_context(self._lifeline.far_end)
+            parent_ends.callback(self._lifeline.close)
+            child_ends.enter_context(self._lifeline.far_end)
 
             records, log = os.pipe()
-            theirs.callback(os.close, log)
+            child_ends.callback(os.close, log)
             self.log = LogReceiver(records)
-            ours.callback(self.log.close)
+            parent_ends.callback(self.log.close)
 
             flags = _open_unnamed_file()
-            theirs.callback(os.close, flags)
+            child_ends.callback(os.close, flags)
             os.ftruncate(flags, FLAG_BYTES)
-            self._flags = ours.enter_context(mmap.mmap(flags, FLAG_BYTES))
+            self._flags = parent_ends.enter_context(mmap.mmap(flags, FLAG_BYTES))
 
-            self._tickets, self._new_tickets = os.pipe()
-            ours.callback(os.close, self._tickets)
-            ours.callback(os.close, self._new_tickets)
-            os.set_blocking(self._tickets, False)
+            self._permits, self._new_permits = os.pipe()
+            parent_ends.callback(os.close, self._permits)
+            parent_ends.callback(os.close, self._new_permits)
+            os.set_blocking(self._permits, False)
 
-            backend.start(options, self._lifeline.far_end.fileno(), [channel.fileno(), log, flags, self._tickets])
-            self._resources = ours.pop_all()
+            backend.start(options, self._lifeline.far_end.fileno(), [channel.fileno(), log, flags, self._permits])
+            self._resources = parent_ends.pop_all()
 
         self._channel.setblocking(False)
         self.loop = asyncio.get_running_loop()
@@ -163,7 +163,7 @@ class ToolWorker:
         self._flags[STARTED] = 0
         if more:
             self.behind.extend([later_call for later_call, _ in more])
-            os.write(self._new_tickets, bytes(len(more)))  # one ticket for each
+            os.write(self._new_permits, bytes(len(more)))  # one permit for each
         unloaded = reference if is_new_tool else None
         return await self._result_of(call, max_result_bytes, request, unloaded, timeout)
 
@@ -178,8 +178,8 @@ class ToolWorker:
         """Take back the calls `behind` that the process has not got to."""
         if self.behind:
             with suppress(BlockingIOError):
-                unused_tickets = os.read(self._tickets, MAX_CALLS)
-                for _ in unused_tickets:
+                unused_permits = os.read(self._permits, MAX_CALLS)
+                for _ in unused_permits:
                     self.behind.pop()
 
     async def _result_of(

@@ -248,7 +248,9 @@ class SessionTurn:
         doubt: dict[str, Plain] = {"may_be_done": True} if may_be_done else {}
         self._emit({"type": "tool_result", "name": name, "status": status}, call_id, status, **doubt)
         writer = self._writer
-        has_nested_calls = call_id in self._entered or writer.own_keys is not None or writer.attempt.has_inner_calls
+        has_nested_calls = (
+            call_id in self._entered or writer.separates_nested_keys is not None or writer.attempt.has_inner_calls
+        )
         if status == "failed" and has_nested_calls:  # those have no marks, and may have ended before the failure
             kept = {"may_have_acted": True}
         self._mark_call(call_id, {"status": status, **kept})

@@ -65,7 +65,7 @@ class _SharedRead(NamedTuple):
 class JournalWriter:
     """Appends to the journal of `attempt` in the background."""
 
-    own_keys: bool | None = None
+    separates_nested_keys: bool | None = None
     """What `nested_calls.settle_keys` has found. None until this attempt makes a nested call."""
     is_agent = False
     """See `Replay.is_agent`."""

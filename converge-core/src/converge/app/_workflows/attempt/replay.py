@@ -214,14 +214,16 @@ class Replay:
         return self.marks.get(_PARKED) == {"after": self.facts.last_place}
 
     def note_parked(self) -> None:
-        """Note in the mark `#parked` after which fact the task is parked, for `is_repeating` in the next attempt.
+        """Record in the journal how far the body had come when its task was parked.
 
-        Beginning to await a subtask is no fact. So without this mark, the code between the last fact and that `await`
-        would look new to the next attempt.
+        The next attempt runs the same code again, and `is_repeating` has to know that, to drop its log lines. The
+        journal's last event (a `Fact`) does not tell: the body ran on from there to an `await`, which is not recorded.
+        So the position of that event is stored under `#parked`, as a `Mark`: a journal entry that is not a call.
         """
-        mark: Mark = {"after": self.facts.last_place}
-        if self.marks.get(_PARKED) != mark:
-            self.writer.note(_PARKED, mark)
+        parked: Mark = {"after": self.facts.last_place}
+        is_recorded = self.marks.get(_PARKED) == parked
+        if not is_recorded:
+            self.writer.note(_PARKED, parked)
 
     @property
     def is_recording(self) -> bool:

@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from converge.app._workflows.attempt.journal_writer import JournalWriter
 
 
-def has_own_keys(writer: JournalWriter) -> bool:
-    """Return whether the nested calls of the task have own keys. It blocks, and changes nothing."""
+def separates_nested_keys(writer: JournalWriter) -> bool:
+    """Return whether the nested calls of the task get separate keys. It blocks, and changes nothing."""
     if writer.log.follows(OWN_KEYS):
         return True
-    # The attachment says that the task has used own keys. A page without the rule may have come later.
+    # The attachment says that the task has used such keys. A page without the rule may have come later.
     return writer.tasks.store.get(attachment_key(writer.attempt.task, "own-keys")) is not None
 
 
 def settle_keys(writer: JournalWriter) -> bool:
-    """Like `has_own_keys`, before a nested call runs. The answer holds for the rest of the attempt."""
-    if writer.own_keys is None:
-        writer.own_keys = has_own_keys(writer)
-    return writer.own_keys
+    """Like `separates_nested_keys`, before a nested call runs. The answer holds for the rest of the attempt."""
+    if writer.separates_nested_keys is None:
+        writer.separates_nested_keys = separates_nested_keys(writer)
+    return writer.separates_nested_keys

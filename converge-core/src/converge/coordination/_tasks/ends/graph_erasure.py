@@ -1,8 +1,8 @@
 """Erasing a user from the records of converge-langgraph, which need not be installed where the erasure runs.
 
 An item of the long-term store is `langgraph-item:<digest of each label>.<digest of its key>`, with the value
-`[kind, data, writers]`. `writers` has the mark of each user whose tasks have written it, and "" for a task without a
-user; the field may be missing. A thread of a `StoreCheckpointer` is the records `langgraph:<digest>:<number>`.
+`[kind, data, writers]`. `writers` has the digest of each user whose tasks have written it, and "" for a task without
+a user; the field may be missing. A thread of a `StoreCheckpointer` is the records `langgraph:<digest>:<number>`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgpack
 
 from converge.coordination._tasks.ends.noted_records import how_to_delete, read_all
-from converge.core._user_notes import USERS, mark_of, marks_in
+from converge.core._user_notes import USERS, digest_of_user, user_digests_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -34,20 +34,20 @@ def erase_from_graphs(store: VersionedStore, user: str) -> dict[str, str]:
 
     The namespace alone proves nothing: order 42 is not user 42. Returns by key why other records may be the user's.
     """
-    mark = mark_of(user)
+    user_digest = digest_of_user(user)
     own: dict[str, int] = {}
     left: dict[str, str] = {}
     for key, record, version in read_all(store, ITEM):
         if not isinstance(record, list):
             continue
         _kind, data, note, *_ = [*record, None, None, None]
-        writers = marks_in(note) or [_NOBODY]
+        writers = user_digests_in(note) or [_NOBODY]
         *labels, _item_key = key.removeprefix(ITEM).split(".")
-        if writers == [mark] and mark in labels:
+        if writers == [user_digest] and user_digest in labels:
             own[key] = version
-        elif writers == [mark]:
+        elif writers == [user_digest]:
             left[key] = how_to_delete(_LACKS_LABEL.format(_name_of(data)), key)
-        elif mark in writers:
+        elif user_digest in writers:
             left[key] = how_to_delete(_IS_SHARED.format(_name_of(data)), key)
         elif _NOBODY in writers and _mentions(data, user):
             left[key] = how_to_delete(_MAY_BE_OWN.format(_name_of(data)), key)
@@ -56,7 +56,7 @@ def erase_from_graphs(store: VersionedStore, user: str) -> dict[str, str]:
     left |= dict.fromkeys(own.keys() - {*deleted}, "it has changed meanwhile; repeat this")
 
     for key, record, _ in read_all(store, THREAD):
-        if isinstance(record, dict) and mark in marks_in(record.get(USERS)):
+        if isinstance(record, dict) and user_digest in user_digests_in(record.get(USERS)):
             thread = key.rpartition(":")[0] + ":"
             left[thread] = how_to_delete(_IS_THREAD, thread)
     return left

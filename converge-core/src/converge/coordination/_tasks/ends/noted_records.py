@@ -13,7 +13,7 @@ from converge.core._lineage import NOTED_USERS, first_id
 from converge.core._store.schedule_layout import SCHEDULE
 from converge.core._store.task_layout import EVENTS, TASK
 from converge.core._store.updates import batches_by_size, read_some
-from converge.core._user_notes import USERS, mark_of, marks_in
+from converge.core._user_notes import USERS, digest_of_user, user_digests_in
 from converge.core.store import update
 from converge.core.text import command_text, shell_quoted
 
@@ -46,7 +46,7 @@ class NotedRecords:
     def __init__(self, user: str, store: VersionedStore, now: float) -> None:
         self.left: dict[str, str] = {}
         self._user = user
-        self._mark = mark_of(user)
+        self._user_digest = digest_of_user(user)
         self._store = store
         self._now = now
 
@@ -101,11 +101,11 @@ class NotedRecords:
 
     def erase_messages(self) -> None:
         """Delete the dead letters, the expired mail, and the lines in the dashboard's log of messages."""
-        mark = self._mark.encode()
-        going = [key for key, letter in self._dicts(_DEAD_LETTER) if mark in letter.get("frame", b"")]
+        user_digest = self._user_digest.encode()
+        going = [key for key, letter in self._dicts(_DEAD_LETTER) if user_digest in letter.get("frame", b"")]
         for key, item, _ in read_all(self._store, MAIL):
             match item:
-                case [int() | float() as expires_at, bytes(frame)] if mark in frame:
+                case [int() | float() as expires_at, bytes(frame)] if user_digest in frame:
                     if expires_at <= self._now:
                         going.append(key)
                     else:
@@ -130,11 +130,11 @@ class NotedRecords:
         for key, schedule in self._dicts(SCHEDULE):
             match schedule:
                 case {"function": str(function), "name": str(name), "template": {"constraints": dict(constraints)}}:
-                    if self._mark in marks_in(constraints.get(NOTED_USERS)):
+                    if self._user_digest in user_digests_in(constraints.get(NOTED_USERS)):
                         self.left[key] = _IS_SCHEDULED.format(command_text("schedules delete", function, name))
 
     def _has_user(self, record: dict[str, Any]) -> bool:
-        return self._mark in marks_in(record.get(USERS))
+        return self._user_digest in user_digests_in(record.get(USERS))
 
     def _is_running(self, record: dict[str, Any]) -> bool:
         """Return whether a ballot, an auction or an approval has neither ended nor passed its deadline."""
@@ -145,7 +145,7 @@ class NotedRecords:
     def _without_user(self, log: Plain) -> Plain:
         if not isinstance(log, list):
             return log
-        others = [line for line in log if self._mark not in str(line)]
+        others = [line for line in log if self._user_digest not in str(line)]
         return log if len(others) == len(log) else others
 
     def _dicts(self, prefix: str) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -21,7 +21,7 @@ from converge.core._lineage import first_id, parent_of
 from converge.core._store.schedule_layout import by_user, schedule_of
 from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_lane, user_lane
 from converge.core._store.updates import read_some
-from converge.core._user_notes import mark_of, users_of_task
+from converge.core._user_notes import digest_of_user, users_of_task
 from converge.core.errors import StoreError
 from converge.core.text import command_text, shell_quoted
 
@@ -53,7 +53,7 @@ class UserErasure:
 
     def __init__(self, user: str, tasks: TaskStore, forgetting: Forgetting, ledger: GrantLedger) -> None:
         self._user = user
-        self._mark = mark_of(user)
+        self._user_digest = digest_of_user(user)
         self._tasks = tasks
         self._forgetting = forgetting
         self._ledger = ledger
@@ -128,11 +128,11 @@ class UserErasure:
     def _own_tasks(self) -> list[TaskRecord]:
         """Return the stored tasks that work for the user, and those with the user in their note."""
         keys = self._forgetting.listed(FIND, user_lane(self._user))
-        keys += self._forgetting.listed(FIND, noted_lane(self._mark))
+        keys += self._forgetting.listed(FIND, noted_lane(self._user_digest))
         links = self._forgetting.values(keys)
         found = self._forgetting.read([*dict.fromkeys(link["task"] for _, link in links)])
         # The link of a submission that was not stored may have the id of another user's task.
-        return [task for task, _ in found if self._mark in users_of_task(task.constraints)]
+        return [task for task, _ in found if self._user_digest in users_of_task(task.constraints)]
 
     def _work_that_stays(self, own: list[TaskRecord], open_workflow: str | None) -> dict[str, str]:
         """Return the work that has to stay, by its first id, each with the task that keeps it.
@@ -192,7 +192,7 @@ class UserErasure:
 
     def _list_shared_histories(self) -> None:
         """Report the sessions to which a task with the user's note has added. Their histories may serve others too."""
-        for key, record in self._forgetting.values(self._tasks.store.list(noted_sessions_prefix(self._mark))):
+        for key, record in self._forgetting.values(self._tasks.store.list(noted_sessions_prefix(self._user_digest))):
             session = str(record.get("session"))
             if self._forgetting.listed(SESSION, history_lane(session)):
                 command = command_text(f"forget --session={shell_quoted(session)}")
@@ -206,7 +206,7 @@ class UserErasure:
         Only the user's tasks lead to them. So without this record, a repeat would report that nothing is left.
         """
         store = self._tasks.store
-        key = LEFT + self._mark
+        key = LEFT + self._user_digest
         earlier: dict[str, Any] = next((record for _, record in self._forgetting.values([key])), {})
         staying: dict[str, Any] = {}
         for task, _ in self._forgetting.read([*dict.fromkeys([*earlier, *reasons])]):

@@ -20,7 +20,7 @@ import msgspec
 
 SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
-_RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
+_RECORD_ATTRIBUTES = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
 _MAX_ITEMS = 10_000  # a larger container gets one digest for all its items: each step reads the whole state
 
 
@@ -127,7 +127,7 @@ def _own_slots(kind: type) -> list[str]:
 def _is_data(kind: type) -> bool:
     """Return whether the attributes of a `kind` are the program's data, and not the inner workings of a library."""
     package = kind.__module__.partition(".")[0]
-    is_record = any(hasattr(kind, mark) for mark in _RECORD_MARKS)
+    is_record = any(hasattr(kind, mark) for mark in _RECORD_ATTRIBUTES)
     if package in ("converge", "agents", "pydantic_ai", *sys.stdlib_module_names):
         return kind is SimpleNamespace
     files = [getattr(sys.modules.get(each.__module__), "__file__", None) or "" for each in kind.__mro__]

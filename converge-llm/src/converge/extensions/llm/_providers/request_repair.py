@@ -113,24 +113,35 @@ class Fitting:
         return bool(found)
 
     def _named_tools(self, text: str) -> list[int]:
+        """Return the indexes of the tools that the error `text` names, by number or by name."""
         if not _is_about_tools(text):
             return []
         numbers = _TOOL_NUMBER.findall(text)
         names = _TOOL_NAME.findall(text)
-        return [place for place, tool in enumerate(self._given) if str(place) in numbers or tool.name in names]
+        return [index for index, tool in enumerate(self._given) if str(index) in numbers or tool.name in names]
 
-    def _simplify(self, places: list[int], level: int, error: ProviderError) -> bool:
+    def _simplify(self, indexes: list[int], level: int, error: ProviderError) -> bool:
+        """Simplify the schemas of the request's tools at `indexes`, and return whether any has changed.
+
+        `level` is `_LOOSE` or `_AS_TEXT`. `error` is the refusal that the warning names, once the server accepts.
+        """
         tools = [*self.request.tools]
-        names = []
-        for place in places:
-            if self._levels[place] < level and (simpler := _simplify_tool(self._given[place], level)) != tools[place]:
-                tools[place], self._levels[place] = simpler, level
-                names.append(simpler.name)
-        if names:
-            self.request = evolve(self.request, tools=tuple(tools))
-            what = "constraints" if level == _LOOSE else "parameters"
-            self._warnings[f"the {what} of the tools {', '.join(names):.500} are sent as text"] = error
-        return bool(names)
+        changed_names = []
+        for index in indexes:
+            if self._levels[index] >= level:
+                continue
+            simpler = _simplify_tool(self._given[index], level)
+            if simpler != tools[index]:
+                tools[index] = simpler
+                self._levels[index] = level
+                changed_names.append(simpler.name)
+        if not changed_names:
+            return False
+
+        self.request = evolve(self.request, tools=tuple(tools))
+        what = "constraints" if level == _LOOSE else "parameters"
+        self._warnings[f"the {what} of the tools {', '.join(changed_names):.500} are sent as text"] = error
+        return True
 
 
 def _is_about_tools(text: str) -> bool:

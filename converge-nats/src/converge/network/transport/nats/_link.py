@@ -85,20 +85,20 @@ class Link:
             self._epoch = self.connection.epoch
             self._job = asyncio.create_task(self._maintain(), name="converge-nats")
 
-    async def has_box(self, box: str) -> bool:
+    async def has_mailbox(self, mailbox: str) -> bool:
         """Return whether there is such a mailbox."""
-        while box not in self._known and await self.streams.entry(ALL, box) is None:
+        while mailbox not in self._known and await self.streams.entry(ALL, mailbox) is None:
             if not await self._wait_for_rejoins():
                 return False
-        self._known.add(box)
+        self._known.add(mailbox)
         return True
 
     async def members(self, group: str) -> list[str]:
         """Return the mailboxes in a group."""
         while True:
-            boxes = await self.streams.members(group)
+            mailboxes = await self.streams.members(group)
             if not await self._wait_for_rejoins():
-                return boxes
+                return mailboxes
 
     async def _wait_for_rejoins(self) -> bool:
         """Wait while running agents may lack a mailbox, lost or expired in an outage. Return whether it has waited."""
@@ -114,15 +114,17 @@ class Link:
             self._epoch = self.connection.epoch
             self._rejoined_at = time.monotonic() + _REJOIN_SEC
 
-    async def report_full(self, box: str) -> None:
+    async def report_full(self, mailbox: str) -> None:
         """Log that a mailbox had no room for its copy of a message, at most once between two sweeps."""
-        if box not in self._reported:
-            self._reported.add(box)
+        if mailbox not in self._reported:
+            self._reported.add(mailbox)
             is_replaced = False
             with suppress(ConnectionError):  # other mailboxes may have the message, so its send must not fail here
-                is_replaced = await self.streams.entry(REPLACED, box) is not None
+                is_replaced = await self.streams.entry(REPLACED, mailbox) is not None
             if not is_replaced:
-                _log.warning("the mailbox of %s is full, and it misses messages; start it, or raise maxsize", box[:8])
+                _log.warning(
+                    "the mailbox of %s is full, and it misses messages; start it, or raise maxsize", mailbox[:8]
+                )
 
     async def _maintain(self) -> None:
         renewed_at = time.monotonic()
@@ -160,19 +162,30 @@ class Link:
             await renew()
 
     async def _sweep(self) -> None:
-        """Delete the expired messages of all mailboxes. The process that deletes one counts it."""
+        """Delete the expired messages of all mailboxes and log them. Also drop what is cached about mailboxes."""
         self._known.clear()
         self._reported.clear()
+        expired = await self._delete_expired()
+        for mailbox, count in expired.items():
+            level = logging.WARNING if await self._is_in_use(mailbox) else logging.INFO
+            _log.log(level, "%d messages to %s expired before it read them", count, mailbox[:8])
+
+    async def _delete_expired(self) -> Counter[str]:
+        """Delete the messages that are older than the retention. Return how many this process deleted, by mailbox."""
         expired = Counter[str]()
         async for item in self.streams.items("*"):
-            if item.stored_at + self.streams.retention_sec > time.time() or not self.agents:
+            # The oldest come first, so none of the rest has expired either.
+            is_fresh = item.stored_at + self.streams.retention_sec > time.time()
+            if is_fresh or not self.agents:
                 break
+            # All processes sweep. The one that deletes a message counts it, in the counters of any of its transports.
             counters = next(iter(self.agents.values()))
             if await self.streams.delete(item):
                 counters["expired"] += 1
-                expired[item.box] += 1
-        for box, count in expired.items():
-            # As in a store, only a subscriber without an heir is worth a warning.
-            is_missed = await self.streams.entry(ALL, box) and await self.streams.entry(REPLACED, box) is None
-            level = logging.WARNING if is_missed else logging.INFO
-            _log.log(level, "%d messages to %s expired before it read them", count, box[:8])
+                expired[item.mailbox] += 1
+        return expired
+
+    async def _is_in_use(self, mailbox: str) -> bool:
+        """Return whether a mailbox has subscriptions, and no successor key gets its messages in its place."""
+        topics = await self.streams.entry(ALL, mailbox)
+        return bool(topics) and await self.streams.entry(REPLACED, mailbox) is None

@@ -1,9 +1,9 @@
 """The three JetStream streams of a deployment, and what they hold.
 
-| stream | subject               | message                                                            |
-| MAIL   | mail.<box>.<sender>   | a frame that waits; the server announces it on bell.<box>.<sender> |
-| BOXES  | box.<group>.<box>     | the mailbox is in a group: that of a topic, `ALL` or `REPLACED`    |
-| READ   | read.<box>.<digest>   | the mailbox's agent has acknowledged that message                  |
+| stream | subject                 | message                                                                |
+| MAIL   | mail.<mailbox>.<sender> | a frame that waits; the server announces it on bell.<mailbox>.<sender> |
+| BOXES  | box.<group>.<mailbox>   | the mailbox is in a group: that of a topic, `ALL` or `REPLACED`        |
+| READ   | read.<mailbox>.<digest> | the mailbox's agent has acknowledged that message                      |
 
 A mailbox is a subject and not a consumer: a replicated consumer is a Raft group, which is too much for each agent.
 """
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 ALL: Final = "all"
 """The group of all mailboxes. An entry lists the other groups of its mailbox."""
 REPLACED: Final = "replaced"
-"""The group of the mailboxes that have an heir. What they drop is not worth a warning."""
+"""The group of the mailboxes that have a successor. What they drop is not worth a warning."""
 
 _NO_MESSAGE = {10037}
 _ALREADY_DELETED = {10043, 10057}
@@ -60,7 +60,7 @@ class Item:
 
     epoch: int = field(eq=False)
     sequence: int
-    box: str
+    mailbox: str
     sender: str
     stored_at: float
     frame: bytes
@@ -90,7 +90,7 @@ class Streams:
         self._connection = connection
         self._options = options
         self._prefix = f"converge.{options.namespace or '_'}"
-        self._mail, self._boxes, self._read = (
+        self._mail, self._mailboxes, self._read = (
             name if options.namespace is None else f"{name}_{options.namespace}" for name in ("MAIL", "BOXES", "READ")
         )
         self._created = ""  # when the stream of the mail was made
@@ -122,7 +122,7 @@ class Streams:
         self._created = mail["created"]
         self._losses.note(mail["state"]["last_seq"])
         self.retention_sec = mail["config"]["max_age"] / 2 / _NANOSECONDS
-        await self._create(self._boxes, "box", max_age=retention * 3 // 2, max_msgs_per_subject=1)
+        await self._create(self._mailboxes, "box", max_age=retention * 3 // 2, max_msgs_per_subject=1)
         await self._create(self._read, "read", max_age=retention, max_msgs_per_subject=1)
 
     async def _create(self, name: str, kind: str, **settings: object) -> dict[str, Any]:
@@ -177,33 +177,33 @@ class Streams:
 
     # Mail
 
-    def bell_of(self, box: str) -> str:
-        """Return the subjects on which new mail for `box` is announced."""
-        return f"{self._prefix}.bell.{box}.*"
+    def announcements_of(self, mailbox: str) -> str:
+        """Return the subjects on which new mail for `mailbox` is announced."""
+        return f"{self._prefix}.bell.{mailbox}.*"
 
-    async def post(self, box: str, sender: str, frame: bytes) -> bool:
+    async def post(self, mailbox: str, sender: str, frame: bytes) -> bool:
         """Store a frame in a mailbox. Return False if that holds `maxsize` messages of this sender."""
         once = {"Nats-Msg-Id": new_id()}  # a retry stores no second copy
         check_last = self._losses.begin_check()
         try:
-            answer = await self._connection.request(f"{self._prefix}.mail.{box}.{sender}", frame, once)
+            answer = await self._connection.request(f"{self._prefix}.mail.{mailbox}.{sender}", frame, once)
         except Refused as error:
             if error.code == _NOT_STORED and "per subject" in str(error):  # a full disk has the same code
                 return False
             raise
-        if answer and answer.get("duplicate"):  # the server that stored it may have failed before it rang
-            await self._connection.notify(f"{self._prefix}.bell.{box}.{sender}")
+        if answer and answer.get("duplicate"):  # the server that stored it may have failed before it announced it
+            await self._connection.notify(f"{self._prefix}.bell.{mailbox}.{sender}")
         elif answer:
             check_last(answer["seq"] - 1)
             self._losses.note(answer["seq"])
         return True
 
-    async def items(self, box: str, after: Item | None = None) -> AsyncIterator[Item]:
-        """Yield the items of a mailbox, oldest first; for the box `*`, those of all. A new epoch starts over."""
+    async def items(self, mailbox: str, after: Item | None = None) -> AsyncIterator[Item]:
+        """Yield the items of a mailbox, oldest first; for the mailbox `*`, those of all. A new epoch starts over."""
         while True:
             epoch = self._connection.epoch
             first = after.sequence + 1 if after is not None and after.epoch == epoch else 1
-            found = await self._get(self._mail, seq=first, next_by_subj=f"{self._prefix}.mail.{box}.*")
+            found = await self._get(self._mail, seq=first, next_by_subj=f"{self._prefix}.mail.{mailbox}.*")
             if epoch != self._connection.epoch:
                 continue
             if found is None:
@@ -231,43 +231,45 @@ class Streams:
         found = await self._get(self._mail, seq=item.sequence)
         return found is not None and _time_of(found) == item.stored_at
 
-    async def mark_read(self, box: str, message: Message) -> None:
-        """Remember for `retention_sec` that the agent of `box` has acknowledged a message."""
-        await self._connection.request(f"{self._prefix}.read.{box}.{digest_of(message)}", b"")
+    async def mark_read(self, mailbox: str, message: Message) -> None:
+        """Remember for `retention_sec` that the agent of `mailbox` has acknowledged a message."""
+        await self._connection.request(f"{self._prefix}.read.{mailbox}.{digest_of(message)}", b"")
 
-    async def has_read(self, box: str, message: Message) -> bool:
+    async def has_read(self, mailbox: str, message: Message) -> bool:
         """Return whether `mark_read` was called for this message."""
-        return await self._get(self._read, last_by_subj=f"{self._prefix}.read.{box}.{digest_of(message)}") is not None
+        subject = f"{self._prefix}.read.{mailbox}.{digest_of(message)}"
+        return await self._get(self._read, last_by_subj=subject) is not None
 
     # Groups of mailboxes
 
-    async def join(self, group: str, box: str, note: str = "") -> None:
+    async def join(self, group: str, mailbox: str, note: str = "") -> None:
         """Put a mailbox into a group, for one and a half times `retention_sec`."""
-        await self._connection.request(f"{self._prefix}.box.{group}.{box}", note.encode())
+        await self._connection.request(f"{self._prefix}.box.{group}.{mailbox}", note.encode())
 
-    async def entry(self, group: str, box: str) -> str | None:
+    async def entry(self, group: str, mailbox: str) -> str | None:
         """Return the note with which a mailbox has joined a group, or None if it is not in it."""
-        found = await self._get(self._boxes, last_by_subj=f"{self._prefix}.box.{group}.{box}")
+        found = await self._get(self._mailboxes, last_by_subj=f"{self._prefix}.box.{group}.{mailbox}")
         return None if found is None else b64decode(found.get("data", "")).decode()
 
-    async def set_topics(self, box: str, topics: set[str]) -> None:
+    async def set_topics(self, mailbox: str, topics: set[str]) -> None:
         """Create or renew a mailbox, in the groups of these topics and no others."""
-        for topic in {*(await self.entry(ALL, box) or "").split()} - topics:
-            await self._connection.api(f"STREAM.PURGE.{self._boxes}", {"filter": f"{self._prefix}.box.{topic}.{box}"})
-        await self.join(ALL, box, " ".join(topics))
+        for topic in {*(await self.entry(ALL, mailbox) or "").split()} - topics:
+            subject = f"{self._prefix}.box.{topic}.{mailbox}"
+            await self._connection.api(f"STREAM.PURGE.{self._mailboxes}", {"filter": subject})
+        await self.join(ALL, mailbox, " ".join(topics))
         for topic in topics:
-            await self.join(topic, box)
+            await self.join(topic, mailbox)
 
     async def members(self, group: str) -> list[str]:
         """Return the mailboxes in a group."""
-        boxes: list[str] = []
+        mailboxes: list[str] = []
         while True:
-            body = {"subjects_filter": f"{self._prefix}.box.{group}.*", "offset": len(boxes)}
-            page = await self._connection.api(f"STREAM.INFO.{self._boxes}", body) or {}
+            body = {"subjects_filter": f"{self._prefix}.box.{group}.*", "offset": len(mailboxes)}
+            page = await self._connection.api(f"STREAM.INFO.{self._mailboxes}", body) or {}
             subjects = page["state"].get("subjects", ())
-            boxes += [subject.rpartition(".")[2] for subject in subjects]
-            if not subjects or len(boxes) >= page.get("total", 0):
-                return boxes
+            mailboxes += [subject.rpartition(".")[2] for subject in subjects]
+            if not subjects or len(mailboxes) >= page.get("total", 0):
+                return mailboxes
 
     async def _get(self, stream: str, **query: object) -> dict[str, Any] | None:
         answer = await self._connection.api(f"STREAM.MSG.GET.{stream}", query, absent=_NO_MESSAGE)

@@ -51,7 +51,7 @@ class NatsTransport(Transport):
         super().__init__(agent_id)
         self._options = options or NatsOptions()
         self.replay_window = ReplayWindow(self._options.retention_sec, MAX_AHEAD_SEC, started_at=0)
-        self._box = token_of(agent_id)
+        self._mailbox = token_of(agent_id)
         self._link = Link(self._options)
         self._reader: Reader | None = None  # set between start and stop
         self._started = AsyncExitStack()  # what `stop` undoes
@@ -81,11 +81,11 @@ class NatsTransport(Transport):
         if self._reader is not None:
             return
         link = self._link
-        reader = Reader(self._link.streams, self._box, self._options, self.counters)
+        reader = Reader(self._link.streams, self._mailbox, self._options, self.counters)
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(link.opened())
-            stack.push_async_callback(link.connection.stop_listening, reader.bell.ring)
-            await link.connection.listen(link.streams.bell_of(self._box), reader.bell.ring)
+            stack.push_async_callback(link.connection.stop_listening, reader.notifier.notify)
+            await link.connection.listen(link.streams.announcements_of(self._mailbox), reader.notifier.notify)
             await self._renew()
             link.agents[self._maintain] = self.counters
             stack.callback(link.agents.pop, self._maintain, None)
@@ -120,7 +120,7 @@ class NatsTransport(Transport):
 
     async def _renew(self) -> None:
         async with self._renewing:
-            await self._link.streams.set_topics(self._box, {_group_of(topic) for topic in self.subscriptions})
+            await self._link.streams.set_topics(self._mailbox, {_group_of(topic) for topic in self.subscriptions})
             for former in [*self._inheritances]:
                 await self._link.streams.join(REPLACED, former)
 
@@ -143,31 +143,31 @@ class NatsTransport(Transport):
         if refusal is not None:
             raise Undeliverable(message.recipient, refusal)
 
-    async def _send_to(self, box: str, frame: bytes) -> str | None:
-        if not await self._link.has_box(box):
+    async def _send_to(self, mailbox: str, frame: bytes) -> str | None:
+        if not await self._link.has_mailbox(mailbox):
             return "no agent of that id has a mailbox in NATS; start it with the same url and namespace, or fix the id"
-        if not await self._link.streams.post(box, self._box, frame):
+        if not await self._link.streams.post(mailbox, self._mailbox, frame):
             return f"its mailbox is full ({self._options.maxsize} messages from this sender)"
         return None
 
     async def _send_copies(self, message: Message, frame: bytes) -> str | None:
         groups = [_group_of(topic) for topic in message.topics] or [ALL]
-        audience = [*{box for group in groups for box in await self._link.members(group)} - {self._box}]
+        audience = [*{mailbox for group in groups for mailbox in await self._link.members(group)} - {self._mailbox}]
         if not audience:
             self.counters["no_subscriber" if message.topics else "no_audience"] += 1
             return None
         full = await self._post_copies(audience, frame)
-        for box in full:
+        for mailbox in full:
             self.counters["dropped_mailbox_full"] += 1
-            await self._link.report_full(box)
+            await self._link.report_full(mailbox)
         return f"the mailboxes of all {len(full)} agents it is for are full" if full == audience else None
 
     async def _post_copies(self, audience: list[str], frame: bytes) -> list[str]:
         """Store a copy in each mailbox, and return the full ones. An error is `OutcomeUnknown` if any may have one."""
         results: list[bool | BaseException] = []
         for start in range(0, len(audience), _COPIES_AT_ONCE):
-            boxes = audience[start : start + _COPIES_AT_ONCE]
-            posts = [self._link.streams.post(box, self._box, frame) for box in boxes]
+            mailboxes = audience[start : start + _COPIES_AT_ONCE]
+            posts = [self._link.streams.post(mailbox, self._mailbox, frame) for mailbox in mailboxes]
             results += await asyncio.gather(*posts, return_exceptions=True)
             error = next((result for result in results[start:] if isinstance(result, BaseException)), None)
             if error is None:
@@ -176,7 +176,7 @@ class NatsTransport(Transport):
             if isinstance(error, ConnectionError) and not are_all_refused:
                 raise OutcomeUnknown(str(error)) from error
             raise error
-        return [box for box, is_stored in zip(audience, results, strict=True) if not is_stored]
+        return [mailbox for mailbox, is_stored in zip(audience, results, strict=True) if not is_stored]
 
     async def receive(self, timeout: float | None = None) -> Message:
         item = await self._started_reader().get(timeout)
@@ -193,7 +193,7 @@ class NatsTransport(Transport):
     async def _finish(self, item: Item) -> None:
         # The sender of an unverified message may be forged, so remembering it could block a real message.
         if item.message is not None and item.message.verify():
-            await self._link.streams.mark_read(self._box, item.message)
+            await self._link.streams.mark_read(self._mailbox, item.message)
         await self._delete(item)
         self._to_delete.discard(item)
 
@@ -224,13 +224,13 @@ class NatsTransport(Transport):
         if self._reader is None or into is not None:
             async with link.opened():
                 await link.streams.join(REPLACED, former)
-                return await Inheritance(link.streams, former, self._box, self._reader).move(topics, peers, into)
+                return await Inheritance(link.streams, former, self._mailbox, self._reader).move(topics, peers, into)
         if (inheritance := self._inheritances.get(former)) is None:
-            inheritance = self._inheritances[former] = Inheritance(link.streams, former, self._box, self._reader)
-            self._started.push_async_callback(link.connection.stop_listening, inheritance.bell.ring)
-            await link.connection.listen(link.streams.bell_of(former), inheritance.bell.ring)
+            inheritance = self._inheritances[former] = Inheritance(link.streams, former, self._mailbox, self._reader)
+            self._started.push_async_callback(link.connection.stop_listening, inheritance.notifier.notify)
+            await link.connection.listen(link.streams.announcements_of(former), inheritance.notifier.notify)
             await link.streams.join(REPLACED, former)
-        return await inheritance.move(topics, peers, None) if inheritance.bell.is_due else 0
+        return await inheritance.move(topics, peers, None) if inheritance.notifier.is_due else 0
 
     async def forget(self, agent_id: str) -> None:
         async with self._link.opened():

@@ -31,7 +31,7 @@ class Announcements:
         self._wake = wake
         self._lock = threading.Lock()
         self._unsent: dict[bytes, bytes] = {}  # by channel
-        self._hearers: dict[bytes, list[Callable[[bytes], None]]] = {}  # by channel
+        self._callbacks: dict[bytes, list[Callable[[bytes], None]]] = {}  # by channel
         self._is_woken = False  # one wake is enough, and many could fill its socket while the thread hangs
         self._listened: set[bytes] = set()  # the channels of the connection
 
@@ -51,13 +51,13 @@ class Announcements:
         # The connection keeps the channel until it listens on a new one, which saves a statement.
         def stop() -> None:
             with self._lock:
-                hearers.remove(hear)
-                if not hearers:
-                    del self._hearers[name]
+                callbacks.remove(hear)
+                if not callbacks:
+                    del self._callbacks[name]
 
         with self._lock:
-            hearers = self._hearers.setdefault(name, [])
-            hearers.append(hear)
+            callbacks = self._callbacks.setdefault(name, [])
+            callbacks.append(hear)
         self._wake_once()
         return stop
 
@@ -73,7 +73,7 @@ class Announcements:
             self._is_woken = False
             unsent = self._unsent
             self._unsent = {}
-            wanted = {*self._hearers}
+            wanted = {*self._callbacks}
         if new := wanted - self._listened:
             commands = [b'LISTEN "%s"' % name for name in new]
             commands += [b'UNLISTEN "%s"' % name for name in self._listened - wanted]
@@ -84,11 +84,11 @@ class Announcements:
             connection.execute(_NOTIFY, [bytea_array([*unsent]), bytea_array(payloads)])
 
     def deliver(self, notifications: list[tuple[bytes, bytes]]) -> set[bytes]:
-        """Pass the latest announcement on each channel to its hearers. Return the payloads of other notifications."""
+        """Pass the latest announcement on each channel to its callbacks. Return the payloads of other notifications."""
         for name, payload in dict(notifications).items():
             with self._lock:
-                hearers = [*self._hearers.get(name, ())]
-            for hear in hearers:
+                callbacks = [*self._callbacks.get(name, ())]
+            for hear in callbacks:
                 hear(b64decode(payload))
         return {payload for name, payload in notifications if not name.startswith(_PREFIX)}
 

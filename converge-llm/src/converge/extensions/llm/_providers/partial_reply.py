@@ -1,4 +1,4 @@
-"""`Draft`: what a model has written in a call. If the call is stopped or fails, the vendor bills that all the same."""
+"""`PartialReply`: what a model has written in a call. The vendor bills it even if the call is stopped or fails."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from converge.extensions.llm._providers.base import Request
     from converge.extensions.llm.chat import Usage
 
-_current: ContextVar[Draft | None] = ContextVar("converge_llm_draft", default=None)
+_current: ContextVar[PartialReply | None] = ContextVar("converge_llm_partial_reply", default=None)
 
 
-class Draft:
-    """Collects the output of the call that is made inside `with draft:`, through any wrappers of its provider.
+class PartialReply:
+    """Collects the output of the call that is made inside `with partial_reply:`, through any wrappers of its provider.
 
     Any provider streams `text`. The vendors' providers also report `written_chars`, which includes reasoning and the
     arguments of tool calls, even if their caller has asked for no stream.
@@ -40,27 +40,27 @@ class Draft:
 
     @staticmethod
     def note_stream(written_chars: int) -> None:
-        """Add the size of a stream that has ended to the draft of the running call, if there is one."""
-        if (draft := _current.get()) is not None:
-            draft.written_chars += written_chars
+        """Add the size of a stream that has ended to the partial reply of the running call, if there is one."""
+        if (partial_reply := _current.get()) is not None:
+            partial_reply.written_chars += written_chars
 
     @staticmethod
     def note_repeat(model: str, request: Request, error: Exception) -> None:
         """Note that a wrapper sends `request` again, after an attempt at `model` has failed with `error`."""
-        draft = _current.get()
-        if draft is None:
+        partial_reply = _current.get()
+        if partial_reply is None:
             return
-        is_billed = draft.written_chars > 0 or not is_unbilled(error)
-        if is_billed and not draft._is_replayed:
-            draft._failed_attempts.append((model, request.unfinished_usage("", draft.written_chars)))
-        draft.written_chars = 0
-        draft._is_replayed = False
+        is_billed = partial_reply.written_chars > 0 or not is_unbilled(error)
+        if is_billed and not partial_reply._is_replayed:
+            partial_reply._failed_attempts.append((model, request.unfinished_usage("", partial_reply.written_chars)))
+        partial_reply.written_chars = 0
+        partial_reply._is_replayed = False
 
     @staticmethod
     def note_replay() -> None:
         """Note that a recording answers the running attempt, so that no vendor bills it."""
-        if (draft := _current.get()) is not None:
-            draft._is_replayed = True
+        if (partial_reply := _current.get()) is not None:
+            partial_reply._is_replayed = True
 
     def billed_calls(self, model: str, used: Usage | None) -> list[tuple[str, Usage]]:
         """Return the model and the usage of each attempt that a vendor bills. The last has `used`, or None if free."""

@@ -18,9 +18,9 @@ OF_FUNCTION: Final = {
 OF_HANDLE: Final = {"get": "result(), or await the handle", "revoke": "cancel()"}
 
 
-def explain_missing(owner: object, name: str, spellings: Mapping[str, str]) -> object:
-    """Raise the `AttributeError` for the `__getattr__` of `owner`, with a hint if `spellings` has `name`."""
-    if name in spellings:
-        raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}. Use {spellings[name]}.")
+def explain_missing(owner: object, name: str, hints: Mapping[str, str]) -> object:
+    """Raise the `AttributeError` for the `__getattr__` of `owner`, with a hint if `hints` has `name`."""
+    if name in hints:
+        raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}. Use {hints[name]}.")
     # Python has dropped its own error, which may have come from inside a property.
     return object.__getattribute__(owner, name)
