@@ -305,7 +305,7 @@ def with_the_rename_before_the_file_sync(monkeypatch: pytest.MonkeyPatch) -> Non
 
     def hasty(self: Folder, old: str, new: str) -> None:
         move(self, old, new)
-        descriptor = os.open(self.place(new), os.O_RDONLY)
+        descriptor = os.open(self.full_path(new), os.O_RDONLY)
         os.fsync(descriptor)
         os.close(descriptor)
 
@@ -321,7 +321,7 @@ def with_writes_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
             return
         data = self.read(old)
         assert data is not None
-        descriptor = os.open(self.place(new), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        descriptor = os.open(self.full_path(new), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         os.write(descriptor, data)
         os.fsync(descriptor)
         os.close(descriptor)

@@ -13,7 +13,7 @@ from converge.core.errors import CursorExpired, StoreCorruption
 from converge.core.plain import Plain
 from converge.core.store import DELETED
 from converge.extensions.storage.file import FileStore, StoreFolderError
-from converge.extensions.storage.file._records import encode_record, place_of, seal
+from converge.extensions.storage.file._records import encode_record, relative_path_of, seal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,7 +37,7 @@ def assert_corrupt(store: FileStore, key: str, place: Path) -> StoreCorruption:
 
 def test_each_flipped_byte_and_each_cut_of_a_record_is_a_corruption(store: FileStore, path: Path) -> None:
     store.put_many({"k": VALUE, "other": 2})
-    place = path / place_of("k")
+    place = path / relative_path_of("k")
     sound = place.read_bytes()
     for at in range(len(sound)):
         place.write_bytes(sound[:at] + bytes([sound[at] ^ 0x41]) + sound[at + 1 :])
@@ -54,34 +54,34 @@ def test_putting_a_corrupt_record_anew_repairs_it(store: FileStore, path: Path) 
     store.put_many({"k": VALUE, "other": 2})
     repairs: list[Callable[[], object]] = [lambda: store.put("k", 1), lambda: store.put_many({"k": 1, "new": 1})]
     for repair in repairs:
-        (path / place_of("k")).write_bytes(b"garbage")
+        (path / relative_path_of("k")).write_bytes(b"garbage")
         assert not store.put_if_absent("k", 0)
         repair()
         assert store.get("k") == 1
-    (path / place_of("k")).write_bytes(b"")
+    (path / relative_path_of("k")).write_bytes(b"")
     store.delete("k")
     assert store.get("k") is None
 
 
 def test_a_record_of_another_key_is_a_corruption(store: FileStore, path: Path) -> None:
     store.put_many({"k": VALUE, "other": 2})
-    (path / place_of("k")).write_bytes((path / place_of("other")).read_bytes())
-    assert assert_corrupt(store, "k", path / place_of("k")).reason == "it is the record of 'other'"
+    (path / relative_path_of("k")).write_bytes((path / relative_path_of("other")).read_bytes())
+    assert assert_corrupt(store, "k", path / relative_path_of("k")).reason == "it is the record of 'other'"
 
 
 def test_what_has_a_sound_checksum_and_is_no_record_is_a_corruption(store: FileStore, path: Path) -> None:
     store.put_many({"k": VALUE, "other": 2})
     for content in (seal(b"cvrecord", ["k", "1", b"\xc0"]), seal(b"cvrecord", None), pickle.dumps(VALUE)):
-        (path / place_of("k")).write_bytes(content)
-        assert_corrupt(store, "k", path / place_of("k"))
-    (path / place_of("k")).write_bytes(encode_record("k", 1, b"\xc1"))
+        (path / relative_path_of("k")).write_bytes(content)
+        assert_corrupt(store, "k", path / relative_path_of("k"))
+    (path / relative_path_of("k")).write_bytes(encode_record("k", 1, b"\xc1"))
     with pytest.raises(StoreCorruption):
         store.get("k")
 
 
 def test_a_folder_or_a_pipe_in_the_place_of_a_record_is_a_corruption(store: FileStore, path: Path) -> None:
     store.put_many({"k": VALUE, "other": 2})
-    place = path / place_of("k")
+    place = path / relative_path_of("k")
     place.unlink()
     place.mkdir()
     assert assert_corrupt(store, "k", place).reason == "it is not a regular file"
@@ -153,7 +153,7 @@ def test_a_store_without_its_own_files_goes_on_after_its_newest_record(path: Pat
         assert found is not None
     for file in [*path.glob(".*"), *path.glob("*/.next-*")]:
         file.unlink()
-    (path / place_of("k0")).write_bytes(b"damaged")
+    (path / relative_path_of("k0")).write_bytes(b"damaged")
     with FileStore(path) as store:
         assert store.compare_and_set("again", 1, 0) > found[1]
 

@@ -18,7 +18,7 @@ import pytest
 from converge.core.errors import CursorExpired, StoreError, VersionConflict
 from converge.core.store import DELETED, Store, Write
 from converge.extensions.storage.file import FileStore, StoreFolderError
-from converge.extensions.storage.file._records import encode_record, file_name, place_of, shard_of
+from converge.extensions.storage.file._records import encode_record, file_name, relative_path_of, shard_of
 from converge.plugins import PluginManager
 from converge.testing.store import StoreContract
 from converge.testing.store._contract import StoreFixtures
@@ -291,7 +291,7 @@ def test_of_several_accepted_writes_to_one_key_the_last_one_counts(store: FileSt
 
 def test_a_folder_in_the_place_of_a_record_keeps_the_whole_batch_out(store: FileStore, path: Path) -> None:
     (path / shard_of("k")).mkdir()
-    (path / place_of("k")).mkdir()
+    (path / relative_path_of("k")).mkdir()
     writes: list[Callable[[], object]] = [
         lambda: store.put_many({"a": 1, "k": 2}), lambda: store.put("k", 2), lambda: store.delete_many(["k", "a"]),
     ]  # fmt: skip

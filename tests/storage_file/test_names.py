@@ -32,7 +32,7 @@ def test_a_name_is_safe_short_and_tells_its_key(key: str) -> None:
     assert names.has_digest(name) is (names.key_of(name) is None)
     assert names.key_of(name) in (key, None)
     assert names.identify(name) == (names.shard_of(key), names.key_of(name))
-    assert names.place_of(key) == f"{names.shard_of(key)}/{name}"
+    assert names.relative_path_of(key) == f"{names.shard_of(key)}/{name}"
     for cut in range(len(key)):
         assert names.may_start_with(key[:cut], name)
 
@@ -67,5 +67,5 @@ def test_a_name_is_ruled_out_only_when_its_key_does_not_start_with_the_prefix(pr
 
 
 def test_a_shard_is_the_first_byte_of_the_sha_256_of_the_key() -> None:
-    assert names.place_of("abc") == "ba/abc.record"  # FIPS 180-2, appendix B.1
+    assert names.relative_path_of("abc") == "ba/abc.record"  # FIPS 180-2, appendix B.1
     assert {names.shard_of(str(number)) for number in range(5000)} == SHARDS

@@ -13,7 +13,7 @@ import pytest
 from converge.core.errors import CursorExpired, StoreCorruption, StoreError
 from converge.core.store import DELETED
 from converge.extensions.storage.file import FileStore, StoreFolderError
-from converge.extensions.storage.file._records import encode_record, file_name, place_of, seal, shard_of
+from converge.extensions.storage.file._records import encode_record, file_name, relative_path_of, seal, shard_of
 from tests.storage_file import crash_disk
 from tests.storage_file.crash_disk import Killed, Recorder, read_tree, safe_disk, write_tree
 
@@ -82,9 +82,9 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 def test_a_damaged_record_is_told_moved_aside_and_appears_as_a_deletion(
     damage: Callable[[Path], object], store: FileStore, path: Path
 ) -> None:
-    damage(path / place_of("bad"))
+    damage(path / relative_path_of("bad"))
     expected, (cursor, _) = held_by(store), store.changes()
-    before = read_tree(path) if not (path / place_of("bad")).is_fifo() else {}
+    before = read_tree(path) if not (path / relative_path_of("bad")).is_fifo() else {}
     found = the_only(store.check())
     with pytest.raises(StoreCorruption) as caught:
         store.get("bad")
@@ -96,7 +96,7 @@ def test_a_damaged_record_is_told_moved_aside_and_appears_as_a_deletion(
     assert [change[:2] for change in store.changes(cursor)[1]] == [("bad", DELETED)]
     assert store.get("bad") is None
     (aside,) = (path / ".damaged").iterdir()
-    assert aside.name == place_of("bad").replace("/", "-")
+    assert aside.name == relative_path_of("bad").replace("/", "-")
     assert_repaired(store, expected)
 
 
@@ -104,7 +104,7 @@ def test_what_is_moved_aside_keeps_its_bytes_and_gets_a_name_of_its_own(store: F
     contents = [b"first", b"second", b"third"]
     for content in contents:
         store.put("bad", 1)
-        (path / place_of("bad")).write_bytes(content)
+        (path / relative_path_of("bad")).write_bytes(content)
         the_only(store.repair())
     assert sorted(aside.read_bytes() for aside in (path / ".damaged").iterdir()) == sorted(contents)
     assert all(shard_of("bad") in aside.name for aside in (path / ".damaged").iterdir())
@@ -113,7 +113,7 @@ def test_what_is_moved_aside_keeps_its_bytes_and_gets_a_name_of_its_own(store: F
 def test_each_damaged_record_is_told_once(store: FileStore, path: Path) -> None:
     bad = ["sound-3", "sound-7", "sound-11"]
     for key in bad:
-        (path / place_of(key)).write_bytes(b"")
+        (path / relative_path_of(key)).write_bytes(b"")
     assert sorted(getattr(problem, "key", "") for problem in store.check()) == sorted(bad)
     assert sorted(getattr(problem, "key", "") for problem in store.repair()) == sorted(bad)
     assert [*store.check()] == []
@@ -122,7 +122,7 @@ def test_each_damaged_record_is_told_once(store: FileStore, path: Path) -> None:
 
 def test_what_was_put_anew_between_the_finding_and_the_repair_stays(store: FileStore, path: Path) -> None:
     for key in ("sound-3", "sound-7"):
-        (path / place_of(key)).write_bytes(b"")
+        (path / relative_path_of(key)).write_bytes(b"")
     repairing = store.repair()
     first = next(repairing)
     assert isinstance(first, StoreCorruption)
@@ -135,7 +135,7 @@ def test_what_was_put_anew_between_the_finding_and_the_repair_stays(store: FileS
 def test_a_record_that_the_disk_cannot_read_now_is_an_os_error_and_stays_where_it_is(
     store: FileStore, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place, read = path / place_of("bad"), os.read
+    place, read = path / relative_path_of("bad"), os.read
 
     def failing(descriptor: int, size: int) -> bytes:
         if os.fstat(descriptor).st_ino == inode:
@@ -155,7 +155,7 @@ def test_a_record_that_the_disk_cannot_read_now_is_an_os_error_and_stays_where_i
 def test_the_deletion_of_a_long_key_is_told_as_long_as_the_journal_knows_the_key(store: FileStore, path: Path) -> None:
     for known in (True, False):
         store.put(LONG, 1)
-        (path / place_of(LONG)).write_bytes(b"garbage")
+        (path / relative_path_of(LONG)).write_bytes(b"garbage")
         if not known:
             (path / ".journal").unlink()
             store.put("sound-1", {"n": 1})
@@ -280,7 +280,7 @@ def test_lost_counters_are_told_and_found_again_in_the_records(store: FileStore,
 def test_a_record_above_all_counters_is_told_and_its_version_not_used_again(store: FileStore, path: Path) -> None:
     store.delete("bad")
     newest, _ = store.changes()
-    (path / place_of("sound-1")).write_bytes(encode_record("sound-1", newest + 1000, b"\xc0"))
+    (path / relative_path_of("sound-1")).write_bytes(encode_record("sound-1", newest + 1000, b"\xc0"))
     found = the_only(store.check())
     assert isinstance(found, StoreFolderError)
     assert f"its version {newest + 1000} is above all counters" in str(found)
@@ -297,7 +297,7 @@ def damaged(path: Path) -> list[bytes]:
     with FileStore(path) as store:
         store.put_many(SOUND | {"bad": 1, LONG: 2})
     contents = [b"a damaged record", b"another one, of a long key", b"a damaged batch", b"stray"]
-    places = [place_of("bad"), place_of(LONG), ".batch", f"{shard_of('bad')}/{file_name(LONG)}"]
+    places = [relative_path_of("bad"), relative_path_of(LONG), ".batch", f"{shard_of('bad')}/{file_name(LONG)}"]
     for place, content in zip(places, contents, strict=True):
         (path / place).write_bytes(content)
     return contents

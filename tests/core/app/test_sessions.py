@@ -7,7 +7,7 @@ import pytest
 
 from converge.app import App, TaskFailed, Worker, current_journal, receive, sleep
 from converge.coordination._tasks.starts.if_busy import IfBusy
-from converge.coordination._tasks.starts.session_queue import places_around
+from converge.coordination._tasks.starts.session_queue import entries_around
 from converge.core._store.task_layout import TURN
 from converge.core.task import TaskState
 from converge.inspection import TaskSubmitter
@@ -189,10 +189,10 @@ def test_a_join_that_sees_only_the_later_of_two_racing_tasks_takes_the_earlier(j
 
     def without_uncommitted(tasks, record):
         """Read as PostgreSQL may: the first place is visible only after a write of the reader's own."""
-        before, after = places_around(tasks, record)
+        before, after = entries_around(tasks, record)
         return before if tasks.versions([record.id]) else before[1:], after
 
-    monkeypatch.setattr("converge.coordination._tasks.starts.if_busy.places_around", without_uncommitted)
+    monkeypatch.setattr("converge.coordination._tasks.starts.if_busy.entries_around", without_uncommitted)
     joined = jobs.join.submit("third")
     assert jobs.app.tasks.get_task(joined.id).inputs == {"text": "earlier"}
 

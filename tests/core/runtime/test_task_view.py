@@ -181,7 +181,7 @@ def test_tasks_that_the_agent_may_not_claim_do_not_hide_those_behind_them() -> N
     shown.answer(*claims)
     shown.view.claimed(shown.tasks, [Outcome(claim, "refused", error="no") for claim in claims])
     assert shown.view.has_left(shown.pending)
-    shown.view.look([], shown.pending, place=32)
+    shown.view.look([], shown.pending, position=32)
     assert (shown.view.passed, shown.view.has_more) == (32, True)
 
 
@@ -214,7 +214,7 @@ def test_a_full_list_that_the_agent_leaves_makes_room_for_the_tasks_behind_it() 
     shown.answer()
     assert shown.view.has_more
     assert shown.view.has_left(shown.pending)
-    behind, is_new = shown.view.look([], pending("good"), place=33)
+    behind, is_new = shown.view.look([], pending("good"), position=33)
     assert (ids(behind), is_new) == (["good"], True)
     shown.view.decided(behind, [])
     assert shown.view.passed == 33
@@ -231,10 +231,10 @@ def test_a_busy_agent_is_shown_what_is_behind_later_and_the_top_again_when_it_ha
     shown.clock.now += shown.view.due_in() or 0
     shown.look()
     assert shown.view.has_left(shown.pending)
-    behind, _ = shown.view.look(shown.held, pending("good"), place=33)
+    behind, _ = shown.view.look(shown.held, pending("good"), position=33)
     assert ids(behind) == ["mine", "good"]
     shown.view.decided(behind, [])
-    assert shown.view.look([], pending("good"), place=33) == ([], True), "it may take the first ones now"
+    assert shown.view.look([], pending("good"), position=33) == ([], True), "it may take the first ones now"
     assert shown.view.has_more
     assert not shown.view.has_left(shown.pending)
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from converge.cli._cell_formats.cells import NUMBERS, Column, fold, only_match
+from converge.cli._cell_formats.conventions import Conventions, Undecided
 from converge.cli._rows import is_only_for_totals
-from converge.cli._spellings.cells import NUMBERS, Column, fold, only_match
-from converge.cli._spellings.conventions import Conventions, Undecided
 from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:

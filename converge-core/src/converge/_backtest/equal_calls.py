@@ -157,12 +157,12 @@ def _argument_variants(
 
 def _fewest_changes_first(choices: list[list[Plain]]) -> Iterator[tuple[Plain, ...]]:
     """Yield what `product(*choices)` does, ordered by how many values are not the first of their list."""
-    changeable = [place for place, values in enumerate(choices) if len(values) > 1]
+    changeable = [index for index, values in enumerate(choices) if len(values) > 1]
     for count in range(len(changeable) + 1):
         for changed in combinations(changeable, count):
             allowed = [values[:1] for values in choices]
-            for place in changed:
-                allowed[place] = choices[place][1:]
+            for index in changed:
+                allowed[index] = choices[index][1:]
             yield from product(*allowed)
 
 

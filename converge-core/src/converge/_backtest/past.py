@@ -293,8 +293,8 @@ def _last_try(store: Store, journal: str, *, has_failed: bool) -> JournalLog:
         raise Skipped("it has restarted, which drops its journal")
     changes = log.changes
     if has_failed:
-        call_events = [place for place, (_, fields) in enumerate(changes) if fields.keys() & {"ended_at", "guarded"}]
-        last_event = max((place for place in call_events if not _prepares_retry(changes[place][1])), default=0)
+        call_events = [index for index, (_, fields) in enumerate(changes) if fields.keys() & {"ended_at", "guarded"}]
+        last_event = max((index for index in call_events if not _prepares_retry(changes[index][1])), default=0)
         tail_at = max(last_event + 1, log.last_attempt_at)  # what earlier tries have prepared has taken place
         tail = [change for change in changes[tail_at:] if not _prepares_retry(change[1])]
         changes = [*changes[:tail_at], *tail]

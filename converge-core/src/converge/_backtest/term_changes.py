@@ -23,7 +23,7 @@ _COMPUTED: Final = "computed from the clock or from chance"
 _NO_DIGEST: Final = "without source code, or with very large constants"
 _NOT_RECORDED: Final = "not recorded"
 
-_PLACES: Final = {"sleep": "in the sleep", "event": "for the event"}
+_LOCATIONS: Final = {"sleep": "in the sleep", "event": "for the event"}
 
 
 class TermChanges:
@@ -75,9 +75,9 @@ class TermChanges:
         if seconds is not None and recorded is not None and _may_be_same_code(recorded, seconds):
             self._note_not_compared(_COMPUTED, past.name)
             return
-        place = f"{_PLACES[past.kind]} {past.name}"
-        change = f"would wait {describe_duration(seconds)} {place}, in place of {describe_duration(recorded)}"
-        self._trial.add_difference(change, f"would wait for another time {place}")
+        location = f"{_LOCATIONS[past.kind]} {past.name}"
+        change = f"would wait {describe_duration(seconds)} {location}, in place of {describe_duration(recorded)}"
+        self._trial.add_difference(change, f"would wait for another time {location}")
 
     def note_added_sleep(self, name: str, seconds: float | None) -> None:
         """Take a sleep that the past lacks."""

@@ -58,12 +58,12 @@ def read_keys(store: VersionedStore, agent_ids: Iterable[str]) -> dict[str, Key]
     """Return each of these ids as a `Key`, with one store call. Raises `ForeignRecord` for a damaged record."""
     keys = {agent_id: Key(agent_id, None, agent_id) for agent_id in agent_ids}
     wanted = [prefix + agent_id for agent_id in keys if is_fingerprint(agent_id) for prefix in (KEY, ENDED)]
-    for place, (value, _) in (store.get_many(wanted) if wanted else {}).items():
-        agent_id = place.partition(":")[2]
-        if place.startswith(ENDED):
-            keys[agent_id] = keys[agent_id]._replace(ending=ending_in(place, value))
+    for key, (value, _) in (store.get_many(wanted) if wanted else {}).items():
+        agent_id = key.partition(":")[2]
+        if key.startswith(ENDED):
+            keys[agent_id] = keys[agent_id]._replace(ending=ending_in(key, value))
         else:
-            name, seat = enrolment_in(place, value)
+            name, seat = enrolment_in(key, value)
             keys[agent_id] = keys[agent_id]._replace(name=name, seat=seat)
     return keys
 
@@ -73,17 +73,17 @@ def read_key(store: VersionedStore, agent_id: str) -> Key:
     return read_keys(store, [agent_id])[agent_id]
 
 
-def enrolment_in(place: str, value: Plain) -> tuple[str, str]:
+def enrolment_in(key: str, value: Plain) -> tuple[str, str]:
     """Return the name and the seat in the value of an `agent-key:` record."""
     match value:
         case {"name": str(name), "seat": str(seat)}:
             return name, seat
-    raise ForeignRecord(place, "it has no name and seat")
+    raise ForeignRecord(key, "it has no name and seat")
 
 
-def ending_in(place: str, value: Plain) -> Ending:
+def ending_in(key: str, value: Plain) -> Ending:
     """Return the value of an `agent-name-ended:` record."""
     match value:
         case {"state": str(state), "at": int() | float() as at}:
             return Ending(state, at)
-    raise ForeignRecord(place, "it has no state and time")
+    raise ForeignRecord(key, "it has no state and time")

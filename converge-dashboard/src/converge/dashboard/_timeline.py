@@ -91,8 +91,11 @@ class Timeline:
                 if last is events[-1] and self._view.status(task) == "declined":
                     status = "declined"
                 end = self._end_of(task) if status in ("running", "waiting") else last.at
-                place = [attempt["host"] and f"on {attempt['host']}", attempt["build"] and f"build {attempt['build']}"]
-                span = Span(name, "", name, status, own[0].at, end, 0, task, " · ".join(filter(None, place)))
+                location = [
+                    attempt["host"] and f"on {attempt['host']}",
+                    attempt["build"] and f"build {attempt['build']}",
+                ]
+                span = Span(name, "", name, status, own[0].at, end, 0, task, " · ".join(filter(None, location)))
                 span.texts = _without_empty(
                     {"Reason": last.reason, "Traceback": attempt["traceback"], "Log": attempt["log"]}
                 )

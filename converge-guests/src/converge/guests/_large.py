@@ -73,9 +73,9 @@ class Split[M: (Ask, Answer)]:
         return len(self._large) < self._max_leaves and len(ascii(path)) <= _MAX_PATH_CHARS
 
     def _set_aside(self, path: list[str | int], form: Form, content: bytes) -> None:
-        place = 0 if form == "json" else len(self._large)  # a field comes before the values that go into it
-        self._large.insert(place, _name_by_digest(path, form, content))
-        self._contents.insert(place, content)
+        index = 0 if form == "json" else len(self._large)  # a field comes before the values that go into it
+        self._large.insert(index, _name_by_digest(path, form, content))
+        self._contents.insert(index, content)
 
 
 def size_of(said: Ask | Answer) -> int:

@@ -127,10 +127,10 @@ def _problems_of_model(tool: BaseTool, error: ValidationError) -> list[str]:
     """Describe the problems in `error`, except for the arguments that the tool node has yet to inject."""
     problems = []
     for problem in error.errors():
-        place = problem["loc"]
-        is_injected = problem["type"] == "missing" and place[0] not in tool.args
+        location = problem["loc"]
+        is_injected = problem["type"] == "missing" and location[0] not in tool.args
         if not is_injected:
-            problems.append(f"{'.'.join(map(str, place)) or 'the arguments'}: {problem['msg']}")
+            problems.append(f"{'.'.join(map(str, location)) or 'the arguments'}: {problem['msg']}")
     return problems
 
 

@@ -87,11 +87,11 @@ def program_line(owns: Callable[[str], bool]) -> str | None:
 def refuse(origin: Origin, what: str, remedy: str = "move that into one") -> NoReturn:
     """Skip the trial, because its code does `what` outside of any step or tool, and raise `Refused`. For any thread."""
     line = program_line(origin.owns)
-    place = "" if line is None else f", at {line}"
+    location = "" if line is None else f", at {line}"
     if origin.is_around_task:
-        problem = f"its around_task {what}{place}; if that does no harm, add --live around_task"
+        problem = f"its around_task {what}{location}; if that does no harm, add --live around_task"
     else:
-        problem = f"its code {what} outside of any step or tool{place}; {remedy}"
+        problem = f"its code {what} outside of any step or tool{location}; {remedy}"
     origin.trial.skip(problem)
     with suppress(RuntimeError):  # the loop is closed
         origin.loop.call_soon_threadsafe(bool)  # a thread has to wake the loop, which then ends the attempt

@@ -76,8 +76,8 @@ class Stores:
         if (origin := current_origin()) is not None:
             refuse(origin, what)
         line = program_line(lambda file: not file.startswith(_library_prefixes()))
-        place = "" if line is None else f", at {line}"
-        problem = f"code that really runs {what}{place}; a backtest only reads stores, so use the store of the app"
+        location = "" if line is None else f", at {line}"
+        problem = f"code that really runs {what}{location}; a backtest only reads stores, so use the store of the app"
         attempt = Attempt.current()
         if attempt is not None and (trial := self._scratch.trial_of(attempt.task_id)) is not None:
             trial.skip(problem)

@@ -293,8 +293,8 @@ def _error_response(status: int, text: str, *headers: tuple[str, str]) -> Respon
 
 
 def _openapi() -> dict[str, Any]:
-    def parameter(place: str, name: str, text: str, **schema: object) -> dict[str, object]:
-        return {"in": place, "name": name, "description": text, "required": place == "path", "schema": schema}
+    def parameter(location: str, name: str, text: str, **schema: object) -> dict[str, object]:
+        return {"in": location, "name": name, "description": text, "required": location == "path", "schema": schema}
 
     def response(text: str, schema: str = "Error") -> dict[str, object]:
         content = {"application/json": {"schema": {"$ref": f"#/components/schemas/{schema}"}}}

@@ -47,8 +47,8 @@ class Replica:
     """One key of a name. Times are Unix seconds.
 
     `number` is the order of enrolment. `node` is the process that last started it, and `origin` the code that it ran:
-    two programs may use one name for different agents. `heir` is the key that has replaced it. It `is_due` if it is
-    to be rotated. It has `stopped_alone` if its process went on, as for a rotation.
+    two programs may use one name for different agents. `heir` is its successor, the key that has replaced it. It
+    `is_due` if it is to be rotated. It has `stopped_alone` if its process went on, as for a rotation.
     """
 
     number: int = field(validator=validators.instance_of(int))

@@ -150,8 +150,8 @@ class Ballot:
     def is_elector(self, agent_id: str) -> bool:
         """Return whether the agent was a member of the pool when the ballot was opened."""
         agent_id = self.replicas.get(agent_id, agent_id)
-        place = bisect_left(self.electorate, agent_id)
-        return place < len(self.electorate) and self.electorate[place] == agent_id
+        index = bisect_left(self.electorate, agent_id)
+        return index < len(self.electorate) and self.electorate[index] == agent_id
 
     def with_vote(self, agent_id: str, option: Plain, now: float) -> Ballot:
         """Return the ballot with this vote, unchanged if it was already counted. Raises `VoteRefused`."""

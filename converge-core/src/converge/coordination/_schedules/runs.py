@@ -115,8 +115,8 @@ class DueSchedules:
 
     def _take_step(self) -> list[Found]:
         """Remove and return the next schedules of the batch: all of them, unless many have `if_busy`."""
-        places = [place for place, found in enumerate(self._batch) if IF_BUSY in found.record.template.constraints]
-        end = places[_IF_BUSY_AT_ONCE] if len(places) > _IF_BUSY_AT_ONCE else len(self._batch)
+        indexes = [index for index, found in enumerate(self._batch) if IF_BUSY in found.record.template.constraints]
+        end = indexes[_IF_BUSY_AT_ONCE] if len(indexes) > _IF_BUSY_AT_ONCE else len(self._batch)
         step = self._batch[:end]
         del self._batch[:end]
         return step

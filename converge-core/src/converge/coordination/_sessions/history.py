@@ -20,7 +20,7 @@ from converge.coordination._sessions.unfinished_turns import (
 )
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, user_session_key, with_turn
 from converge.coordination._tasks.ends.chat_turns import turn_identity
-from converge.coordination._tasks.starts.session_queue import places_around, tasks_at, turn_key
+from converge.coordination._tasks.starts.session_queue import entries_around, tasks_at, turn_key
 from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._claim_id import claim_id
 from converge.core._grants.chain import GRANTS, user_of
@@ -85,7 +85,7 @@ def wait_for_turn(tasks: TaskManager, task: Task, stopping_sec: float) -> TurnWa
     own, version = store.last_known(task.id) or store.read_existing(task.id)
     settled: set[str] = set()
     while True:
-        before, after = places_around(store, own)
+        before, after = entries_around(store, own)
         ended = []
         for record in tasks_at(store, before[::-1], first_count=_PLACES_TOGETHER):
             if record.is_open:

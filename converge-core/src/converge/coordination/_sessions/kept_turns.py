@@ -55,6 +55,6 @@ def _texts_of(turn: dict[str, Any], stored: dict[str, Any], tasks: TaskStore) ->
 
 def _files_of(turn: dict[str, Any], stored: dict[str, Any], tasks: TaskStore) -> Plain:
     if (files := stored[turn[_FILES_NOTE]]) is not None:
-        return [{"name": files[place]["name"], "data": files[place]["data"]} for place in turn["file_places"]]
+        return [{"name": files[index]["name"], "data": files[index]["data"]} for index in turn["file_places"]]
     found = tasks.read(turn["task"])
     return None if found is None else tasks.one_whole(found[0]).inputs.get("files")

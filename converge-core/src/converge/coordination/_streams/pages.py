@@ -158,8 +158,8 @@ def numbered(page: Page) -> list[tuple[int, Plain]]:
 def with_extras(page: Page) -> list[tuple[object, bool]]:
     """Return the items and extras of `page` in order, and whether each is an extra."""
     entries = [(item, False) for item in page["items"]]
-    for place, extra in reversed(page.get("extras", [])):
-        entries.insert(place, (extra, True))
+    for index, extra in reversed(page.get("extras", [])):
+        entries.insert(index, (extra, True))
     return entries
 
 

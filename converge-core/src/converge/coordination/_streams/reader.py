@@ -161,7 +161,7 @@ class TaskStream:
             self._is_behind = True
         if items:
             self._position = self._offset + items[-1][0]
-            items = [(self._offset + place, item) for place, item in items if self._offset + place > self._after]
+            items = [(self._offset + index, item) for index, item in items if self._offset + index > self._after]
         if pages and not items:  # an empty result says that there is nothing more for now
             self._is_behind = True
         if self._is_behind:

@@ -153,16 +153,16 @@ def check_classes(value: object, hint: Hint, stored: Stamp, today: Stamp) -> Non
         change.check_counts(value)
     if stored.digest == today.digest:
         return
-    for part, options, place in _parts_of(value, options_of(hint), ""):
+    for part, options, location in _parts_of(value, options_of(hint), ""):
         try:
             change.check(part, options)
         except Unfit as error:
-            raise Unfit(f"{place}: {error}" if place else str(error)) from None
+            raise Unfit(f"{location}: {error}" if location else str(error)) from None
 
 
-def _parts_of(value: Any, options: list[Hint], place: str) -> Iterator[tuple[object, list[Hint], str]]:  # noqa: ANN401  # any value
+def _parts_of(value: Any, options: list[Hint], location: str) -> Iterator[tuple[object, list[Hint], str]]:  # noqa: ANN401  # any value
     """Yield `value` and all that it holds, each with the options of its hint and the `Class.field` that holds it."""
-    yield value, options, place
+    yield value, options, location
     kind: type = type(value)
     if is_object_class(kind):
         for name, field in applied_fields(option_for(kind, options)).items():
@@ -171,8 +171,8 @@ def _parts_of(value: Any, options: list[Hint], place: str) -> Iterator[tuple[obj
     elif is_container(value):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             if isinstance(key, Enum):
-                yield key, [], place
-            yield from _parts_of(item, item_options(options, key), place)
+                yield key, [], location
+            yield from _parts_of(item, item_options(options, key), location)
 
 
 class _Change:

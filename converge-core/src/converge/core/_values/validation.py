@@ -114,7 +114,7 @@ def validate_again_alone(once: object) -> object:
     return twice
 
 
-def first_repeat(once: Any, twice: object, place: str = "the value") -> str | None:  # noqa: ANN401  # any value
+def first_repeat(once: Any, twice: object, location: str = "the value") -> str | None:  # noqa: ANN401  # any value
     """Return the first `Class.field` that a second validation has changed again, or None if it has changed none."""
     kind: type = type(once)
     if is_object_class(kind):
@@ -122,18 +122,18 @@ def first_repeat(once: Any, twice: object, place: str = "the value") -> str | No
     if twice is not MISSING and _have_same_plain_form(once, twice):
         return None
     if not is_container(once):
-        return None if twice is MISSING else place
+        return None if twice is MISSING else location
 
     for key, item in once.items() if isinstance(once, dict) else enumerate(once):
         item_again = counterpart(twice, once, key)
         is_unpaired = item_again is MISSING and twice is not MISSING
         # Only an object can be validated again by itself.
         if is_unpaired and not is_object_class(type(item)):
-            return place
-        if (found := first_repeat(item, item_again, place)) is not None:
+            return location
+        if (found := first_repeat(item, item_again, location)) is not None:
             return found
     has_other_length = isinstance(twice, Sized) and len(twice) != len(once)
-    return place if has_other_length else None
+    return location if has_other_length else None
 
 
 def _first_repeat_in_object(once: object, twice: object) -> str | None:

@@ -61,7 +61,7 @@ class Roster:
 
     def keys(self) -> list[dict[str, Any]]:
         """Describe each key that is enrolled or has ended, by name and then from the oldest."""
-        ids = {place.partition(":")[2] for prefix in (KEY, ENDED) for place in self._store.list(prefix)}
+        ids = {key.partition(":")[2] for prefix in (KEY, ENDED) for key in self._store.list(prefix)}
         return self._describe_keys(self._read_keys([*ids]).values())
 
     def members(self, pool: PoolRecord, seats: Iterable[Seat], name_of: Callable[[str], str]) -> list[dict[str, Any]]:

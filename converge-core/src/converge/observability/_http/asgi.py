@@ -92,8 +92,8 @@ class AsgiGuard:
                 str(address), "other machines reach it; use 127.0.0.1, or allow it with --http-public and --token-env"
             )
         try:
-            family, _, _, _, place = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
-            return socket.create_server(place[:2], family=family, backlog=socket.SOMAXCONN)
+            family, _, _, _, socket_address = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
+            return socket.create_server(socket_address[:2], family=family, backlog=socket.SOMAXCONN)
         except OSError as error:
             raise OSError(error.errno, f"cannot listen on {address}: {error.strerror or error}") from error
 

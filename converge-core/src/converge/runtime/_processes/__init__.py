@@ -6,8 +6,8 @@ A *worker process* runs one call after another. In this folder, `worker` is such
   own there, such as to emit an item.
 - Its *lifeline* is a socket from the runtime to the process's *supervisor*, which is the guard or a reaper. The
   supervisor reports the process id and then the exit code, and kills the process when the lifeline is *cut* (closed).
-- Several calls can be sent at once, and the later ones wait *behind* the first. The process takes a *permit* from a
-  pipe before each of those, so the runtime can take calls back by reading the permits itself.
+- Several calls can be sent at once, and the later ones wait *behind* the first. A pipe serves as a semaphore: the
+  process takes a permit before each of those, so the runtime can take calls back by taking the permits itself.
 - Three *flags* in shared memory say how many calls have begun, whether the call is cancelled, and whether the process
   is exiting.
 

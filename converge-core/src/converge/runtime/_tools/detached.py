@@ -118,12 +118,12 @@ class DetachedCall:
             try:
                 tool = self.reference.in_this_process().resolve()
             except BaseException as error:  # a module may raise anything
-                place = f"where the executor runs the tool {self.call.tool!r}"
+                location = f"where the executor runs the tool {self.call.tool!r}"
                 cure = "install the module there, with the packages that it needs"
                 if self.reference.origin == "main_path":
                     cure = f"move the tool from the main script into a module, and {cure}"
                 raise ImportError(
-                    f"cannot import {self.reference.module} {place}: {describe(error)}; {cure}"
+                    f"cannot import {self.reference.module} {location}: {describe(error)}; {cure}"
                 ) from error
         prepare_tool(tool)
         return tool

@@ -48,13 +48,13 @@ class Placement:
 
     def choose_for_call(self, name: str, tool: Tool, timeout: float | None) -> InWorker | ToolReference:
         """Like `choose`, for a call that is about to run. Warns once if a missing timeout keeps it from a plugin."""
-        place = self.choose(name, tool, timeout)
+        placement = self.choose(name, tool, timeout)
         # The user of a plugin may count on its sandbox, and does not expect a timeout to decide where a tool runs.
-        is_kept_from_plugin = self._runs_elsewhere and place is _HAS_NO_TIMEOUT
+        is_kept_from_plugin = self._runs_elsewhere and placement is _HAS_NO_TIMEOUT
         if is_kept_from_plugin and name not in self._untimed_tools:
             self._untimed_tools.add(name)
             _log.warning(_KEPT_FROM_PLUGIN, name, _HAS_NO_TIMEOUT.reason)
-        return place
+        return placement
 
     def choose(self, name: str, tool: Tool, timeout: float | None) -> InWorker | ToolReference:
         """Return how another process finds the tool, or else its place here.

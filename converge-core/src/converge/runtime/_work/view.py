@@ -56,9 +56,9 @@ class TaskView:
         self._skipped: dict[str, tuple[int, float]] = {}  # not shown at this attempt, and until then
         self._refusals: dict[str, int] = {}  # how often the agent was not allowed to claim a task
         self._left: set[str] = set()  # from the top of the list: the agent could have taken them
-        self._place = 0
+        self._position = 0
         self.passed = 0
-        self._resume_at, self._has_seen_all = 0, False  # the place to go on from after a refresh
+        self._resume_at, self._has_seen_all = 0, False  # the position to go on from after a refresh
         self._page_at = 0.0  # when a busy agent is shown what is behind
         self._look_at = 0.0  # after a refused claim, which changes no task and so wakes nobody
         self._refresh_at = 0.0  # when a limit allows claims again
@@ -113,10 +113,10 @@ class TaskView:
         """Return whether the agent could have taken each of `pending` and did not."""
         return bool(pending) and all(task.id in self._left or self._is_skipped(task) for task in pending)
 
-    def look(self, held: Sequence[Task], pending: Sequence[Task], place: int = 0) -> tuple[list[Task], bool]:
+    def look(self, held: Sequence[Task], pending: Sequence[Task], position: int = 0) -> tuple[list[Task], bool]:
         """Return the tasks to show, and whether that is something new.
 
-        `place` is the position of the last of `pending`, if they come from a later page.
+        `position` is that of the last of `pending`, if they come from a later page.
         """
         if not (held or pending or self._known) and self.due_in() is None:  # as for an agent that only answers messages
             is_new = self._known is None
@@ -129,21 +129,21 @@ class TaskView:
         if self._refresh_at and now >= self._refresh_at:
             self._refresh_at = 0.0
             self._known = None
-        self._may_have_more, self._is_full, self._place = False, len(pending) >= MAX_TASKS_SHOWN, place
+        self._may_have_more, self._is_full, self._position = False, len(pending) >= MAX_TASKS_SHOWN, position
         if self._skipped:
             self._skipped = {task_id: skipped for task_id, skipped in self._skipped.items() if skipped[1] > now}
         if now >= self._calm_until:
             self._calm_until = 0.0
         shown = [task for task in pending if not self._skipped or not self._is_skipped(task)]
-        if place and all(task.id in self._left for task in shown):
-            self.passed = place
+        if position and all(task.id in self._left for task in shown):
+            self.passed = position
             self._may_have_more = True
-        self._has_seen_all = not place and self.has_left(pending)
+        self._has_seen_all = not position and self.has_left(pending)
         if self._passed_while_busy and not {each[0] for each in self._known_held} <= {task.id for task in held}:
             self._begin_again()  # it has room again for what it has passed
-            if place:
+            if position:
                 shown = []
-                self._place = 0
+                self._position = 0
                 self._may_have_more = True
         if self._page_at and now >= self._page_at:
             self._page_at = 0.0
@@ -189,17 +189,17 @@ class TaskView:
             self._fed += 1
             self._calm_until = self._clock() + backoff(self._fed, _MAX_CALM_SEC, first=1.0)
         if holds:  # it may have no room for more, so there is no hurry
-            if (self._place or self._is_full) and not self._page_at:
+            if (self._position or self._is_full) and not self._page_at:
                 self._page_at = self._clock() + _BUSY_PAGE_SEC
             return
         self._advance_page(tasks)
         if self._known is not None:
-            self._known = () if self._place else self._signature(tasks)
+            self._known = () if self._position else self._signature(tasks)
 
     def _advance_page(self, tasks: Iterable[Task]) -> None:
         """Advance to the page after `tasks`, if there is one."""
-        if self._place:
-            self.passed = self._place
+        if self._position:
+            self.passed = self._position
             self._may_have_more = True
         elif self._is_full:
             if len(self._left) >= _MAX_LEFT:

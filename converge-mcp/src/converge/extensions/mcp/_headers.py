@@ -44,8 +44,8 @@ async def header_value(name: str, function: HeaderFunction) -> Secret | None:
         value = await _result_of(function)
     except Exception as error:  # noqa: BLE001  # reported without its text, which may hold a token
         frame = extract_tb(error.__traceback__)[-1]
-        place = f"{Path(frame.filename).name}, line {frame.lineno}"
-        raise MCPToolError(f"{subject} raised {type(error).__name__} ({place})") from None
+        location = f"{Path(frame.filename).name}, line {frame.lineno}"
+        raise MCPToolError(f"{subject} raised {type(error).__name__} ({location})") from None
     if value is None:
         return None
     if not isinstance(value, str):

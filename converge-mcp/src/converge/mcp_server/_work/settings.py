@@ -40,10 +40,10 @@ def check_enforceable(config: Config, pool_id: str) -> None:
         problem = f"`converge work` cannot enforce this: its {name} is the decision {decision}, not a tool call"
         if f"InvokeTool:{name}" in config.approvals.needed_for and decision not in config.approvals.needed_for:
             raise ConfigError(config.place(f"[approvals] needed_for InvokeTool:{name}"), f'{problem}; add "{decision}"')
-        for place, limits in _limits(config, pool_id).items():
+        for location, limits in _limits(config, pool_id).items():
             if name in limits.tools:
                 hint = "limit claims, messages or decisions, or move this limit to an [[agents]] entry"
-                raise ConfigError(config.place(f"{place} tools.{name}"), f"{problem}; {hint}")
+                raise ConfigError(config.place(f"{location} tools.{name}"), f"{problem}; {hint}")
 
 
 def describe_unused(config: Config, pool_id: str) -> str:
@@ -64,13 +64,15 @@ def describe_unused(config: Config, pool_id: str) -> str:
     options = run.executor if isinstance(run.executor, dict) else {}
     of_tools = [f"[run] executor {key}" for key in options if key.startswith("tool_") or key == "max_result_bytes"]
     of_tools += [f"[approvals] {rule}" for rule in config.approvals.needed_for if rule.startswith("InvokeTool")]
-    for place, limits in _limits(config, pool_id).items():
-        of_tools += [f"{place} {name}" for name in limits.by_name() if name.startswith("tool")]
+    for location, limits in _limits(config, pool_id).items():
+        of_tools += [f"{location} {name}" for name in limits.by_name() if name.startswith("tool")]
     reasons = {
-        "they describe `converge run`": [place for place, is_set in of_run.items() if is_set],
+        "they describe `converge run`": [location for location, is_set in of_run.items() if is_set],
         "coding agents get no tools from Converge, and their client controls its own": of_tools,
     }
-    parts = [f"not applied, because {reason}: {', '.join(places)}" for reason, places in reasons.items() if places]
+    parts = [
+        f"not applied, because {reason}: {', '.join(locations)}" for reason, locations in reasons.items() if locations
+    ]
     return f"{config.file.name}: {'; '.join(parts)}" if parts else ""
 
 

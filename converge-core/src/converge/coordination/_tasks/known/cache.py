@@ -125,10 +125,10 @@ class TaskCache:
                 self.generation += 1
             return changed
 
-    def changes_after(self, place: int) -> tuple[TaskChanges, int]:
-        """Return the agents affected by the changes seen after position `place`, and the latest position."""
+    def changes_after(self, position: int) -> tuple[TaskChanges, int]:
+        """Return the agents affected by the changes seen after position `position`, and the latest position."""
         with self.lock:
-            new = self._latest_concerned - place
+            new = self._latest_concerned - position
             if new > len(self._concerned):  # some of them are no longer remembered
                 return TaskChanges([frozenset()], []), self._latest_concerned  # anybody
             entries = {*islice(reversed(self._concerned), new)}

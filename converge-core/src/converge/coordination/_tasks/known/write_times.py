@@ -63,8 +63,8 @@ class Sightings:
 
     def of(self, version: int) -> Sighting:
         """Return the sighting of the write with this version."""
-        place = bisect_left(self._cursors, version, key=itemgetter(0))
-        return self._cursors[place][1] if place < len(self._cursors) else self.now()
+        index = bisect_left(self._cursors, version, key=itemgetter(0))
+        return self._cursors[index][1] if index < len(self._cursors) else self.now()
 
     def now(self) -> Sighting:
         """Return the sighting of a write after the last cursor."""

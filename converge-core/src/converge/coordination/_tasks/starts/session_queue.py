@@ -1,6 +1,6 @@
-"""The queue of a session: the lane in which each of its tasks has a place, from the commit that submits it.
+"""The queue of a session: the lane in which each of its tasks has an entry, from the commit that submits it.
 
-The turns of a session run one at a time. A place in the queue is a small record that names its task. A worker that
+The turns of a session run one at a time. An entry is a small record that names its task. A worker that
 claims a task before its turn has come parks the task.
 """
 
@@ -25,27 +25,27 @@ _MAX_READ: Final = 128
 
 
 def turn_key(record: TaskRecord) -> str:
-    """Return the key of a stored task's place."""
+    """Return the key of a stored task's entry."""
     return f"{TURN}{record.token}"
 
 
-def places_around(tasks: TaskStore, record: TaskRecord) -> tuple[list[LaneEntry], Iterator[LaneEntry]]:
-    """Return the places before that of a task, and those after it. If it has none, all are before it."""
-    places = tasks.entries(session_name(record.required_capabilities, record.constraints["session"]))
+def entries_around(tasks: TaskStore, record: TaskRecord) -> tuple[list[LaneEntry], Iterator[LaneEntry]]:
+    """Return the entries before that of a task, and those after it. If it has none, all are before it."""
+    entries = tasks.entries(session_name(record.required_capabilities, record.constraints["session"]))
     own = turn_key(record)
     before = []
-    for place in places:
-        if place.key == own:
+    for entry in entries:
+        if entry.key == own:
             break
-        before.append(place)
-    return before, places
+        before.append(entry)
+    return before, entries
 
 
-def tasks_at(tasks: TaskStore, places: Sequence[LaneEntry], *, first_count: int = 1) -> Iterator[TaskRecord]:
-    """Yield the tasks in these places. Most callers need only `first_count` tasks, so each round reads more."""
+def tasks_at(tasks: TaskStore, entries: Sequence[LaneEntry], *, first_count: int = 1) -> Iterator[TaskRecord]:
+    """Yield the tasks of these entries. Most callers need only `first_count` tasks, so each round reads more."""
     count = first_count
-    while places:
-        keys = [place.key for place in places[:count]]
+    while entries:
+        keys = [entry.key for entry in entries[:count]]
         turns: dict[str, Any] = tasks.store.get_many(keys)
         task_ids = {key: turns[key][0]["task"] for key in keys if key in turns}
         found = tasks.read_many(task_ids.values())
@@ -54,7 +54,7 @@ def tasks_at(tasks: TaskStore, places: Sequence[LaneEntry], *, first_count: int 
                 record, _version = found[task_id]
                 if turn_key(record) == key:  # else its submission was not stored
                     yield record
-        places = places[count:]
+        entries = entries[count:]
         count = min(2 * count, _MAX_READ)
 
 

@@ -109,8 +109,8 @@ def fields_of(value: object) -> dict[str, Any] | None:
     if isinstance(value, CONTAINERS) or not _is_data(own_class):
         return None
     slots = [name for kind in own_class.__mro__ for name in _own_slots(kind)]
-    places = ("__pydantic_private__", "__pydantic_extra__")
-    extras = [name for place in places for name in getattr(value, place, None) or ()]
+    attributes = ("__pydantic_private__", "__pydantic_extra__")
+    extras = [name for attribute in attributes for name in getattr(value, attribute, None) or ()]
     return {
         name: getattr(value, name, None)
         for name in [*getattr(value, "__dict__", ()), *slots, *extras]

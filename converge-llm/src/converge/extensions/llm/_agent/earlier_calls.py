@@ -51,10 +51,10 @@ class EarlierCalls:
         if room is not None and self._may_shorten:
             answers = answers | self._shorten(answers, room)
         with_calls = [*messages]
-        places = _places_of_answers(messages)
+        indexes = _indexes_of_answers(messages)
         for turn, answer in answers.items():
             if turn >= self.rejected_turns:
-                with_calls[places[turn]] = answer
+                with_calls[indexes[turn]] = answer
         return tuple(with_calls)
 
     def size_for(self, offer: Offer) -> int:
@@ -67,8 +67,8 @@ class EarlierCalls:
 
         Return False if it had none.
         """
-        places = _places_of_answers(sent)
-        turns = [turn for turn, place in enumerate(places) if type(sent[place]) is AnswerWithCalls]
+        indexes = _indexes_of_answers(sent)
+        turns = [turn for turn, index in enumerate(indexes) if type(sent[index]) is AnswerWithCalls]
         if not turns:
             return False
         if is_too_long:
@@ -120,9 +120,9 @@ def _without_calls(message: ChatMessage) -> ChatMessage:
     return ChatMessage("assistant", message.content) if type(message) is AnswerWithCalls else message
 
 
-def _places_of_answers(messages: Sequence[ChatMessage]) -> list[int]:
-    """Return the places of the model's messages. The first ones are the answers of the history."""
-    return [place for place, message in enumerate(messages) if message.role == "assistant"]
+def _indexes_of_answers(messages: Sequence[ChatMessage]) -> list[int]:
+    """Return the indexes of the model's messages. The first ones are the answers of the history."""
+    return [index for index, message in enumerate(messages) if message.role == "assistant"]
 
 
 def _messages_of_turn(rounds: Sequence[KeptRound], usable: Mapping[str, str | None]) -> tuple[ChatMessage, ...]:

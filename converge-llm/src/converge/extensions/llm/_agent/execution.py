@@ -1,4 +1,4 @@
-"""Executing the decisions of one reply of a job, each as a step whose key is `<round>.<place>`."""
+"""Executing the decisions of one reply of a job, each as a step whose key is `<round>.<index>`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 class _Step(NamedTuple):
     """A decision of the reply that is to be executed."""
 
-    place: int
+    position: int
     key: str
     call: CalledFunction
     decision: Decision
@@ -74,10 +74,10 @@ class Execution:
         self._page_calls = PageCalls(agent, task)
 
     def plan(self, calls: Mapping[int, InvokeTool]) -> tuple[dict[str, Repeat], list[list[int]]]:
-        """Return the `repeats` and `together` of a new reply, given its `calls` of tools by place."""
-        tools = {place: self._tool_of(call) for place, call in calls.items() if call.tool_name != READER}
+        """Return the `repeats` and `together` of a new reply, given its `calls` of tools by index."""
+        tools = {index: self._tool_of(call) for index, call in calls.items() if call.tool_name != READER}
         repeats = self._failed.repeats_among(
-            {place: WrittenCall(calls[place], is_lookup(tools[place])) for place in tools}
+            {index: WrittenCall(calls[index], is_lookup(tools[index])) for index in tools}
         )
         return repeats, [] if self._agent._long is None else group_calls(tools, repeats)
 
@@ -94,16 +94,16 @@ class Execution:
             for step, outcome in zip(steps, await self._run_together(steps), strict=True):
                 await self._take_outcome(step, evolve(outcome, decision=step.decision))  # `talk` finds its call by that
                 if outcome.status == "done":
-                    succeeded.add(step.place)
+                    succeeded.add(step.position)
 
     def _groups(self, round_number: int, choices: Choices) -> list[list[_Step]]:
         """Return the steps of the latest reply, in groups that run one after the other."""
-        first_places = {place: group[0] for group in choices.together for place in group}
-        groups: dict[int, list[_Step]] = {}  # by their first place
-        for place, call in enumerate(self._talk.calls.values()):
+        first_indexes = {index: group[0] for group in choices.together for index in group}
+        groups: dict[int, list[_Step]] = {}  # by their first index
+        for index, call in enumerate(self._talk.calls.values()):
             if call.decision is not None and not isinstance(call.decision, ENDINGS):
-                step = _Step(place, f"{round_number}.{place}", call, call.decision, choices.repeats.get(str(place)))
-                groups.setdefault(first_places.get(place, place), []).append(step)
+                step = _Step(index, f"{round_number}.{index}", call, call.decision, choices.repeats.get(str(index)))
+                groups.setdefault(first_indexes.get(index, index), []).append(step)
         return [*groups.values()]
 
     def _without_locked(self, steps: list[_Step], succeeded: set[int]) -> list[_Step]:

@@ -70,12 +70,12 @@ def _with_result_within(message: ChatMessage, max_bytes: int) -> ChatMessage:
 def _without_largest_calls(rounds: _Rounds) -> _Rounds:
     """Drop the largest calls with their results, and of those with a similar size the oldest."""
     sizes = dict(_sizes_of_calls(rounds))
-    largest_first = sorted(sizes, key=lambda place: -(sizes[place] // SHORTEST_RESULT_BYTES))
+    largest_first = sorted(sizes, key=lambda index: -(sizes[index] // SHORTEST_RESULT_BYTES))
     dropped = {*largest_first[: math.ceil(len(sizes) / _DROPPED_SHARE)]}
 
     kept: list[ChatMessage] = []
-    for place, reply in enumerate(rounds):
-        calls = {at: call for at, call in enumerate(reply.tool_calls, place + 1) if at not in dropped}
+    for index, reply in enumerate(rounds):
+        calls = {at: call for at, call in enumerate(reply.tool_calls, index + 1) if at not in dropped}
         if calls:
             kept.append(evolve(reply, tool_calls=tuple(calls.values())))
             kept.extend(rounds[at] for at in calls)
@@ -83,7 +83,7 @@ def _without_largest_calls(rounds: _Rounds) -> _Rounds:
 
 
 def _sizes_of_calls(rounds: Sequence[ChatMessage]) -> Iterator[tuple[int, int]]:
-    """Yield the place of each result in `rounds`, and the bytes that it takes together with its arguments."""
-    for place, reply in enumerate(rounds):
-        for at, call in enumerate(reply.tool_calls, place + 1):
+    """Yield the index of each result in `rounds`, and the bytes that it takes together with its arguments."""
+    for index, reply in enumerate(rounds):
+        for at, call in enumerate(reply.tool_calls, index + 1):
             yield at, len(call.raw) + size_of([rounds[at]])

@@ -133,7 +133,7 @@ class ReplyReader:
         except Refused:  # `read` tells the model
             return {}
         written = (_as_written(call, offer) for call in islice(calls.values(), MAX_DECISIONS))
-        return {place: call for place, call in enumerate(written) if call is not None}
+        return {index: call for index, call in enumerate(written) if call is not None}
 
     def mismatches(self, talk: Talk, calls: Mapping[int, InvokeTool]) -> dict[str, str]:
         """Return what is invalid in the arguments of each of the `tool_calls`, by the position of the call."""
@@ -144,10 +144,10 @@ class ReplyReader:
         typed.add(READER)
         specs = {offer.tools[spec.name]: spec for spec in offer.specs if spec.name in offer.tools}
         found = {}
-        for place, call in calls.items():
+        for index, call in calls.items():
             spec = None if call.tool_name in typed else specs.get(call.tool_name)
             if spec is not None and (problem := self._checks.problem(spec, call.params)):
-                found[str(place)] = problem
+                found[str(index)] = problem
         return found
 
     async def read(
@@ -267,17 +267,17 @@ class ReplyReader:
         known = await self._requests.peers() if any(one.name in NEED_PEERS for one in calls.values()) else {}
         running = await running_agents(self._agent) if any(one.name == "SubmitTask" for one in calls.values()) else None
         reasons = list[Refused]()
-        for place, (call_id, one) in enumerate(calls.items()):
+        for index, (call_id, one) in enumerate(calls.items()):
             made = talk.calls[call_id] = CalledFunction(str(one.name)[:64])
             made.arguments = one.arguments
             made.as_written = _as_written(one, offer)
             # What an earlier attempt has begun only replays, also if it was allowed more before a deploy.
-            is_new = not talk.has_begun(made.name, place)
+            is_new = not talk.has_begun(made.name, index)
             try:
                 if is_new:
                     self._check_offered(talk, one)
-                may_repeat = str(place) in talk.choices.repeats
-                decision = self._decision(talk, one, offer, mismatches.get(str(place)), may_repeat=may_repeat)
+                may_repeat = str(index) in talk.choices.repeats
+                decision = self._decision(talk, one, offer, mismatches.get(str(index)), may_repeat=may_repeat)
                 if is_new:
                     await self._check_reach(talk, decision, running or [])
                 made.decision = self._require_allowed(decision, known, offer)

@@ -77,7 +77,7 @@ def size_of_calls(extras: Sequence[dict[str, str]]) -> int:
 
 def turns_since_first_calls(history: Sequence[Exchange]) -> int:
     """Return how many exchanges there are from the first one with calls to the end."""
-    return next((len(history) - place for place, exchange in enumerate(history) if exchange.extras), 0)
+    return next((len(history) - index for index, exchange in enumerate(history) if exchange.extras), 0)
 
 
 def without_first_calls(history: list[Exchange], count: int) -> list[Exchange]:

@@ -24,13 +24,13 @@ def with_latest_files(history: list[Exchange], max_bytes: int, advice: str = "ra
     """Return `history` with the latest files that fit. A text numbers its files, so they stay or go together."""
     kept = [*history]
     bytes_left = max_bytes
-    for place in reversed(range(len(kept))):
-        files = kept[place].files
+    for index in reversed(range(len(kept))):
+        files = kept[index].files
         size = sum(len(file.data) for file in files) if files else 0
         if size <= bytes_left:
             bytes_left -= size
             continue
-        kept[place] = kept[place]._replace(files=())
+        kept[index] = kept[index]._replace(files=())
         kinds = ", ".join(file.media_type for file in files)
         text = "later turns will not see the attachments of a message (%s; %d bytes); the limit is %d bytes, so %s"
         _log.warning(text, kinds, size, max_bytes, advice)
@@ -49,9 +49,9 @@ def notice_of_lost_files(exchange: Exchange) -> str:
 def with_notices(history: list[Exchange]) -> list[Exchange]:
     """Return `history` as a prompt shows it, with each `notice_of_lost_files`."""
     shown = [*history]
-    for place, exchange in enumerate(history):
+    for index, exchange in enumerate(history):
         if notice := notice_of_lost_files(exchange):
-            shown[place] = exchange._replace(question=exchange.question + notice)
+            shown[index] = exchange._replace(question=exchange.question + notice)
     return shown
 
 
@@ -71,9 +71,9 @@ def with_noted_files(history: list[Exchange], note: list[Any]) -> list[Exchange]
     for digest, files in note:
         by_digest[digest].append(files_from_plain(files))
     restored = [*history]
-    for place in reversed(range(len(restored))):  # from the end, since equal exchanges at the start may be gone
-        if found := by_digest.get(_digest(restored[place])):
-            restored[place] = restored[place]._replace(files=found.pop())
+    for index in reversed(range(len(restored))):  # from the end, since equal exchanges at the start may be gone
+        if found := by_digest.get(_digest(restored[index])):
+            restored[index] = restored[index]._replace(files=found.pop())
     return restored
 
 

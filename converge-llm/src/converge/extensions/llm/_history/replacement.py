@@ -78,30 +78,30 @@ class Rebuilder:
 
     async def _exchanges_after_rewind(self, rewind: Rewind, saved: Saved) -> list[Exchange]:
         reminder = rewind.reminder()  # last, where no cut removes it
-        places = range(saved.summarized_count, len(rewind.turns))
-        turns = {place: rewind.turns[place] for place in places if self._keeps_turn(rewind.turns[place], saved, place)}
+        indexes = range(saved.summarized_count, len(rewind.turns))
+        turns = {index: rewind.turns[index] for index in indexes if self._keeps_turn(rewind.turns[index], saved, index)}
         checked = {}
-        for place in self._places_that_fit(turns, saved.summary, reminder):
-            checked[place] = await self._checked_turn(turns[place], place)
+        for index in self._indexes_that_fit(turns, saved.summary, reminder):
+            checked[index] = await self._checked_turn(turns[index], index)
 
         reusable = saved.exchanges_for(checked)
         history = []
-        for place, turn in checked.items():
+        for index, turn in checked.items():
             if turn.status != "blocked" or turn.calls:
-                history.append(self._exchange_of(turn, reusable.get(place)))
+                history.append(self._exchange_of(turn, reusable.get(index)))
         gap = [GAP] if len(checked) < len(turns) or saved.has_gap_in_summary else []
         return [*gap, *saved.summary, *history, *reminder]
 
-    def _keeps_turn(self, turn: KeptTurn, saved: Saved, place: int) -> bool:
+    def _keeps_turn(self, turn: KeptTurn, saved: Saved, index: int) -> bool:
         if not turn.is_unanswered:
             return True
         if turn.status == "blocked" or not self.keeps_unanswered:
             return False
-        may_be_refused = turn.status == "failed" and saved.lacks(place)  # the vendor would refuse later turns too
+        may_be_refused = turn.status == "failed" and saved.lacks(index)  # the vendor would refuse later turns too
         return not may_be_refused
 
-    def _places_that_fit(self, turns: dict[int, KeptTurn], before: list[Exchange], after: list[Exchange]) -> list[int]:
-        """Return the places of the last `turns` that a prompt will have. A check of the others would be wasted."""
+    def _indexes_that_fit(self, turns: dict[int, KeptTurn], before: list[Exchange], after: list[Exchange]) -> list[int]:
+        """Return the indexes of the last `turns` that a prompt will have. A check of the others would be wasted."""
         if self.summarizes:
             count = max(self.window._ceiling.exchanges, _MAX_SUMMARIZED)
         else:
@@ -113,16 +113,16 @@ class Rebuilder:
             _log.warning("an edited thread drops its %d oldest turns; raise the option memory to keep more", left_out)
         return [*turns][left_out:]
 
-    async def _checked_turn(self, turn: KeptTurn, place: int) -> KeptTurn:
+    async def _checked_turn(self, turn: KeptTurn, index: int) -> KeptTurn:
         """Return `turn` as the check leaves it. A file whose name is blocked stays, under a neutral name."""
         if turn.status == "blocked":
             return turn
-        objective = await self._check_text(turn.objective, str(place + 1))
+        objective = await self._check_text(turn.objective, str(index + 1))
         if objective is None:
             return replace(turn, status="blocked")
         files = []
         for number, file in enumerate(turn.files, 1):
-            name = await self._check_text(file["name"], f"{place + 1} file {number}")
+            name = await self._check_text(file["name"], f"{index + 1} file {number}")
             files.append(file | {"name": name or "file"})
         return replace(turn, objective=objective, files=files)
 

@@ -127,21 +127,21 @@ class Saved:
         self.has_gap_in_summary = has_gap and keeps_summary
         """Whether some of those turns were dropped, and never summarized."""
 
-    def lacks(self, place: int) -> bool:
-        """Return whether the turn at `place` is from before the history was saved, and is not in it."""
-        if place >= len(self._turns):
+    def lacks(self, index: int) -> bool:
+        """Return whether the turn at `index` is from before the history was saved, and is not in it."""
+        if index >= len(self._turns):
             return False
-        request = self._turns[place].request()
+        request = self._turns[index].request()
         return not any(_begins_with_request(exchange, request) for exchange in self._exchanges)
 
     def exchanges_for(self, checked: dict[int, KeptTurn]) -> dict[int, Exchange]:
-        """Return the exchanges that are plainly those of the `checked` turns. Both are by the place of the turn."""
+        """Return the exchanges that are plainly those of the `checked` turns. Both are by the index of the turn."""
         uses = Counter(turn.objective for turn in self._turns)
         found = {}
         next_free = 0
-        for place in range(self._start, len(self._turns)):
-            typed = self._turns[place]
-            turn = checked.get(place, typed)
+        for position in range(self._start, len(self._turns)):
+            typed = self._turns[position]
+            turn = checked.get(position, typed)
             is_ambiguous = self._start > 0 and uses[typed.objective] > 1  # the start may be off by some turns
             if is_ambiguous or turn.status == "blocked":
                 continue
@@ -150,17 +150,17 @@ class Saved:
                 if _begins_with_request(self._exchanges[index], request) and _ends_like_turn(
                     self._exchanges[index], turn
                 ):
-                    found[place] = self._exchanges[index]
+                    found[position] = self._exchanges[index]
                     next_free = index + 1
                     break
         return found
 
     def _first_turn(self) -> int:
-        """Return the place of the turn that has left the first exchange. Messages that have left none move it back."""
+        """Return the index of the turn that has left the first exchange. Messages that have left none move it back."""
         latest = max(len(self._turns) - self._safe_count, 0)
-        for place in reversed(range(min(latest + 1, len(self._turns)))):
-            if self._exchanges and _begins_with_request(self._exchanges[0], self._turns[place].request()):
-                return place
+        for index in reversed(range(min(latest + 1, len(self._turns)))):
+            if self._exchanges and _begins_with_request(self._exchanges[0], self._turns[index].request()):
+                return index
         return latest
 
 

@@ -55,5 +55,5 @@ def _was_seen(holder: object, name: str) -> bool:
     """Return False for a slot that `holder` has inherited."""
     if isinstance(holder, CONTAINERS):
         return True
-    places = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")
-    return any(name in (getattr(holder, place, None) or ()) for place in places)
+    attributes = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")
+    return any(name in (getattr(holder, attribute, None) or ()) for attribute in attributes)

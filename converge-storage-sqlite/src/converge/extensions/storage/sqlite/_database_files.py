@@ -33,10 +33,10 @@ def require_sound_wal(version: str) -> None:
 
 def make_folder(folder: Path) -> None:
     """Create `folder` and its missing parents durably."""
-    missing = [place for place in (folder, *folder.parents) if not place.exists()]
+    missing = [path for path in (folder, *folder.parents) if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
-    for place in missing:
-        sync_folder(place.parent)
+    for path in missing:
+        sync_folder(path.parent)
 
 
 def open_lock_file(path: Path) -> int:

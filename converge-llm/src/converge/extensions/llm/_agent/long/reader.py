@@ -114,16 +114,16 @@ def _page(text: str, start: int, size: int) -> Plain:
 def _search(readable: Readable, words: str, start: int, size: int) -> Plain:
     pattern = re.compile(re.escape(words), re.IGNORECASE)  # a pattern of the model's own could run for ever
     most = min(size // _HIT_BYTES, _MAX_HITS)
-    places = [hit.start() for hit in islice(pattern.finditer(readable.text, start), most + 1)]
-    found = [_hit_at(readable, place) for place in places[:most]]
-    return {"found": found, "next_start": places[most] if len(places) > most else None}
+    positions = [hit.start() for hit in islice(pattern.finditer(readable.text, start), most + 1)]
+    found = [_hit_at(readable, position) for position in positions[:most]]
+    return {"found": found, "next_start": positions[most] if len(positions) > most else None}
 
 
-def _hit_at(readable: Readable, place: int) -> Plain:
-    """Return the text around `place`, and in which of several results that is."""
-    start = max(place - _CHARS_BEFORE_HIT, 0)
+def _hit_at(readable: Readable, position: int) -> Plain:
+    """Return the text around `position`, and in which of several results that is."""
+    start = max(position - _CHARS_BEFORE_HIT, 0)
     around = start_of(readable.text[start : start + _HIT_BYTES], _HIT_BYTES)
     if not readable.headings:
-        return {"at": place, "text": around}
-    heading = readable.headings[bisect_right(readable.starts, place) - 1]
-    return {"at": place, "in": heading, "text": around}
+        return {"at": position, "text": around}
+    heading = readable.headings[bisect_right(readable.starts, position) - 1]
+    return {"at": position, "in": heading, "text": around}

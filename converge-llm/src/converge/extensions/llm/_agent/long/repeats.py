@@ -79,10 +79,10 @@ class FailedCalls:
             failure.is_final = False
 
     def repeats_among(self, uses: Mapping[int, WrittenCall]) -> dict[str, Repeat]:
-        """Return the repeats that are allowed among the calls of a reply. Both go by the place in that reply."""
+        """Return the repeats that are allowed among the calls of a reply. Both go by the index in that reply."""
         repeats = {}
-        earlier: dict[str, int] = {}  # the first place of each call
-        for place, use in uses.items():
+        earlier: dict[str, int] = {}  # the first index of each call
+        for index, use in uses.items():
             call_key = key_of(use.call)
             if call_key in earlier:  # whether the first has failed again is not known yet
                 continue
@@ -90,10 +90,10 @@ class FailedCalls:
             if failure is not None and not failure.is_final:
                 unlocking = [other for other in earlier.values() if uses[other].unlocks(use)]
                 if failure.tries < (self._lookup_tries if use.is_lookup else 1):
-                    repeats[str(place)] = Repeat(failure.key)
+                    repeats[str(index)] = Repeat(failure.key)
                 elif unlocking:  # such as an edit, before the tests run again
-                    repeats[str(place)] = Repeat(failure.key, after=unlocking)
-            earlier[call_key] = place
+                    repeats[str(index)] = Repeat(failure.key, after=unlocking)
+            earlier[call_key] = index
         return repeats
 
 

@@ -19,17 +19,17 @@ def is_lookup(tool: object) -> bool:
 
 
 def group_calls(tools: Mapping[int, object], repeats: Mapping[str, Repeat]) -> list[list[int]]:
-    """Return the places of neighbours that are all lookups, or all added agents. `tools` has the tool at each place."""
+    """Return the indexes of neighbours that are all lookups, or all added agents. `tools` has the tools by index."""
     groups: list[list[int]] = []
-    for place, tool in tools.items():
+    for index, tool in tools.items():
         kind = _kind_of(tool)
-        repeat = repeats.get(str(place))
+        repeat = repeats.get(str(index))
         needs_earlier_result = repeat is not None and bool(repeat.after)
-        is_like_neighbour = kind is not None and kind == _kind_of(tools.get(place - 1))
+        is_like_neighbour = kind is not None and kind == _kind_of(tools.get(index - 1))
         if is_like_neighbour and not needs_earlier_result:
-            groups[-1].append(place)
+            groups[-1].append(index)
         else:
-            groups.append([place])
+            groups.append([index])
     return [group for group in groups if len(group) > 1]
 
 

@@ -79,8 +79,8 @@ class Transcript:
     def add_results(self, calls: dict[str, CalledFunction]) -> None:
         """Answer the latest reply with the results of its `calls`, and give each result its id."""
         latest = self.rounds[-1]
-        for place, call in enumerate(calls.values()):
-            call.result_id = f"r{latest.number}.{place}"  # with a letter, so that no model sends it as a number
+        for index, call in enumerate(calls.values()):
+            call.result_id = f"r{latest.number}.{index}"  # with a letter, so that no model sends it as a number
             self._calls[call.result_id] = call
         latest.calls = calls
         latest.update()

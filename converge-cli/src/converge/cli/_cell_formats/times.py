@@ -11,11 +11,11 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final
 
-from converge.cli._spellings.conventions import DATE_ORDER
-from converge.cli._spellings.numbers import read_digits
+from converge.cli._cell_formats.conventions import DATE_ORDER
+from converge.cli._cell_formats.numbers import read_digits
 
 if TYPE_CHECKING:
-    from converge.cli._spellings.conventions import Conventions
+    from converge.cli._cell_formats.conventions import Conventions
 
 SECONDS: Final = {
     name: Decimal(seconds)

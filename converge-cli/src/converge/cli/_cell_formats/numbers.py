@@ -7,10 +7,10 @@ import shlex
 import unicodedata
 from typing import TYPE_CHECKING, Final
 
-from converge.cli._spellings.conventions import DECIMAL_MARK
+from converge.cli._cell_formats.conventions import DECIMAL_MARK
 
 if TYPE_CHECKING:
-    from converge.cli._spellings.conventions import Conventions
+    from converge.cli._cell_formats.conventions import Conventions
 
 _NUMBER: Final = re.compile(
     r"(?P<sign>[-+]?) ?(?P<before>[A-Z]{0,3}[^\w\s.,'+-]?) ?(?P<inner_sign>[-+]?)"
