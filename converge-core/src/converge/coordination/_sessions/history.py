@@ -20,14 +20,14 @@ from converge.coordination._sessions.unfinished_turns import (
 )
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, user_session_key, with_turn
 from converge.coordination._tasks.ends.chat_turns import turn_identity
-from converge.coordination._tasks.starts.session_queue import places_around, tasks_at, turn_key
+from converge.coordination._tasks.starts.session_queue import entries_around, tasks_at, turn_key
 from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._claim_id import claim_id
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import NOTED_USERS, digest, journal_id, parent_of
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
-from converge.core._user_notes import marks_in
+from converge.core._user_notes import user_digests_in
 from converge.core.store import Write
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def wait_for_turn(tasks: TaskManager, task: Task, stopping_sec: float) -> TurnWa
     own, version = store.last_known(task.id) or store.read_existing(task.id)
     settled: set[str] = set()
     while True:
-        before, after = places_around(store, own)
+        before, after = entries_around(store, own)
         ended = []
         for record in tasks_at(store, before[::-1], first_count=_PLACES_TOGETHER):
             if record.is_open:
@@ -227,8 +227,8 @@ def save_state(
     session = _first_session(tasks, task)
     lane = history_lane(session)
     owner: dict[str, Plain] = {}
-    marks = marks_in(task.constraints.get(NOTED_USERS))
-    listing_keys = [noted_sessions_prefix(mark) + digest(session) for mark in marks]
+    user_digests = user_digests_in(task.constraints.get(NOTED_USERS))
+    listing_keys = [noted_sessions_prefix(user_digest) + digest(session) for user_digest in user_digests]
     if (user := user_of(task.constraints.get(GRANTS))) is not None:
         owner["user"] = digest(user)
         listing_keys.append(user_session_key(user, session))
