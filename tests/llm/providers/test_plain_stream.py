@@ -1,10 +1,8 @@
 """The short way through a vendor's library sends the same request, and gives way to a tracer."""
 
 import functools
-import random
 import ssl
 from contextlib import aclosing
-from itertools import pairwise
 
 import anthropic
 import openai
@@ -16,7 +14,6 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from converge.extensions.llm import ToolSpec
 from converge.extensions.llm._providers.connections import tls_context
-from converge.extensions.llm._providers.events import EventDecoder
 from converge.extensions.llm._providers.plain_stream import is_instrumented
 from converge.testing.llm import Answer, FunctionCall
 from tests.llm.providers.calling import HELLO, KINDS, asking
@@ -26,31 +23,6 @@ from tests.llm.providers.wires import Wire
 
 RESOURCES = {"openai": openai.resources.chat.AsyncCompletions, "anthropic": anthropic.resources.AsyncMessages}
 TOOL = ToolSpec("brew", "Brews thé.", {"type": "object", "properties": {}})
-
-
-@pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_events_are_the_same_however_the_network_cuts_them(newline):
-    lines = [
-        ": ping",
-        "",
-        "event: a",
-        "data: thé\u2028vert",
-        "",
-        "",
-        "data:[1,",
-        "data:2]",
-        "",
-        "data:",
-        "",
-        "data: cut",
-    ]
-    body = newline.join(lines).encode()
-    chance = random.Random(0)
-    for _ in range(200):
-        cuts = sorted(chance.choices(range(len(body)), k=chance.randrange(30)))
-        decoder = EventDecoder()
-        events = [data for start, end in pairwise([0, *cuts, len(body)]) for data in decoder.feed(body[start:end])]
-        assert events == ["thé\u2028vert".encode(), b"[1,\n2]"]
 
 
 async def test_a_reply_is_whole_at_its_end_marker_even_if_the_connection_then_breaks():

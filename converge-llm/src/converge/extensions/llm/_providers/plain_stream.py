@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from converge.extensions.llm._providers.events import Events
-
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from types import ModuleType
@@ -45,8 +43,8 @@ async def open_plain_stream(
 ) -> object:
     """Send what `create(**arguments, stream=True)` would, with the library's request `options`.
 
-    If the client `is_own`, the provider also encodes the body and decodes the events. A user's client does both itself:
-    that of a cloud has to find the model in the body.
+    If the client `is_own`, the provider also encodes the body. A user's client does that itself: that of a cloud
+    has to find the model in the body.
     """
     body = {**arguments, "stream": True}
     options["headers"] = body.pop("extra_headers")
@@ -57,5 +55,4 @@ async def open_plain_stream(
     if is_own:
         with suppress(TypeError, UnicodeError):  # left to the library, which also knows a subclass of float or `omit`
             request = {"content": msgspec.json.encode(body | extra_body), "options": options}
-    stream = await client.post(path, **request, cast_to=object, stream=True, stream_cls=library.AsyncStream[object])
-    return Events(stream) if is_own else stream
+    return await client.post(path, **request, cast_to=object, stream=True, stream_cls=library.AsyncStream[object])
