@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ import click
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
-from converge.core.text import parse_toml, read_text
+from converge.core.text import read_text
 from converge.extensions.storage.sqlite import SQLiteStore
 
 CONFIG = """\
@@ -81,7 +82,7 @@ def add(folder: Path, file: Path) -> None:
         raise click.ClickException(f"no team found in {folder}; create one with init")
     try:
         text = read_text(file)
-        entries = map(entry_of, json.loads(text)) if file.suffix == ".json" else parse_toml(text)["tasks"]
+        entries = map(entry_of, json.loads(text)) if file.suffix == ".json" else tomllib.loads(text)["tasks"]
         tasks = [task_of(**entry) for entry in entries]
         with SQLiteStore(folder / "team.db") as store:
             manager = TaskManager(store)

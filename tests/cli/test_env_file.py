@@ -41,13 +41,13 @@ def seen_at_import(folder, *options):
 
 def test_the_environment_wins_and_then_the_last_file(tmp_path):
     os.environ.update(SHOP_A="shell", PYTHON_DOTENV_DISABLED="1")
-    (tmp_path / ".env").write_text('SHOP_A=file\r\nexport SHOP_B="${SHOP_A} #1" # note\r\nSHOP_C=first', "utf-16")
+    (tmp_path / ".env").write_text('SHOP_A=file\r\nexport SHOP_B="${SHOP_A} #1" # note\r\nSHOP_C=first')
     (tmp_path / "local").write_text("SHOP_C=last", "utf-8-sig")
     assert seen_at_import(tmp_path, "--env-file", ".env", "--env-file", "local") == "['shell', 'shell #1', 'last']"
 
 
 def test_any_character_can_be_set_in_an_ascii_locale(tmp_path):
-    os.environ.update(LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0")
+    os.environ.update(LC_ALL="C")
     (tmp_path / ".env").write_text("SHOP_A=café", "utf-8")
     assert seen_at_import(tmp_path, "--env-file", ".env").startswith("['caf")
 

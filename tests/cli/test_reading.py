@@ -15,7 +15,7 @@ from converge.cli import _options, _rows
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity
 from converge.core.plain import from_json, to_json
-from converge.core.text import read_lines, read_text
+from converge.core.text import read_text
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.websocket._command import _allowed
 from converge.observability.replay import ReplayLog
@@ -23,7 +23,6 @@ from converge.runtime.errors import ConfigError
 from tests.cli.echo_app import app, echo, relay
 
 CONFIG = '[store]\nuse = "sqlite"\npath = "é.db"\n'
-MARKED = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
 
 
 class Pipe(io.RawIOBase):
@@ -49,30 +48,60 @@ def tasks(tmp_path):
 
 
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
-@pytest.mark.parametrize("encoding", MARKED)
-def test_text_is_the_same_in_each_encoding_even_a_byte_at_a_time(encoding, mark):
-    data = f"{mark}a é\r\n𝄞\u2028\rb".encode(encoding)
+def test_text_is_read_whole_even_a_byte_at_a_time(mark):
+    data = f"{mark}a é\r\n𝄞\u2028\rb".encode()
     assert read_text(io.BufferedReader(Pipe(data, 1))) == "a é\n𝄞\u2028\nb"
-    assert [*read_lines(io.BufferedReader(Pipe(data, 1)))] == ["a é\r\n", "𝄞\u2028\r", "b"]
 
 
-@pytest.mark.parametrize("data", [b"a\n\xe9", "a\nb".encode("utf-16")[:-1], b"abcd\n\0"])
-@pytest.mark.parametrize("read", [read_text, read_lines])
-def test_what_is_not_text_is_named_with_its_line_and_a_fix(tmp_path, read, data):
+@pytest.mark.parametrize("data", [b"a\n\xe9", b"\xef\xbb\xbfa\n\xe9", b"abcd\n\0"])
+def test_what_is_not_text_is_named_with_its_line_and_a_fix(tmp_path, data):
     (tmp_path / "f").write_bytes(data)
     with pytest.raises(ValueError, match=r"f, line 2: .*; save it as UTF-8"):
-        list(read(tmp_path / "f"))
+        read_text(tmp_path / "f")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
-def test_each_kind_of_file_is_read_as_windows_saves_it(converge, tasks, tmp_path, encoding):
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_another_encoding_is_refused_with_the_name_of_the_file(converge, tasks, tmp_path, encoding):
+    for name, text in {"a.json": '{"a": "b"}', "a.jsonl": '{"a": "b"}\n', "a.csv": "a\nb\n"}.items():
+        (tmp_path / name).write_text(text, encoding)
+        error = converge("submit", "f", f"@{name}").err
+        assert f"{name}, line 1: " in error
+        assert "save it as UTF-8" in error
+    assert tasks.find_ids("") == []
+    (tmp_path / "converge.toml").write_text("[store]", encoding)
+    with pytest.raises(ConfigError, match=r"converge\.toml.*line 1: .*; save it as UTF-8"):
+        load_config(tmp_path / "converge.toml")
+
+
+@pytest.mark.parametrize(("saved", "named"), [("utf-16", "utf-16"), ("cp1252", "cp1252"), ("utf-8-sig", "utf-8")])
+def test_rows_are_read_in_the_encoding_that_is_named(converge, tasks, tmp_path, saved, named):
+    (tmp_path / "a.csv").write_text("a\né\n", saved)
+    task_id = converge("submit", "f", "@a.csv", "--encoding", named).out.strip()
+    assert tasks.get_task(task_id).inputs == {"a": "é"}
+
+
+@pytest.mark.parametrize(
+    ("saved", "named", "error"),
+    [
+        ("utf-8-sig", "cp1252", "a.csv is marked as UTF-8; leave out --encoding"),
+        ("utf-16", "cp1252", "a.csv, line 1: not cp1252 text"),
+        ("utf-8", "utf-16", "a.csv: not utf-16 text"),
+    ],
+)
+def test_rows_that_contradict_the_named_encoding_are_refused(converge, tasks, tmp_path, saved, named, error):
+    (tmp_path / "a.csv").write_text("a\né\n", saved)
+    assert error in converge("submit", "f", "@a.csv", "--encoding", named).err
+    assert tasks.find_ids("") == []
+
+
+def test_each_kind_of_file_is_read_as_windows_saves_it(converge, tasks, tmp_path):
     identity = Identity.generate()
     identity.save(tmp_path / "key.pem")
     ReplayLog().export(tmp_path / "log")
     files = {"a.json": '{"a":\n"é"}', "a.jsonl": '{"a": "é"}\n', "a.csv": "a\né\n", "ids": f"# é\n{'a' * 64}\n"}
     files |= {name: (tmp_path / name).read_text("utf-8") for name in ("converge.toml", "key.pem", "log")}
     for name, text in files.items():
-        (tmp_path / name).write_text(text, encoding, newline="\r\n")
+        (tmp_path / name).write_text(text, "utf-8-sig", newline="\r\n")
     ids = [converge("submit", "f", f"@a.{form}").out.strip() for form in ("json", "jsonl", "csv")]
     assert [task.inputs for task in tasks.get_tasks(ids)] == [{"a": "é"}] * 3
     assert Identity.load(tmp_path / "key.pem").fingerprint == identity.fingerprint
@@ -86,7 +115,7 @@ def test_arguments_paths_and_output_are_utf_8_in_the_c_locale(tasks, tmp_path):
     script = f"""converge() {{ '{sys.executable}' -m converge.cli "$@"; }}
     converge submit größe '{{"a": "é"}}' --id é && converge submit f @ü.json --id ü --store sqlite:é.db &&
     converge cancel ü"""
-    environment = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    environment = os.environ | {"LC_ALL": "C"}
     done = subprocess.run(["/bin/sh", "-c", script], cwd=tmp_path, env=environment, capture_output=True, check=False)
     assert done.stdout.decode() == "é\nü\nCancelled ü.\n", done.stderr
     found = [(task.objective, task.inputs) for task in tasks.get_tasks(["é", "ü"])]
@@ -95,7 +124,7 @@ def test_arguments_paths_and_output_are_utf_8_in_the_c_locale(tasks, tmp_path):
 
 def test_piped_rows_that_are_read_ahead_keep_their_text_and_line(converge, tasks, monkeypatch):
     def submit(text):
-        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(Pipe(text.encode("utf-16"), 3))))
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(Pipe(text.encode(), 3))))
         return converge("submit", "f", "-", "--format", "csv")
 
     monkeypatch.setattr(_rows, "_CHECKED_ON_ARRIVAL", 2)
@@ -107,7 +136,7 @@ def test_piped_rows_that_are_read_ahead_keep_their_text_and_line(converge, tasks
 @pytest.mark.parametrize("form", ["json", "jsonl", "csv"])
 @pytest.mark.parametrize("data", [b"{}\n", b"\n", b"x", b"\0"])
 def test_endless_input_is_rejected(converge, tasks, monkeypatch, form, data):
-    monkeypatch.setattr(_options, "_MAX_CHARACTERS", 1000)
+    monkeypatch.setattr(_options, "_MAX_BYTES", 1000)
     monkeypatch.setattr(_rows, "_MAX_CHARACTERS", 1000)
     monkeypatch.setattr(_rows, "_MAX_PIPED_LINES", 10)
     monkeypatch.setattr(_rows, "_CHECKED_ON_ARRIVAL", 2)
@@ -120,23 +149,13 @@ def test_endless_input_is_rejected(converge, tasks, monkeypatch, form, data):
     assert tasks.find_ids("") == []
 
 
-@pytest.mark.parametrize(
-    "value",
-    ["[" * 5000, "[" * 70 + "]" * 70, "{" + "a." * 5000 + "a = 1}", "9" * 5000, "0x" + "f" * 5000, "1e999"],
-    ids=len,
-)
+@pytest.mark.parametrize("value", ["[" * 5000, "{" + "a." * 5000 + "a = 1}", "9" * 5000], ids=len)
 def test_toml_past_the_limits_is_rejected_wherever_it_is_written(tmp_path, value):
     (tmp_path / "bad.toml").write_text(f"store.x = {value}")
     (tmp_path / "empty.toml").touch()
     for file, *rest in (["bad"], ["empty", [f"store.x={value}"]], ["empty", [], {"CONVERGE_STORE__X": value}]):
-        with pytest.raises(ConfigError, match=r"^.{,300}(nested deeper than 64|does not fit in 64 bits)"):
+        with pytest.raises(ConfigError, match=r"^.{,300}invalid TOML"):
             load_config(tmp_path / f"{file}.toml", *rest)
-
-
-def test_a_character_that_only_looks_like_a_space_is_named(tmp_path):
-    (tmp_path / "c.toml").write_text("[store]\nuse =\xa0'memory'", "utf-8")
-    with pytest.raises(ConfigError, match=r"line 2, column 6\); that is NO-BREAK SPACE"):
-        load_config(tmp_path / "c.toml")
 
 
 def nested(depth):

@@ -463,7 +463,7 @@ def test_the_help_of_converge_imports_no_command() -> None:
     assert re.search(r"store +Show, check and copy the contents of a store\.", done.stdout)
     imported = set(ast.literal_eval(done.stdout.splitlines()[-1]))
     beside_plugins = {name for name in imported if not name.startswith("converge.plugins")}  # they know more commands
-    needed = {"converge.core.errors", "converge.core.text", "converge.core._text_input"}
+    needed = {"converge.core.errors", "converge.core.text"}
     assert beside_plugins == {"converge", "converge.cli", "converge.cli.main", "converge.core", *needed}
 
 

@@ -62,7 +62,7 @@ def inputs(tasks, done):
 
 
 @pytest.mark.parametrize(
-    ("delimiter", "encoding"), [(",", "utf-8"), (", ", "utf-8"), (";", "utf-8-sig"), ("\t", "utf-16")]
+    ("delimiter", "encoding"), [(",", "utf-8"), (", ", "utf-8"), (";", "utf-8-sig"), ("\t", "utf-8")]
 )
 def test_cells_get_the_types_of_their_parameters(submit, tasks, delimiter, encoding):
     text = 'code,count,kg,fast,day,price,zone,part\r\n007,7,1.5,TRUE,2030-01-31,1.10,2,"{""size"": 1}"\r\n\r\n'

@@ -41,7 +41,6 @@ def listed_files(tool):
     "content",
     [
         SKILL.encode("utf-8-sig"),
-        SKILL.encode("utf-16"),
         SKILL.replace("\n", "\r\n"),
         SKILL.replace("\n", "\r"),
         SKILL.replace("\n", " \n", 4),
@@ -96,6 +95,7 @@ def test_a_description_is_read_as_it_was_meant(tmp_path, written, meant):
         (SKILL.replace("refunds", "a\nname: b"), "line 3 has a second name"),
         (SKILL.replace("refunds", '"?"'), "needs a letter or a digit"),
         (SKILL.replace("refunds", "\x1b[1mrefunds"), "line 2 has the control character"),
+        (SKILL.encode("utf-16"), "save it as UTF-8"),
         (SKILL.encode("cp1252"), "line 3 is not UTF-8"),
         pytest.param(SKILL.replace("For the café.", "[" * 600 + "]" * 600), "nested too deeply", id="deep"),
         pytest.param(SKILL + "x" * 512 * 1024, "more than 512 KiB", id="large"),
@@ -158,7 +158,7 @@ def test_a_wrong_only_is_refused(tmp_path):
 
 def test_texts_images_and_pdfs_are_read_once_at_the_start(tmp_path):
     stored_by_macos = unicodedata.normalize("NFD", "docs/gebühren.md")
-    files = {stored_by_macos: "5 €\r\n".encode("utf-16"), "Box.PNG": PNG, "form.pdf": b"%PDF-1.4", "run.py": "1 / 0"}
+    files = {stored_by_macos: "5 €\r\n".encode("utf-8-sig"), "Box.PNG": PNG, "form.pdf": b"%PDF-1.4", "run.py": "1 / 0"}
     write(tmp_path / "refunds", {"SKILL.md": SKILL, **files})
     tool = load(tmp_path)["skill_refunds"]
     write(tmp_path / "refunds", {"SKILL.md": "edited", "run.py": "edited"})

@@ -247,7 +247,7 @@ async def test_a_miss_is_compared_with_the_nearest_request(tmp_path):
     assert '-   "content": "How much is tea?"' in str(caught.value)
 
 
-@pytest.mark.parametrize(("ending", "encoding"), [("\n", "utf-8"), ("", "utf-8-sig"), ("\r\n\r\n", "utf-16")])
+@pytest.mark.parametrize(("ending", "encoding"), [("\n", "utf-8"), ("", "utf-8-sig"), ("\r\n\r\n", "utf-8")])
 async def test_extending_asks_only_for_what_the_file_lacks(tmp_path, ending, encoding):
     path = tmp_path / "talk.jsonl"
     vendor = echo()

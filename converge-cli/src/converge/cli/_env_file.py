@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import os
 import re
 from typing import TYPE_CHECKING, Final
 
@@ -25,7 +24,6 @@ def _load(context: click.Context, parameter: click.Parameter, files: tuple[str, 
     from dotenv.main import DotEnv
 
     text = "\n".join(map(_read, files))
-    text = os.fsdecode(text.encode())  # as a shell would pass it on; the locale may lack some characters
     # `load_dotenv` would silently do nothing under PYTHON_DOTENV_DISABLED, although the user has named the file.
     DotEnv(None, stream=io.StringIO(text), override=False).set_as_environment_variables()
 

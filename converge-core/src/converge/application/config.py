@@ -17,7 +17,7 @@ from attrs import field, fields_dict, frozen, validators
 
 from converge.coordination.retention import Retention, _retention_with
 from converge.core.plain import MAX_DEPTH
-from converge.core.text import decode_argument, did_you_mean, parse_toml, read_text
+from converge.core.text import did_you_mean, read_text
 from converge.plugins import PluginError, PluginUnknown, default_manager
 from converge.plugins._features import find_feature, record_kinds
 from converge.plugins._installed import is_built_in_feature
@@ -252,19 +252,21 @@ def _override(data: _Table, settings: Iterable[str], environment: Mapping[str, s
     for source, keys, text in _overrides(settings, environment):
         if keys[0] not in data:
             added[keys[0]] = source
-        _set(data, keys, _value(decode_argument(text), source), source)
+        _set(data, keys, _value(text, source), source)
     return added
 
 
 def _read(file: Path, path: str | Path) -> _Table:
     try:
-        return parse_toml(read_text(file, name="the file"))
+        return tomllib.loads(read_text(file, name="the file"))
     except FileNotFoundError:
         raise FileNotFoundError(errno.ENOENT, "config file not found", str(path)) from None
     except OSError as error:
         raise ConfigError(str(path), f"it cannot be read: {error.strerror}") from error
-    except ValueError as error:
-        raise ConfigError(file.name, f"invalid TOML: {error}") from None
+    except (ValueError, RecursionError) as error:
+        is_backslash = str(error).startswith(("Invalid hex value", "Unescaped '\\'"))
+        hint = r"; if that is a Windows path, put it in single quotes: 'C:\data'" if is_backslash else ""
+        raise ConfigError(file.name, f"invalid TOML: {error}{hint}") from None
 
 
 def _of_program(file: Path) -> _Table:
@@ -297,11 +299,11 @@ def _overrides(settings: Iterable[str], environment: Mapping[str, str]) -> Itera
 
 def _value(text: str, source: str) -> object:
     try:
-        table = parse_toml(f"value = {text}")
+        table = tomllib.loads(f"value = {text}")
     except tomllib.TOMLDecodeError:
         return text
-    except ValueError as error:
-        raise ConfigError(source, str(error)) from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(source, f"invalid TOML: {error}") from None
     return table["value"] if len(table) == 1 else text
 
 

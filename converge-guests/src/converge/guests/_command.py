@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 import re
 import signal
@@ -22,6 +21,7 @@ from converge.observability.logging import configure_logging
 from converge.ops import Operator, parse_duration
 
 if TYPE_CHECKING:
+    import io
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
     from converge.core.store import Store
@@ -391,10 +391,8 @@ def _read_receipts(file: io.BufferedReader) -> ReceiptFile:
     from converge.guests._messages import ReceiptFile
     from converge.guests._tokens import GuestError, parse
 
-    if len(data := file.read(_MAX_FILE_BYTES + 1)) > _MAX_FILE_BYTES:
-        raise GuestError(f"{file.name} has more than {_MAX_FILE_BYTES:,} bytes")
     try:
-        text = read_text(io.BytesIO(data), name=file.name)  # a shell on Windows may have saved it as UTF-16
+        text = read_text(file, name=file.name, limit=_MAX_FILE_BYTES)
     except ValueError as error:
         raise GuestError(str(error)) from None
     return parse(text.encode(), f"file {file.name}", ReceiptFile)

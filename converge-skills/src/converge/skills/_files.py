@@ -93,11 +93,13 @@ def _is_visible_in(root: Path, real_path: Path) -> bool:
 
 def _decode(content: bytes) -> str:
     """Return a text with the line ends of Unix, so that a checkout on Windows gives the same prompt."""
-    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as Windows PowerShell saves it
-    if not is_utf_16 and b"\0" in content:
+    # Such a file has NULs too, but it is a text, so leaving it out deserves a warning.
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UnreadableFile("it is UTF-16; save it as UTF-8")
+    if b"\0" in content:
         raise _BinaryFile("it is binary; if it is a text, save it as UTF-8")
     try:
-        text = content.decode("utf-16" if is_utf_16 else "utf-8-sig")
+        text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise UnreadableFile(f"line {line} is not UTF-8; save the file as UTF-8") from None

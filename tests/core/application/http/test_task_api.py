@@ -244,7 +244,7 @@ async def test_an_event_is_sent_once_or_refused(url: str, tasks: TaskManager) ->
 
 async def test_dollar_keys_come_back_as_sent_and_bad_numbers_and_depths_are_rejected(url, tasks) -> None:
     inputs = {"schema": {"$ref": "#/a"}, "odd": {"$bytes": 7}, "raw": {"$bytes": "eA=="}}
-    _, task = await call(url, "POST /tasks/find", json.dumps(inputs).encode("utf-16"))
+    _, task = await call(url, "POST /tasks/find", json.dumps(inputs).encode("utf-8-sig"))
     assert task["inputs"] == inputs
     assert tasks.get_task(task["id"]).inputs == inputs | {"raw": b"x"}
     assert await call(url, f"POST /tasks/{task['id']}/events/e", '{"$gt": 1}') == (202, {})
