@@ -156,7 +156,8 @@ def on_terminal(*arguments: str) -> str:
 HANGING = """
 import time
 from pathlib import Path
-from converge.extensions.storage.sqlite import SQLiteOptions, SQLiteStore
+from converge.extensions.storage.sqlite._store import SQLiteOptions
+from converge.extensions.storage.sqlite import SQLiteStore
 
 
 class Store(SQLiteStore):

@@ -106,7 +106,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},
     OUTBOX: {"converge.outbox": "submit_in"},
     SKILLS: {"converge.skills": ""},
-    DASK: {"converge.dask": "DaskExecutor DaskExecutorOptions"},
+    DASK: {"converge.dask": "DaskExecutor"},
     DASHBOARD: {"converge.dashboard": ""},
     GUESTS: {"converge.guests": "guest"},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},

@@ -11,8 +11,9 @@ import apsw
 import pytest
 
 from converge.core.errors import StoreError
-from converge.extensions.storage.sqlite import SQLiteOptions, SQLiteStore, StoreFileError, StoreFormatError
+from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError, StoreFormatError
 from converge.extensions.storage.sqlite._database_files import require_sound_wal
+from converge.extensions.storage.sqlite._store import SQLiteOptions
 from tests.descriptors import descriptors
 
 

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 from converge.app import App, Retry, TaskFailed, Worker, sleep
-from converge.coordination.task_manager import CancelMove, FailMove, TaskManager
+from converge.coordination._tasks.moves import FailMove
+from converge.coordination.task_manager import CancelMove, TaskManager
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, FailTask, ReportTask
 from converge.core.task import Task

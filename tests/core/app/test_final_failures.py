@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from converge.app import GiveUp, Retry
-from converge.coordination.task_manager import FailMove, TaskManager
+from converge.coordination._tasks.moves import FailMove
+from converge.coordination.task_manager import TaskManager
 from converge.core._blocked import BLOCKED
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore

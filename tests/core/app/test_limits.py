@@ -10,9 +10,10 @@ from contextlib import suppress
 import pytest
 
 from converge.app import App, Limit, Worker
+from converge.coordination._tasks.moves import ReleaseMove
 from converge.coordination.controls import Control
 from converge.coordination.errors import TaskConflict
-from converge.coordination.task_manager import ReleaseMove, TaskManager
+from converge.coordination.task_manager import TaskManager
 from converge.core.identity import Identity
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore

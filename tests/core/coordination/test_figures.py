@@ -7,9 +7,10 @@ from contextlib import suppress
 import pytest
 
 from converge.coordination._tasks.counts.function_stats import Figures
+from converge.coordination._tasks.moves import FailMove, ReleaseMove
 from converge.coordination.controls import Control
 from converge.coordination.errors import TaskError
-from converge.coordination.task_manager import FailMove, ReleaseMove, TaskManager
+from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore

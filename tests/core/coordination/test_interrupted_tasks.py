@@ -3,8 +3,7 @@
 import pytest
 
 from converge.app import Limit
-from converge.coordination._tasks.moves import StopMove
-from converge.coordination.task_manager import FailMove, ReleaseMove
+from converge.coordination._tasks.moves import FailMove, ReleaseMove, StopMove
 from converge.core.plain import MAX_INT
 from converge.core.task import Task
 from tests.core.app.test_limits import ONE_EACH, Process, Store

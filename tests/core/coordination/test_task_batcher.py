@@ -9,18 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from converge.coordination._tasks.batcher import TaskBatcher
+from converge.coordination._tasks.moves import ClaimMove, FailMove, Move, ReportMove, SubmitMove
 from converge.coordination.errors import ClaimLost, TaskConflict, UnknownTask
-from converge.coordination.task_manager import (
-    MAX_TOGETHER,
-    Claim,
-    ClaimMove,
-    FailMove,
-    Move,
-    ReportMove,
-    SubmitMove,
-    TaskBatcher,
-    TaskManager,
-)
+from converge.coordination.task_manager import Claim, TaskManager
+from converge.core._batcher import MAX_TOGETHER
 from converge.core.plain import Plain, pack
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore

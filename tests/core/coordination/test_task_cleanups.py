@@ -5,10 +5,11 @@ import itertools
 import pytest
 
 from converge.coordination._journal import JournalLog
+from converge.coordination._tasks.moves import ReleaseMove
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import InvalidTransition
 from converge.coordination.task_io import send_event
-from converge.coordination.task_manager import ReleaseMove, TaskManager
+from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.inspection import StoreView
 from tests.core.coordination.crashing import DyingStore, Killed

@@ -8,17 +8,10 @@ from unittest.mock import patch
 
 import pytest
 
+from converge.coordination._tasks.moves import ClaimMove, FailMove, ReleaseMove, ReportMove, SubmitMove
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import ClaimLost, ForeignRecord, InvalidTransition, TaskConflict, UnknownTask
-from converge.coordination.task_manager import (
-    CancelMove,
-    ClaimMove,
-    FailMove,
-    ReleaseMove,
-    ReportMove,
-    SubmitMove,
-    TaskManager,
-)
+from converge.coordination.task_manager import CancelMove, TaskManager
 from converge.core.store import Store
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 from attrs import asdict
 
+from converge.coordination._tasks.batcher import TaskBatcher
+from converge.coordination._tasks.moves import SubmitMove
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import TaskConflict
-from converge.coordination.task_manager import SubmitMove, TaskBatcher, TaskManager
+from converge.coordination.task_manager import TaskManager
 from converge.core.plain import pack, unpack
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore

@@ -11,7 +11,7 @@ from attrs import evolve
 from converge.coordination._tasks.record import MAX_HISTORY, TaskRecord
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
-from converge.coordination.task_trust import TaskTrust, outcomes_of
+from converge.coordination.task_trust import TaskTrust, _outcomes_of
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.policy.trust import TrustModel
@@ -230,10 +230,10 @@ def ended(**changes: Any) -> TaskRecord:
 
 
 def test_a_history_that_lost_events_blames_nobody_for_its_last_one() -> None:
-    assert [outcome.key for outcome in outcomes_of(ended())] == ["t#1"]
-    assert outcomes_of(ended(failures=0)) == []
+    assert [outcome.key for outcome in _outcomes_of(ended())] == ["t#1"]
+    assert _outcomes_of(ended(failures=0)) == []
     long = [*[[1.0, "claimed", "a", 1, None]] * (MAX_HISTORY - 1), [2.0, "failed", "a", 1, "no"]]
-    assert outcomes_of(ended(history=long)) == []
+    assert _outcomes_of(ended(history=long)) == []
 
 
 @pytest.mark.parametrize(
@@ -256,7 +256,7 @@ def test_a_history_that_lost_events_blames_nobody_for_its_last_one() -> None:
     ],
 )
 def test_an_event_that_is_none_is_no_outcome(event: Any) -> None:
-    assert outcomes_of(ended(history=[event, [3.0, "completed", "a", 2, None]]))[:-1] == []
+    assert _outcomes_of(ended(history=[event, [3.0, "completed", "a", 2, None]]))[:-1] == []
 
 
 def test_a_position_that_was_copied_from_another_store_is_replaced() -> None:

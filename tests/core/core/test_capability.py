@@ -11,7 +11,7 @@ from attrs.exceptions import FrozenInstanceError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from converge.core.capability import Capability, CapabilitySet, as_capabilities, capability_names
+from converge.core.capability import Capability, CapabilitySet, _as_capabilities, _capability_names
 
 PLAIN = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False) | st.text() | st.binary(),
@@ -125,7 +125,7 @@ def test_sets_are_equal_by_content_and_have_no_hash() -> None:
 
 
 def test_a_lone_str_is_not_taken_for_a_list_of_letters() -> None:
-    for taking in (CapabilitySet, as_capabilities, capability_names):
+    for taking in (CapabilitySet, _as_capabilities, _capability_names):
         with pytest.raises(TypeError, match=r"write \['review'\]"):
             taking("review")
 
@@ -137,6 +137,6 @@ def test_what_is_no_capability_is_refused(wrong: str) -> None:
 
 
 def test_names_are_read_from_any_mix() -> None:
-    assert capability_names(["a", Capability("b")]) == frozenset("ab")
-    assert capability_names(CapabilitySet(["c"])) == frozenset("c")
-    assert as_capabilities(("a",)) == (Capability("a"),)
+    assert _capability_names(["a", Capability("b")]) == frozenset("ab")
+    assert _capability_names(CapabilitySet(["c"])) == frozenset("c")
+    assert _as_capabilities(("a",)) == (Capability("a"),)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge.observability.metrics import DROPPED, SOURCE_FAILURES, MetricsCollector, Sample
+from converge.observability.metrics import _DROPPED, _SOURCE_FAILURES, MetricsCollector, Sample
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,7 +40,7 @@ def test_a_source_that_fails_is_counted_and_the_others_are_shown(source: Any, ca
     metrics.add_source(source)
     metrics.add_source(lambda: [Sample("good_total", 1)])
     assert metrics.snapshot()["counters"]["good_total"] == 1
-    assert metrics.snapshot()["counters"][SOURCE_FAILURES] >= 1
+    assert metrics.snapshot()["counters"][_SOURCE_FAILURES] >= 1
     assert "a metrics source failed" in caplog.text
 
 
@@ -49,7 +49,7 @@ def test_sources_are_bounded_too() -> None:
     metrics.add_source(lambda: [Sample("n_total", 1, labels=(("n", str(n)),)) for n in range(5)])
     shown = metrics.snapshot()["counters"]
     assert len([name for name in shown if name.startswith("n_total")]) == 2
-    assert shown[DROPPED] == 3
+    assert shown[_DROPPED] == 3
 
 
 def test_a_source_cannot_change_what_a_name_means() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from converge.observability.errors import MetricError
-from converge.observability.metrics import DROPPED, MetricsCollector
+from converge.observability.metrics import _DROPPED, MetricsCollector
 
 LINE = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\\n]|\\["\\n])*)"\})? (\S+)')
 NO_NUMBERS = [math.nan, math.inf, -math.inf, True, "1", None]
@@ -123,7 +123,7 @@ def test_series_and_names_are_bounded_and_what_is_dropped_is_counted() -> None:
     metrics.inc("m", labels={"peer": "0"})
     values = metrics.snapshot()
     assert values["gauges"] == {"second": 1}
-    assert values["counters"] == {DROPPED: 8, 'm{peer="0"}': 2, 'm{peer="1"}': 1, 'm{peer="2"}': 1}
+    assert values["counters"] == {_DROPPED: 8, 'm{peer="0"}': 2, 'm{peer="1"}': 1, 'm{peer="2"}': 1}
 
 
 def test_counts_from_many_threads_all_count(metrics: MetricsCollector) -> None:

@@ -13,7 +13,7 @@ from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.observability.errors import ReplayLogError
-from converge.observability.replay import DEFAULT_MAX_EVENTS, ReplayLog
+from converge.observability.replay import _DEFAULT_MAX_EVENTS, ReplayLog
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,7 +26,7 @@ def message(number: int = 0) -> Message:
     return Message(id=f"m{number}", sender="a", payload={"n": number}, timestamp=1000)
 
 
-def filled(count: int, max_events: int = DEFAULT_MAX_EVENTS) -> ReplayLog:
+def filled(count: int, max_events: int = _DEFAULT_MAX_EVENTS) -> ReplayLog:
     log = ReplayLog(max_events, clock=lambda: 1.5)
     for number in range(count):
         log.record_message(message(number))
@@ -79,9 +79,9 @@ def test_only_the_newest_are_kept_and_the_forgotten_counted() -> None:
 def test_the_default_bound_is_under_30000_events() -> None:
     log = ReplayLog()
     one = message()
-    for _ in range(DEFAULT_MAX_EVENTS + 1):
+    for _ in range(_DEFAULT_MAX_EVENTS + 1):
         log.record_message(one)
-    assert len(log.events) == DEFAULT_MAX_EVENTS < 30_000
+    assert len(log.events) == _DEFAULT_MAX_EVENTS < 30_000
 
 
 @pytest.mark.parametrize("max_events", [0, -1, True, 1.5, None])

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from converge.observability.tracing import (
-    MAX_LINKS,
+    _MAX_LINKS,
     Span,
     SpanContext,
     continuing,
@@ -267,12 +267,12 @@ def test_what_is_not_sampled_is_exported_nowhere_nor_are_its_children(exporter: 
 
 def test_a_span_without_a_block_is_not_the_one_that_is_open(exporter: Collecting) -> None:
     with trace("outer") as outer:
-        span = start_span("alone", {"a": 1}, kind="client", links=[outer.context] * (MAX_LINKS + 1))
+        span = start_span("alone", {"a": 1}, kind="client", links=[outer.context] * (_MAX_LINKS + 1))
         assert current_span() is outer
     end_span(span, "it broke", end_ns=0)
     assert exporter.spans == [outer, span]
     assert (span.parent_id, span.kind, span.attributes, span.error) == (outer.span_id, "client", {"a": 1}, "it broke")
-    assert (span.end_ns, len(span.links)) == (span.start_ns, MAX_LINKS)  # it cannot end before it begins
+    assert (span.end_ns, len(span.links)) == (span.start_ns, _MAX_LINKS)  # it cannot end before it begins
 
 
 def test_a_block_may_belong_to_a_span_that_does_not_end_with_it(exporter: Collecting) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from converge.plugins import default_manager
 from converge.policy.errors import PolicyContextError, PolicyOptionError
 from converge.policy.governance import (
-    VETO,
+    _VETO,
     BicameralGovernance,
     DemocraticGovernance,
     DictatorialGovernance,
@@ -221,8 +221,8 @@ def test_without_a_veto_the_majority_decides() -> None:
     "context",
     [
         {"votes": ["a", "a", "b"], "veto_exercised": True},
-        {"votes": {"x": "a", "y": "a", "vetoer": VETO}},
-        {"votes": {"x": "a", "y": "a", "vetoer": VETO}, "veto_exercised": False},
+        {"votes": {"x": "a", "y": "a", "vetoer": _VETO}},
+        {"votes": {"x": "a", "y": "a", "vetoer": _VETO}, "veto_exercised": False},
         {"votes": {"x": "a", "vetoer": "a"}, "veto_exercised": True, "tie_breaker": "a"},
     ],
 )
@@ -232,7 +232,7 @@ def test_a_veto_stops_any_majority(context: dict[str, object]) -> None:
 
 
 def test_only_the_one_agent_can_veto_by_its_vote() -> None:
-    assert VetoGovernance("vetoer").resolve_dispute({"votes": {"x": VETO, "y": "a", "vetoer": "a"}}) == "a"
+    assert VetoGovernance("vetoer").resolve_dispute({"votes": {"x": _VETO, "y": "a", "vetoer": "a"}}) == "a"
 
 
 @pytest.mark.parametrize("exercised", [1, "yes", "vetoer", []])

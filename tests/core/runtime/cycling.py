@@ -20,7 +20,7 @@ from converge.core.topic import Topic
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.errors import Undeliverable
 from converge.runtime.dead_letters import DeadLetterQueue
-from converge.runtime.loop import STOP_TIMEOUT_SEC, AgentRuntime
+from converge.runtime.loop import _STOP_TIMEOUT_SEC, AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ async def cycles(setup: Setup, count: int, *, anew: bool) -> None:
             async with traffic.quiet():
                 first = Resources.now() if first is None else first
                 await nothing_more_than(first)
-        assert slowest <= STOP_TIMEOUT_SEC
+        assert slowest <= _STOP_TIMEOUT_SEC
     for agent in agents:
         assert agent.handled, "there was traffic"
         assert agent.handled.most_common(1)[0][1] == 1, "handled twice"

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from converge.application._builder import limits_of, pool_limiters
 from converge.application._keys import members
-from converge.application.application import Application, limits_of, pool_limiters
+from converge.application.application import Application
 from converge.application.config import load_config
 from converge.coordination.approvals import Approvals
 from converge.coordination.pool_manager import PoolManager

@@ -23,7 +23,7 @@ from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.errors import TransportClosed
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime import loop as loop_module
-from converge.runtime.loop import STOP_TIMEOUT_SEC, AgentRuntime
+from converge.runtime.loop import _STOP_TIMEOUT_SEC, AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World
 from tests.descriptors import descriptors
 
@@ -328,7 +328,7 @@ def test_the_steps_of_a_stop_take_less_than_it_promises() -> None:
     from converge.core._user_code import GRACE_SEC
 
     steps = 4  # on_stop, unregistering, giving claims back, stopping the transport
-    assert loop_module._LOOP_END_SEC + steps * (loop_module._STEP_SEC + GRACE_SEC) < STOP_TIMEOUT_SEC <= 10.0
+    assert loop_module._LOOP_END_SEC + steps * (loop_module._STEP_SEC + GRACE_SEC) < _STOP_TIMEOUT_SEC <= 10.0
 
 
 async def test_stop_does_not_wait_for_a_decide_in_a_thread_that_never_returns(world: World) -> None:

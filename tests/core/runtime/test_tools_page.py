@@ -10,9 +10,9 @@ import pytest
 
 from converge.application._plugins import ConfiguredPlugins
 from converge.core.agent import Agent
-from converge.core.tools import ISOLATIONS
+from converge.core.tools import _ISOLATIONS
 from converge.plugins import default_manager
-from converge.runtime.executor import ProcessExecutorOptions, StandardExecutorOptions
+from converge.runtime.executor import StandardExecutorOptions, _ProcessExecutorOptions
 
 DOCS = Path(__file__).parents[3] / "docs/reference"
 PAGE = (DOCS / "tools.md").read_text("utf-8")
@@ -21,7 +21,7 @@ RUNTIME = (DOCS / "runtime.md").read_text("utf-8")
 
 
 def test_every_place_where_a_tool_runs_is_on_the_page() -> None:
-    assert set(re.findall(r'^\|`"(\w+)"`', PAGE, re.MULTILINE)) == set(ISOLATIONS)
+    assert set(re.findall(r'^\|`"(\w+)"`', PAGE, re.MULTILINE)) == set(_ISOLATIONS)
 
 
 def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() -> None:
@@ -30,7 +30,7 @@ def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() ->
         field.name for field in attrs.fields(StandardExecutorOptions)
     }
     missing = {field.name for field in attrs.fields(StandardExecutorOptions)} - {
-        field.name for field in attrs.fields(ProcessExecutorOptions)
+        field.name for field in attrs.fields(_ProcessExecutorOptions)
     }
     assert missing == {"tool_isolation"}
     assert f"`{StandardExecutorOptions().tool_timeout_sec}`" in table

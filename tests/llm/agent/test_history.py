@@ -10,7 +10,8 @@ import pytest
 from converge.app import App, TaskFailed, tool
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_io import SessionNotes
-from converge.extensions.llm import LLMAgent, MemoryWindow, Rejected, Reply, ScriptedProvider, latest_turns
+from converge.extensions.llm import LLMAgent, MemoryWindow, Rejected, Reply, ScriptedProvider
+from converge.extensions.llm._adapters.sessions import latest_turns
 from converge.extensions.llm.adapters import Conversation
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import Selector

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.policy.trust import TrustModel
 
-__all__ = ["TaskOutcome", "TaskTrust", "outcomes_of"]
+__all__ = ["TaskOutcome", "TaskTrust"]
 
 _TASK = "task:"
 _FEED = "trust-feed:"
@@ -53,7 +53,7 @@ class TaskOutcome:
         return f"{self.task_id}#{self.attempt}"
 
 
-def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
+def _outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
     """Return the outcomes in the history of a task, oldest first.
 
     A success is an attempt that was reported. A failure is one that its claimant failed, or whose lease ran out.
@@ -177,7 +177,7 @@ class TaskTrust:
         return newer, [key for page in pages for key, version in page.items() if version > cursor]
 
     def _count_outcomes(self, record: TaskRecord) -> int:
-        outcomes = outcomes_of(record)
+        outcomes = _outcomes_of(record)
         models = self._models_for(record) if outcomes else []
         counted = 0
         for outcome in outcomes:

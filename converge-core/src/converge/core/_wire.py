@@ -17,7 +17,7 @@ import msgpack
 
 from converge.core.errors import MessageDecodeError
 from converge.core.identity import KEY_BYTES, SIGNATURE_BYTES, fingerprint_of, verify_signature
-from converge.core.plain import check_count, check_packed, check_text, pack, repack, unpack_own
+from converge.core.plain import _check_packed, check_count, check_text, pack, repack, unpack_own
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -312,7 +312,7 @@ def decode_payload(data: bytes) -> dict[str, Any]:
     """Return the payload map in `data`. Raises `MessageDecodeError` for anything else."""
     payload = _unpack(data, "payload")
     try:
-        check_packed(payload, data, "payload")
+        _check_packed(payload, data, "payload")
     except TypeError as error:
         raise MessageDecodeError(str(error)) from None
     if type(payload) is not dict:

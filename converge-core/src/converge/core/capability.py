@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from attrs import Attribute
 
-__all__ = ["Capability", "CapabilitySet", "as_capabilities", "capability_names"]
+__all__ = ["Capability", "CapabilitySet"]
 
 
 def _plain_copy(value: Mapping[str, Plain]) -> dict[str, Plain]:
@@ -88,7 +88,7 @@ class CapabilitySet:
 
     def __init__(self, capabilities: Iterable[Capability | str] = ()) -> None:
         self._by_name: dict[str, Capability] = {}
-        for capability in as_capabilities(capabilities):
+        for capability in _as_capabilities(capabilities):
             self.add(capability)
 
     def add(self, capability: Capability | str) -> None:
@@ -123,13 +123,13 @@ class CapabilitySet:
         return f"CapabilitySet({self.names()})"
 
 
-def capability_names(capabilities: Iterable[Capability | str]) -> frozenset[str]:
+def _capability_names(capabilities: Iterable[Capability | str]) -> frozenset[str]:
     """Return the names in a mix of capabilities and names. Raises `TypeError` for a bare str or other items."""
-    return frozenset(capability.name for capability in as_capabilities(capabilities))
+    return frozenset(capability.name for capability in _as_capabilities(capabilities))
 
 
-def as_capabilities(values: Iterable[Capability | str]) -> tuple[Capability, ...]:
-    """Convert a mix of capabilities and names to capabilities. Raises `TypeError` like `capability_names`."""
+def _as_capabilities(values: Iterable[Capability | str]) -> tuple[Capability, ...]:
+    """Convert a mix of capabilities and names to capabilities. Raises `TypeError` like `_capability_names`."""
     if isinstance(values, str):
         raise TypeError(f"capabilities are given as a list; write [{values!r}]")
     return tuple(_as_capability(value) for value in values)

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 __all__ = [
     "BATCH_SIZE",
     "DEFAULT_FRAME_BYTES",
-    "ENCRYPTION",
     "MAX_ELEMENTS",
     "MAX_FRAME_BYTES",
     "MAX_TOPICS",
@@ -37,7 +36,7 @@ __all__ = [
 WIRE_VERSION = _VERSION
 """The version of the message frames that this release writes."""
 
-ENCRYPTION = "A256GCM"
+_ENCRYPTION = "A256GCM"
 """The value of the `enc` header of an encrypted payload: AES-256-GCM under a shared key."""
 
 BATCH_SIZE = 64
@@ -396,7 +395,7 @@ class Message:
         if self.is_encrypted:
             raise ValueError("the payload is encrypted already; decrypt_payload() it first")
         ciphertext = _aead.encrypt(pack_limited(self.payload, "payload"), key, self._associated_data())
-        return self.evolve(payload={"ciphertext": ciphertext}, headers={**self.headers, "enc": ENCRYPTION})
+        return self.evolve(payload={"ciphertext": ciphertext}, headers={**self.headers, "enc": _ENCRYPTION})
 
     def decrypt_payload(self, key: bytes) -> Self:
         """Return a copy with the payload decrypted. It is unsigned: verify before you decrypt.
@@ -407,8 +406,8 @@ class Message:
         if not self.is_encrypted:
             raise ValueError("the payload is not encrypted; read it as it is")
         ciphertext = self.payload.get("ciphertext")
-        if self.headers["enc"] != ENCRYPTION or len(self.payload) != 1 or not isinstance(ciphertext, bytes):
-            raise DecryptionError(f"the payload is not encrypted as {ENCRYPTION}; the sender uses another scheme")
+        if self.headers["enc"] != _ENCRYPTION or len(self.payload) != 1 or not isinstance(ciphertext, bytes):
+            raise DecryptionError(f"the payload is not encrypted as {_ENCRYPTION}; the sender uses another scheme")
         plaintext = _aead.decrypt(ciphertext, key, self._associated_data())
         headers = {name: value for name, value in self.headers.items() if name != "enc"}
         return self.evolve(payload=_wire.decode_payload(plaintext), headers=headers)

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from converge.policy.governance import GovernanceModel  # noqa: TC004  # as above
     from converge.policy.trust import TrustModel  # noqa: TC004  # as above
 
-__all__ = ["Pool", "check_threshold"]
+__all__ = ["Pool"]
 
 
-def check_threshold(_instance: object, _attribute: Attribute[float], value: object) -> None:
+def _check_threshold(_instance: object, _attribute: Attribute[float], value: object) -> None:
     """The attrs validator of a `trust_threshold`: `ValueError` unless `value` is a number from 0 to 1."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
         raise ValueError(f"trust_threshold must be a number from 0 to 1, not {value!r}")
@@ -49,7 +49,7 @@ class Pool:
     governance: GovernanceModel | None = None
     agents: set[str] = field(factory=set, converter=_own_ids)
     trust_model: TrustModel | None = None
-    trust_threshold: float = field(default=0.0, validator=check_threshold)
+    trust_threshold: float = field(default=0.0, validator=_check_threshold)
 
     def add_agent(self, agent_id: str) -> None:
         """Add `agent_id` to the members of this object."""

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 __all__ = [
-    "MAX_LINKS",
     "AttributeValue",
     "Span",
     "SpanContext",
@@ -54,7 +53,7 @@ type SpanKind = Literal["internal", "producer", "consumer", "client", "server"]
 """The role of a span, as OpenTelemetry names it: a producer sends without waiting, a client sends and
 waits for the response."""
 
-MAX_LINKS = 128
+_MAX_LINKS = 128
 """The maximum number of links per span; the default limit of OpenTelemetry's SDKs."""
 
 _SAMPLED = 0x01
@@ -218,7 +217,7 @@ def start_span(
         time.time_ns(),
         attributes=dict(attributes or {}),
         kind=kind,
-        links=tuple(links[:MAX_LINKS]),
+        links=tuple(links[:_MAX_LINKS]),
         sampled=above is None or above.sampled,
         has_remote_parent=above is not None and parent is not None,
     )
@@ -270,7 +269,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
     It is a child of the span that is open here, in this thread or asyncio task; without one it begins a trace. With
     `parent`, a W3C `traceparent`, it is a child of that instead; a malformed one begins a trace. Of `links`, at most
-    `MAX_LINKS` are kept. An exception is recorded in the span and propagates. A generator function is refused: its
+    128 are kept. An exception is recorded in the span and propagates. A generator function is refused: its
     body runs outside the call.
     """
 

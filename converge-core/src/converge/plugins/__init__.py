@@ -35,7 +35,7 @@ from converge.plugins._manager import PluginManager, default_manager
 from converge.plugins._options import Secret, plugin_field
 
 if TYPE_CHECKING:
-    from converge.plugins._hooks import hookimpl, hookspec
+    from converge.plugins._hooks import hookimpl
     from converge.plugins._import_check import CheckResult
 
 __all__ = [
@@ -56,17 +56,16 @@ __all__ = [
     "Secret",
     "default_manager",
     "hookimpl",
-    "hookspec",
     "plugin_field",
 ]
 
 
 def __getattr__(name: str) -> object:
     """Lazily import the names that need pluggy or subprocess, which most users of this package do not need."""
-    if name in ("hookimpl", "hookspec"):
-        from converge.plugins import _hooks
+    if name == "hookimpl":
+        from converge.plugins._hooks import hookimpl
 
-        return getattr(_hooks, name)
+        return hookimpl
     if name == "CheckResult":
         from converge.plugins._import_check import CheckResult
 

@@ -20,10 +20,8 @@ __all__ = [
     "AdmissionPolicy",
     "OpenAdmission",
     "TokenAdmission",
-    "TokenOptions",
     "UnrestoredAdmission",
     "WhitelistAdmission",
-    "WhitelistOptions",
     "admits",
 ]
 
@@ -85,7 +83,7 @@ class OpenAdmission(AdmissionPolicy):
 
 
 @frozen
-class WhitelistOptions:
+class _WhitelistOptions:
     """Options of `WhitelistAdmission`: the ids or names of the agents that may join."""
 
     agents: list[str]
@@ -102,7 +100,7 @@ class WhitelistAdmission(AdmissionPolicy):
     """Admits the agents in the list. An id admits that key alone, and a name every key that is enrolled for it."""
 
     depends_on_members: ClassVar[bool] = False
-    converge_options: ClassVar[type[WhitelistOptions]] = WhitelistOptions
+    converge_options: ClassVar[type[_WhitelistOptions]] = _WhitelistOptions
 
     agents: frozenset[str] = field(converter=_agent_ids)
 
@@ -119,7 +117,7 @@ class WhitelistAdmission(AdmissionPolicy):
 
 
 @frozen
-class TokenOptions:
+class _TokenOptions:
     """Options of `TokenAdmission`: the `token`, by environment reference, or the `verifier` from `to_options()`."""
 
     token: Secret | None = None
@@ -137,7 +135,7 @@ class TokenAdmission(AdmissionPolicy):
     """
 
     depends_on_members: ClassVar[bool] = False
-    converge_options: ClassVar[type[TokenOptions]] = TokenOptions
+    converge_options: ClassVar[type[_TokenOptions]] = _TokenOptions
 
     verifier: str = field(repr=False)
 

@@ -39,23 +39,19 @@ if TYPE_CHECKING:
     from converge.policy._votes import Tally
 
 __all__ = [
-    "VETO",
     "BicameralGovernance",
     "DemocraticGovernance",
     "DictatorialGovernance",
-    "DictatorialOptions",
     "EmpiricalGovernance",
     "GovernanceModel",
     "QuorumGovernance",
-    "QuorumOptions",
     "UnrestoredGovernance",
     "Verdict",
     "VetoGovernance",
-    "VetoOptions",
     "decide",
 ]
 
-VETO = "veto"
+_VETO = "veto"
 """The option with which the agent of a `VetoGovernance` vetoes. For all others it is an ordinary option."""
 
 _EVIDENCE_TIE = 10**9
@@ -143,7 +139,7 @@ class DemocraticGovernance(GovernanceModel):
 
 
 @frozen
-class DictatorialOptions:
+class _DictatorialOptions:
     """Options of `DictatorialGovernance`: `leader_id` is the id or name of the agent that decides."""
 
     leader_id: str
@@ -156,7 +152,7 @@ class DictatorialGovernance(GovernanceModel):
     `votes` must be a mapping, since a list does not say which vote is the leader's.
     """
 
-    converge_options: ClassVar[type[DictatorialOptions]] = DictatorialOptions
+    converge_options: ClassVar[type[_DictatorialOptions]] = _DictatorialOptions
     member_options: ClassVar[tuple[str, ...]] = ("leader_id",)
 
     leader_id: str = field()
@@ -233,7 +229,7 @@ class BicameralGovernance(GovernanceModel):
 
 
 @frozen
-class VetoOptions:
+class _VetoOptions:
     """Options of `VetoGovernance`: `veto_agent_id` is the id or name of the agent that may veto."""
 
     veto_agent_id: str
@@ -243,11 +239,11 @@ class VetoOptions:
 class VetoGovernance(GovernanceModel):
     """Like `DemocraticGovernance`, but one agent can veto: then nothing is decided, whatever the majority.
 
-    The veto is `veto_exercised=True` in the context, or the agent's vote for `VETO` when `votes` is a mapping. Voting
+    The veto is `veto_exercised=True` in the context, or the agent's vote for `"veto"` when `votes` is a mapping. Voting
     for another option is not a veto.
     """
 
-    converge_options: ClassVar[type[VetoOptions]] = VetoOptions
+    converge_options: ClassVar[type[_VetoOptions]] = _VetoOptions
     member_options: ClassVar[tuple[str, ...]] = ("veto_agent_id",)
 
     veto_agent_id: str = field()
@@ -267,15 +263,15 @@ class VetoGovernance(GovernanceModel):
         return fallback if self._is_vetoed(context) else _or_fallback(winner, fallback)
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
-        """Return `VETO` for the veto agent, so that a ballot's choice of options cannot prevent a veto."""
-        return {self.veto_agent_id: (VETO,)}
+        """Return `"veto"` for the veto agent, so that a ballot's choice of options cannot prevent a veto."""
+        return {self.veto_agent_id: (_VETO,)}
 
     def _is_vetoed(self, context: Mapping[str, object]) -> bool:
         exercised = _context_value(context, "veto_exercised", default=False)
         if not isinstance(exercised, bool):
             raise PolicyContextError("veto_exercised", f"is {exercised!r}; it must be True or False")
         votes = context.get("votes")
-        return exercised or (isinstance(votes, Mapping) and votes.get(self.veto_agent_id) == VETO)
+        return exercised or (isinstance(votes, Mapping) and votes.get(self.veto_agent_id) == _VETO)
 
 
 @frozen
@@ -322,7 +318,7 @@ class EmpiricalGovernance(GovernanceModel):
 
 
 @frozen
-class QuorumOptions:
+class _QuorumOptions:
     """Options of `QuorumGovernance`: the share of the electorate that must vote, and of the votes that decides."""
 
     quorum: float = 0.5
@@ -339,7 +335,7 @@ class QuorumGovernance(GovernanceModel):
     an agent that is not in the list, are a `PolicyContextError`. There is no casting vote.
     """
 
-    converge_options: ClassVar[type[QuorumOptions]] = QuorumOptions
+    converge_options: ClassVar[type[_QuorumOptions]] = _QuorumOptions
 
     quorum: float = field(default=0.5)
     majority: float = field(default=0.5)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from converge.core.store import Store
     from converge.policy._trust_scores import Scores
 
-__all__ = ["TrustModel", "TrustOptions", "is_trusted"]
+__all__ = ["TrustModel", "is_trusted"]
 
 _NAME = "the name of a trust model"
 _log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ def is_trusted(model: TrustModel | None, agent_id: str, threshold: float) -> boo
 
 
 @frozen
-class TrustOptions:
+class _TrustOptions:
     """Options of `TrustModel`.
 
     `default_trust` is the trust in an unknown agent, `scores` maps agent ids to trust, and `evidence` maps them to
@@ -87,7 +87,7 @@ class TrustModel:
     back neither freezes nor resets the decay.
     """
 
-    converge_options: ClassVar[type] = TrustOptions
+    converge_options: ClassVar[type] = _TrustOptions
 
     def __init__(
         self,

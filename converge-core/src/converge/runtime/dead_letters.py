@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
     type OnStore = Callable[..., Awaitable[Any]]
 
-__all__ = ["DEFAULT_MAX_DEAD_LETTERS", "DeadLetter", "DeadLetterQueue"]
+__all__ = ["DeadLetter", "DeadLetterQueue"]
 
-DEFAULT_MAX_DEAD_LETTERS = 100
+_DEFAULT_MAX_DEAD_LETTERS = 100
 """How many dead letters of one agent are kept by default. A message is at most 256 KiB."""
 
 _PREFIX = "dead-letter:"
@@ -63,7 +63,7 @@ class DeadLetterQueue:
         agent_id: str,
         store: Store | None = None,
         *,
-        max_messages: int = DEFAULT_MAX_DEAD_LETTERS,
+        max_messages: int = _DEFAULT_MAX_DEAD_LETTERS,
         now: Callable[[], float] = SystemClock.time,
     ) -> None:
         if max_messages < 1:

@@ -4,6 +4,5 @@ A *worker* is a process of Converge, as everywhere else. A process of the cluste
 """
 
 from converge.dask._executor import DaskExecutor
-from converge.dask._options import DaskExecutorOptions
 
-__all__ = ["DaskExecutor", "DaskExecutorOptions"]
+__all__ = ["DaskExecutor"]

@@ -9,7 +9,8 @@ import pytest
 
 from converge.coordination._polls import auction_record
 from converge.coordination._polls.auction_record import AuctionRecord, AuctionResult, Bid
-from converge.coordination.bidding import AuctionType, BiddingProtocol, StoredAuctions
+from converge.coordination._polls.bidding import StoredAuctions
+from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.errors import AuctionExists, AuctionRefused, ForeignRecord, UnknownAuction
 from converge.core._migrations.records import CLIENT_MIGRATIONS
 from converge.extensions.storage.memory import MemoryStore

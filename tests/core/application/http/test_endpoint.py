@@ -23,7 +23,7 @@ from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from converge.observability.metrics import Family, MetricsCollector, format_families
+from converge.observability.metrics import Family, MetricsCollector, _format_families
 from converge.runtime.errors import ConfigError
 from tests.core.runtime.conftest import until
 
@@ -264,12 +264,12 @@ async def test_a_store_that_refuses_writes_is_not_ready_until_it_recovers(tmp_pa
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         assert full.health.ok
         assert full.ready.problems[0].startswith("the store takes no writes: ")
-        assert "converge_store_writable 0" in format_families(full.families)
+        assert "converge_store_writable 0" in _format_families(full.families)
         assert caplog.text.count("not ready until") == 1
         async with asyncio.timeout(PATIENCE_SEC):
             while not (report := await monitor.report()).ready.ok or "_function_" not in str(report.families):
                 pass
-        text = format_families(report.families)
+        text = _format_families(report.families)
         assert 'converge_function_tasks{function="bill",state="ready"} 1' in text
         assert "# TYPE converge_function_run_seconds histogram" in text
         bounds = [*map(float, re.findall(r'run_seconds_bucket{function="bill",le="(.*)"}', text))]

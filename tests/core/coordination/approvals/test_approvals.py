@@ -10,13 +10,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from converge.coordination._approvals import approvals as module
-from converge.coordination.approvals import (
-    MAX_DECISION_BYTES,
-    ApprovalRecord,
-    Approvals,
-    ApprovalState,
-    decision_from_plain,
-)
+from converge.coordination._approvals.approvals import MAX_DECISION_BYTES
+from converge.coordination._approvals.record import decision_from_plain
+from converge.coordination.approvals import ApprovalRecord, Approvals, ApprovalState
 from converge.coordination.errors import ApprovalRefused, ForeignRecord, UnknownApproval
 from converge.core.decisions import InvokeTool
 from converge.extensions.storage.memory import MemoryStore

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from attrs import frozen
 
+from converge.coordination._approvals.record import decision_from_plain, decision_to_plain
 from converge.coordination.approvals import DECISIONS as BUILT_IN
-from converge.coordination.approvals import decision_from_plain, decision_to_plain
 from converge.core.decisions import (
     AcceptProposal,
     CancelTask,

@@ -9,7 +9,7 @@ import pytest
 from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.network.errors import TransportClosed, Undeliverable
-from converge.network.transport.local import LocalTransport, LocalTransportRegistry, default_registry
+from converge.network.transport.local import LocalTransport, LocalTransportRegistry, _default_registry
 from converge.plugins import default_manager
 
 NEWS, SPORT = Topic("news"), Topic("sport")
@@ -415,10 +415,10 @@ async def test_unregistering_by_id_forgets_the_subscriptions_too(town: Town) -> 
 
 async def test_transports_without_a_registry_share_that_of_the_process() -> None:
     async with LocalTransport("a") as a, LocalTransport("b") as b:
-        assert default_registry.mailbox("b") is not None
+        assert _default_registry.mailbox("b") is not None
         await a.send(to("b"))
         assert await waiting(b) == ["hello"]
-    assert default_registry.mailbox("b") is None
+    assert _default_registry.mailbox("b") is None
 
 
 async def test_an_agent_in_another_event_loop_is_undeliverable_not_silently_stuck(town: Town) -> None:

@@ -24,7 +24,8 @@ from converge.runtime._work.job import AgentJob, Attempt, RemoteJob, current_job
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from converge.coordination.task_manager import Move, SubmitMove, TaskManager
+    from converge.coordination._tasks.moves import Move, SubmitMove
+    from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent
     from converge.runtime.context import AgentContext
 

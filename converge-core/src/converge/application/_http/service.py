@@ -11,7 +11,7 @@ from converge.application._private import private
 from converge.core._user_code import call_in_thread
 from converge.observability._http.server import Address, HttpServer, Response
 from converge.observability.errors import AddressError
-from converge.observability.metrics import CONTENT_TYPE, format_families
+from converge.observability.metrics import CONTENT_TYPE, _format_families
 from converge.plugins._options import InvalidOptions, read_secret
 from converge.runtime.errors import ConfigError
 
@@ -58,7 +58,7 @@ async def serve_health(
         return _health_response((await report_for("/ready")).ready, "ready")
 
     async def metrics() -> Response:
-        return Response(format_families((await get_report()).families), content_type=CONTENT_TYPE)
+        return Response(_format_families((await get_report()).families), content_type=CONTENT_TYPE)
 
     routes: dict[str, Route] = {"/health": health, "/ready": ready, "/metrics": metrics}
     mounts: dict[str, Handler] = {}

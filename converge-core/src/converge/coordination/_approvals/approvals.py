@@ -117,7 +117,7 @@ class Approvals:
         """Ask for approval of `decision` and return the id of the request, which expires after `timeout_sec` seconds.
 
         The other arguments are fields of `ApprovalRecord`; `about` is the text of the decision by default. Raises
-        `ApprovalRefused` when `MAX_WAITING` decisions of the agent already wait, and `TypeError` or `ValueError` for a
+        `ApprovalRefused` when 100 decisions of the agent already wait, and `TypeError` or `ValueError` for a
         decision that cannot be stored (docs/reference/approvals.md).
 
         A message in the decision has to be unsigned: it gets its time and signature when it is sent. A decision of your

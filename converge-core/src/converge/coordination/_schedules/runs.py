@@ -19,9 +19,9 @@ from converge.coordination._grants import endings_of
 from converge.coordination._schedules.missed import note_missed
 from converge.coordination._schedules.overlap import SkipLog, holds_up, is_parked
 from converge.coordination._schedules.record import Found
+from converge.coordination._tasks.moves import SubmitMove
 from converge.coordination._tasks.rules import IF_BUSY
 from converge.coordination.errors import TaskConflict
-from converge.coordination.task_manager import SubmitMove
 from converge.core._batcher import commit_ranges
 from converge.core._store.checked_writes import task_sizes
 from converge.core._store.schedule_layout import NEXT_RUNS

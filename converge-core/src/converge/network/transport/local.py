@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from converge.core.message import Message
     from converge.core.topic import Topic
 
-__all__ = ["LocalOptions", "LocalTransport", "LocalTransportRegistry", "default_registry"]
+__all__ = ["LocalTransport", "LocalTransportRegistry"]
 
 _REASONS: dict[NotTaken, str] = {
     "mailbox_full": "its mailbox is full ({maxsize} messages); send more slowly, or give its transport more `maxsize`",
@@ -98,12 +98,12 @@ class LocalTransportRegistry:
         self._topics_of.clear()
 
 
-default_registry = LocalTransportRegistry()
+_default_registry = LocalTransportRegistry()
 """The registry of this process."""
 
 
 @frozen
-class LocalOptions:
+class _LocalOptions:
     """Options of `[transport] use = "local"`: how many messages may wait for one agent."""
 
     maxsize: int = 1024
@@ -120,11 +120,11 @@ class LocalTransport(Transport):
     reserve for other senders; see `Mailbox`.
     """
 
-    converge_options: ClassVar[type[LocalOptions]] = LocalOptions
+    converge_options: ClassVar[type[_LocalOptions]] = _LocalOptions
 
     def __init__(self, agent_id: str, registry: LocalTransportRegistry | None = None, *, maxsize: int = 1024) -> None:
         super().__init__(agent_id)
-        self._registry = default_registry if registry is None else registry
+        self._registry = _default_registry if registry is None else registry
         self._maxsize = maxsize
         self._mailbox: _Mailbox | None = None
         self._report_at = 0.0

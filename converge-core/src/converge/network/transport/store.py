@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from converge.core.store import Store
     from converge.core.topic import Topic
 
-__all__ = ["StoreMailboxes", "StoreTransport", "StoreTransportOptions"]
+__all__ = ["StoreMailboxes", "StoreTransport"]
 
 _MAX_ID_BYTES = 900
 _LATE_SEC, _LATE_SHARE = 1.0, 8  # an acknowledgement may wait so long, while those that wait hold 1/8 of the mailbox
@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 @frozen
-class StoreTransportOptions:
+class _StoreTransportOptions:
     """Options of `[transport] use = "store"`; see `StoreTransport`."""
 
     maxsize: int = field(default=1024, validator=validators.ge(1))
@@ -68,7 +68,7 @@ class StoreTransport(Transport):
     `Undeliverable`.
     """
 
-    converge_options: ClassVar[type[StoreTransportOptions]] = StoreTransportOptions
+    converge_options: ClassVar[type[_StoreTransportOptions]] = _StoreTransportOptions
     redelivers = True
 
     def __init__(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from converge.core.errors import ToolNotImportable
 from converge.runtime._tools.placement import is_inline
 from converge.runtime._tools.reference import ToolReference, can_isolate
-from converge.runtime.executor import ProcessExecutorOptions, StandardExecutor
+from converge.runtime.executor import StandardExecutor, _ProcessExecutorOptions
 
 if TYPE_CHECKING:
     from converge.core.tools import Tool, ToolRegistry
@@ -21,7 +21,7 @@ class ProcessExecutor(StandardExecutor):
     except `tool_isolation`.
     """
 
-    converge_options: ClassVar[type] = ProcessExecutorOptions
+    converge_options: ClassVar[type] = _ProcessExecutorOptions
 
     def __init__(self, agent_id: str, *args: Any, tool_registry: ToolRegistry | None = None, **options: Any) -> None:
         _check(tool_registry)

@@ -46,7 +46,6 @@ from converge.extensions.llm.errors import (
     SDKMissing,
 )
 lazy from converge.extensions.llm._adapters.changes import StateChanges
-lazy from converge.extensions.llm._adapters.sessions import latest_turns
 lazy from converge.extensions.llm._guard.http import guarded
 lazy from converge.extensions.llm._guard.inner_calls import InnerCall
 lazy from converge.extensions.llm._providers.anthropic import AnthropicProvider
@@ -99,7 +98,6 @@ __all__ = [
     "Usage",
     "as_chat_provider",
     "guarded",
-    "latest_turns",
     "once",
     "page_tool",
     "provider_error",

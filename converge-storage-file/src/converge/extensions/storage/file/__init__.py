@@ -4,6 +4,6 @@ Each write is on disk when the call returns. Writers wait for the folder's lock;
 """
 
 from converge.extensions.storage.file._folder import StoreFolderError
-from converge.extensions.storage.file._store import FileOptions, FileStore
+from converge.extensions.storage.file._store import FileStore
 
-__all__ = ["FileOptions", "FileStore", "StoreFolderError"]
+__all__ = ["FileStore", "StoreFolderError"]

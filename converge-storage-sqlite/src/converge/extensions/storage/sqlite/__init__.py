@@ -5,6 +5,6 @@ Each commit is on the disk when the call returns (`durability="power"`), or only
 """
 
 from converge.extensions.storage.sqlite._errors import StoreFileError, StoreFormatError
-from converge.extensions.storage.sqlite._store import SQLiteOptions, SQLiteStore
+from converge.extensions.storage.sqlite._store import SQLiteStore
 
-__all__ = ["SQLiteOptions", "SQLiteStore", "StoreFileError", "StoreFormatError"]
+__all__ = ["SQLiteStore", "StoreFileError", "StoreFormatError"]

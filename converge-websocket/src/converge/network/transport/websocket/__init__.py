@@ -12,7 +12,7 @@ from converge.network.transport.websocket._errors import (
     ProtocolViolation,
 )
 from converge.network.transport.websocket._hub import HubLimits, WebSocketHub
-from converge.network.transport.websocket._transport import WebSocketOptions, WebSocketTransport
+from converge.network.transport.websocket._transport import WebSocketTransport
 
 __all__ = [
     "CloseCode",
@@ -23,6 +23,5 @@ __all__ = [
     "InsecureConnection",
     "ProtocolViolation",
     "WebSocketHub",
-    "WebSocketOptions",
     "WebSocketTransport",
 ]
