@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from converge.core.store import Store
     from converge.core.topic import Topic
 
-__all__ = ["StoreMailboxes", "StoreTransport", "StoreTransportOptions"]
+__all__ = ["StoreMailboxes", "StoreTransport"]
 
 _MAX_ID_BYTES = 900
 _DEFER_SEC = 1.0  # the commit of an acknowledgement may wait this long,
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 @frozen
-class StoreTransportOptions:
+class _StoreTransportOptions:
     """Options of `[transport] use = "store"`; see `StoreTransport`."""
 
     maxsize: int = field(default=1024, validator=validators.ge(1))
@@ -69,7 +69,7 @@ class StoreTransport(Transport):
     `Undeliverable`.
     """
 
-    converge_options: ClassVar[type[StoreTransportOptions]] = StoreTransportOptions
+    converge_options: ClassVar[type[_StoreTransportOptions]] = _StoreTransportOptions
     redelivers = True
 
     def __init__(
