@@ -144,6 +144,7 @@ class RowCleaner:
         return found
 
     def _in_order(self, reader: RowReader, rows: Iterator[_Row], *, as_text: bool) -> Iterator[_Row]:
+        """Yield the converted `rows` in their order. An ambiguous row waits until later ones show how to read it."""
         for row in rows:
             self._conventions.line = reader.line
             try:

@@ -180,6 +180,11 @@ class PastReader:
         return past
 
     def _call_of(self, entry_key: str, entry: Entry, asked: list[dict[str, Any]], hidden: HiddenValues) -> PastCall:
+        """Return the call that a journal's `entry` records. Raises `Skipped` if it lacks a digest of its arguments.
+
+        `asked` are the tool calls in the model's replies so far, which give the arguments that the entry has only as a
+        digest. `hidden` are the values to keep out of the call's text.
+        """
         kind = entry["kind"]
         may_lack_key = entry.get("guarded") or entry.get("loose") or entry.get("after_failure")
         if "identity" not in entry and kind not in ("sleep", "event") and not may_lack_key:
@@ -292,6 +297,7 @@ def _last_try(store: Store, journal: str, *, has_failed: bool) -> JournalLog:
     if log.restarted:
         raise Skipped("it has restarted, which drops its journal")
     changes = log.changes
+    # Drop the changes that have prepared a retry after the last call began or ended, in the last attempt.
     if has_failed:
         call_events = [index for index, (_, fields) in enumerate(changes) if fields.keys() & {"ended_at", "guarded"}]
         last_event = max((index for index in call_events if not _prepares_retry(changes[index][1])), default=0)

@@ -157,6 +157,7 @@ class Rerun:
     # -- the `Interceptor`
 
     def task_for_body(self, task: Task) -> Task:
+        """Return `task` as the past task saw itself: a workflow's with the old id, an agent's with the old parent."""
         if not self._replay.is_agent:
             return evolve(task, id=self._replay.shown_id)
         parent = None if self._past is None else self._past.task.constraints.get("parent")

@@ -35,7 +35,11 @@ class TermChanges:
         self._has_terms = has_terms
 
     def compare(self, request: Request, past: PastCall) -> None:
-        """Take a call that repeats a recorded one. Skips the trial if the recorded result is another function's."""
+        """Compare a call with the recorded one that it repeats: the duration of a wait, or the code of a hook.
+
+        Skips the trial if a hook has changed, since the recorded result is then another function's. If the journal does
+        not say which defaults the call has used, they are listed as not compared.
+        """
         may_lack_defaults = not self._has_terms and not past.terms and past.subtask is None
         if isinstance(request.terms, WaitTerms):
             self._compare_duration(past, request.terms.seconds)

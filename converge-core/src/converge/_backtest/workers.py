@@ -131,6 +131,10 @@ class Workers:
                     raise ConfigError(agent.name, str(error)) from error
 
     def _add(self, entry: AgentConfig) -> None:
+        """Build the agent of `entry` if the backtest needs it. Else note in `obstacles` why its tasks cannot be tried.
+
+        A task function or an agent function is never tried itself, and is built only if `--live` names it.
+        """
         source = entry.source if isinstance(entry, ProgramAgent) else None
         name = entry.name if source is None else source.name
         is_function = isinstance(source, AgentFunction | TaskFunction) and not source._is_workflow
@@ -213,6 +217,7 @@ def _declares_backtests(kind: object) -> bool:
 
 
 def _can_rerun(agent: Agent) -> bool:
+    """Return whether `agent` is known to act only through a journal, where a backtest can answer or stop each call."""
     if not isinstance(agent, Worker):
         return False
     adapter = adapter_class(agent)

@@ -18,6 +18,8 @@ def doubt_within(outer: ToolCall, key: str) -> Plain:
 
     A call with a doubt stops its task when it reads its key. Give a call the same doubt in each attempt.
     """
+    # A doubt says that a call may repeat a payment of an earlier run, so a person has to answer before the call may
+    # read its key. A call within `outer` usually has the doubt of `outer`.
     doubt = Doubt.from_plain(outer._doubt)
     # An earlier run has paid with this very key, so the call repeats that payment, although `outer` differs.
     is_repeat = doubt is not None and doubt.reason == "differs" and any(paid.key == key for paid in doubt.earlier)

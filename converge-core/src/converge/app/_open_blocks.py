@@ -179,9 +179,10 @@ class Opening:
     ) -> AsyncIterator[Agent]:
         """Start the agents of a run, and yield the app's own, which sends what the program asks."""
         client = self._client
-        # Without a shared store, no later worker could take a task that a stop puts back.
+        # A witness is a child process that shows whether a shutdown signal has also reached the programs of tasks. A
+        # task that fails then is put back. Without a shared store, no later worker could take it, so none is needed.
         has_witness = works and client.app_store.is_shared
-        # A web server owns the signals. By this, its running tasks get the grace period of a SIGTERM.
+        # A web server may own the signals. With its handler wrapped, running tasks get the grace period of a SIGTERM.
         sigterm_guard.wrap_handler(also_default=False)
         is_signalled = None if request is None else request.is_signalled
         with client.starting(works=works), witnessing_stops(is_signalled) if has_witness else nullcontext():

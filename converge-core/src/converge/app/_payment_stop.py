@@ -24,8 +24,13 @@ _log = logging.getLogger(__name__)
 
 
 async def wait_for_answer(attempt: Attempt, key: str, doubt: Doubt) -> NoReturn:
-    """Raise `Parked`, once the code of `attempt` has ended. Its call with `key` and `doubt` has stopped it."""
-    # The stop has cancelled the running asyncio task. If the key was read in that very task, this is still to come.
+    """Store the question for a person whether a call repeats an earlier payment, and raise `Parked` to await it.
+
+    The call has tried to read `key`, its `once_key`, and `doubt` says why it must not. That has ended the code of
+    `attempt`. If nobody has to be asked after all, the task is parked only until its next attempt.
+    """
+    # Reading the key has cancelled the attempt's asyncio task. If the key was read in that very task, the
+    # `CancelledError` is still to come, and is absorbed here.
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(0)
     if attempt.is_given_up:

@@ -91,7 +91,11 @@ def _is_currency(text: str) -> bool:
 def _mark_of_thousands(
     text: str, readings: dict[str, str], conventions: Conventions, *, is_whole: bool, is_bare: bool
 ) -> str:
-    """Return the decimal mark for a number such as `1,234` or `1.234`."""
+    """Return the decimal mark, "point" or "comma", for a number that reads both ways, such as `1,234` or `1.234`.
+
+    `readings` has its value under each mark. `is_whole` says that the column takes integers, and `is_bare` that the
+    cell has no unit or currency. Raises `Undecided` while a later row may tell, and `ValueError` if nothing does.
+    """
     if (mark := conventions.ask(DECIMAL_MARK)) is not None:
         return mark
     usual = "comma" if conventions.delimiter == ";" else "point"

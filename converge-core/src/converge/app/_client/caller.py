@@ -192,7 +192,10 @@ def in_tool() -> bool:
 
 
 def forget_job() -> None:
-    """After a fork, leave the running job to the parent. That of a task process stays: it refuses a fork itself."""
+    """In a forked child, forget the job and the agent that the parent was running.
+
+    A `RemoteJob`, which is the job of a task's worker process, stays: it refuses to be used after a fork itself.
+    """
     if not isinstance(current_job.get(), RemoteJob):
         current_job.set(None)
         running_agent.set(None)

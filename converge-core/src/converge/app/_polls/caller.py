@@ -84,7 +84,11 @@ class PollCaller:
         return await self._on_store(partial(close, call.poll))
 
     async def _assign_poll_id(self) -> Call:
-        """Return the poll request with its poll's id. A durable task finds its poll again, unless that is void."""
+        """Return the poll request with the id of its poll, and with the caller's users, grants, budgets and task.
+
+        In a durable task the id follows from the step's `once_key`, so that a replay finds the same poll. If that poll
+        is void, because it was withdrawn or its governance has failed, the next id is derived from its id.
+        """
         caller = _current_call()
         poll_id = str(uuid4())
         if caller is not None and self._replay is not None:
@@ -178,6 +182,7 @@ class PollCaller:
         return bool(new)
 
     async def _request(self, call: Call) -> None:
+        """Send the poll request `call` to its member as a message until that is delivered, and store the reply."""
         payload: dict[str, Plain] = {"auction": call.poll, "item": call.question}
         if call.kind == VOTE:
             payload = {"ballot": call.poll, "question": call.question, "options": self._call.options}

@@ -33,6 +33,7 @@ async def _serve(run: RunContext, _options: None) -> AsyncIterator[None]:
 
 
 def _follow_stored(run: RunContext) -> None:
+    """Once `run` has started, submit the tasks of the schedules that programs have stored, whenever they are due."""
     from converge.runtime._lane_alarm import LaneAlarm  # a command that only checks records needs no runtime
 
     @cache

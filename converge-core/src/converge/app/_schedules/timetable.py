@@ -80,6 +80,10 @@ class Timetable:
                 return
 
     def _advance(self, tasks: TaskManager, store: VersionedStore, now: float) -> None:
+        """Submit or skip the task of the latest period that is due at `now`, and update the schedule's record.
+
+        Raises `VersionConflict` if another process has changed the record meanwhile.
+        """
         due = self._schedule.latest(now)
         following = self._schedule.following(now)
         new = {"at": due, "task": "", "era": 0}  # it begins with its next period
@@ -90,15 +94,18 @@ class Timetable:
         if last["at"] > now + _MAX_CLOCK_SKEW_SEC:  # the clock was set back, and the same times come once more
             record |= {"at": due, "era": last["era"] + 1}
         elif due > last["at"] and self._was_awaited(last, due):
+            # `submitting` has the idempotency key of a task whose submission was announced, and may not have happened.
             begun = record.pop("submitting", None)  # by a process that has died, or is about to store that task
             before, _ = tasks._tasks.read(str(last["task"])) or (None, 0)
             first = self._first_without_task(last)
+            # The previous task is still in the way, so this period gets none. That is an alert, or else a log line.
             if before is not None and holds_up(before, self._overlap):
                 if not self._note_missed(store, first, due, before):
                     skipped_for = before.id
             else:
                 key = task_key(self.name, due, last["era"])
                 at = due
+                # The announced task was never stored, so it is submitted in place of the one that is due now.
                 if begun and before is None:
                     key = begun
                     at = self._time_of(begun)
@@ -134,9 +141,10 @@ class Timetable:
         return max(self._schedule.following(handled), awaited)
 
     def _note_missed(self, store: VersionedStore, first: float, last: float, holder: TaskRecord | None = None) -> bool:
-        """Make a need of these times if they call for one, and return whether they do. `holder` holds them up.
+        """Record for the alerts that the times from `first` to `last` got no task. Return whether they were recorded.
 
-        This comes before the schedule moves on, so that no crash hides them.
+        They are if the schedule is due at most hourly, or if `holder`, the task that holds them up, is parked. This
+        comes before the schedule moves on, so that no crash hides them.
         """
         is_for_parked = holder is not None and is_parked(holder)
         is_need = first <= last and (is_for_parked or self._schedule.is_rare(first))

@@ -63,15 +63,19 @@ class Tries:
         self._present: list[Task] = []
 
     def note_failure(self) -> None:
-        """End a try that has raised."""
+        """End a try that has raised, and keep the tasks of its events, which the next try may publish again."""
         while self._present:
             task = self._present.pop(0)
+            # A task with a `Doubt` cannot pay without a person's answer, so it does not count as an earlier payment.
             if DOUBT not in task.constraints:
                 payment = Payment(task.id, show_task(task), task.id, is_certain=False, within="subtask")
                 self._earlier[task.required_capabilities[0]].append(payment)
 
     def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
-        """See `Origin`."""
+        """Give a `Doubt` to the task of each subscriber that has got an event from an earlier try.
+
+        The new event may repeat that one, so a person has to answer before the subscriber may read its `once_key`.
+        """
         for task in tasks:
             if earlier := self._earlier.get(task.required_capabilities[0]):
                 shown = show_task(task)
@@ -88,10 +92,14 @@ class StepEvent:
         self._call = call
 
     def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
-        """See `Origin`."""
+        """Give the subscribers' `tasks` a `Doubt` if the publishing step may repeat an event of an earlier run.
+
+        The step itself goes on. A person has to answer only if a subscriber reads its `once_key`.
+        """
         call = self._call
         call._use_key(is_payment=False)
         doubt = Doubt.from_plain(call._doubt)
+        # Nothing is in doubt if a person has answered that none of those earlier calls is repeated.
         if doubt is None or Stops(store, str(call.task_id)).answers().dismissed.issuperset(doubt.batches):
             return
         events = [payment for payment in doubt.earlier if function_in(payment.call) == call.tool]
@@ -156,7 +164,11 @@ class _EarlierEvents:
         return cast("Self", call._memos.setdefault(f"published to {topic}", cls(call, topic)))
 
     def doubt_about(self, store: TaskStore, task: Task) -> Plain:
-        """Return the doubt of the task of one subscriber, or None."""
+        """Return a plain `Doubt` if the subscriber's new `task` may repeat an earlier event, or else None.
+
+        With a doubt, a person has to answer before the task may read its `once_key`. The module's docstring has the two
+        cases.
+        """
         with self._lock:
             if self._search is None:
                 self._search = self._read(store, task)
@@ -165,6 +177,7 @@ class _EarlierEvents:
             shown = show_task(task)
             unrepeated = self._unrepeated.get(subscriber)
 
+            # An equal event of an earlier run has given its task the same `once_key`.
             equal = [run for run in self._search.executions_of(task.constraints) if run.id != task.id]
             if equal:
                 latest = max(equal, key=lambda run: run.submitted_at)
@@ -198,12 +211,17 @@ class _EarlierEvents:
         return search
 
     def _doubt_about_equal(self, store: TaskStore, search: RunSearch, earlier: TaskRecord, shown: str) -> Plain:
-        """Return the doubt of an event that equals the one of the task `earlier`."""
+        """Return the plain `Doubt`, or None, for an event that equals the one that the task `earlier` has got.
+
+        If the publisher has raised an error since, the event may be a repeat or a second event, and a person has to say
+        which. `shown` is the new task as that person reads it.
+        """
         is_same_attempt = earlier.rules.parent == (self._call.task_id, self._call.epoch)
         has_raised = self._is_after_own_error or is_same_attempt
         has_raised = has_raised or search.has_caller_raised(earlier.submitted_at, self._began_at)
         payment = _as_call(store, earlier).as_payment(self._answers)
-        # After a crash, the event takes the place of the earlier one. So it does if that one still waits for an answer.
+        # After a crash, the event takes the place of the earlier one, with the doubt of that. The same holds if the
+        # earlier task still waits for an answer, and so has no `payment`.
         if not has_raised or payment is None:
             return earlier.constraints.get(DOUBT)
         return Doubt("equal event", self._run, shown, self._run, (self._run,), (payment,)).to_plain()
@@ -214,8 +232,9 @@ def _as_payment(store: TaskStore, task: TaskRecord) -> Payment:
 
 
 def _as_call(store: TaskStore, task: TaskRecord) -> EarlierCall:
-    """Return the task of a subscriber as a call of its publisher's run."""
+    """Return the task of a subscriber as an `EarlierCall` of its publisher, with which later events are compared."""
     key = str(task.constraints["once_key"])
+    # The events of one attempt of the publisher for one subscriber form a batch, which one answer can rule out.
     batch = digest(task.constraints["parent"], task.constraints[PUBLISHER], [*task.required_capabilities])
     shown = show_task(store.one_whole(task))
     doubt = task.constraints.get(DOUBT)

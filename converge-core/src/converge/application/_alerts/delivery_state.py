@@ -76,5 +76,9 @@ class DeliveryState:
 
 
 def _has_happened_again(need: Need, state: Need) -> bool:
-    """The need of a failure or a stopped payment lasts, and would hide new ones. Its count may stay level."""
+    """Return whether `need` has a newer occurrence than `state`, the notice that was last made of it.
+
+    A need for failed tasks, stopped payments or unreceived events stays open, and would hide new ones. Its count may
+    stay level, so its time `since` is compared.
+    """
     return need.kind in ("failed", "payment", "event") and (need.since or 0.0) > (state.since or 0.0)

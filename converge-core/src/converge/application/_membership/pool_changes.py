@@ -137,6 +137,10 @@ class PoolChanges:
     def _check_governance(
         self, place: str, pool_id: str, table: dict[str, Any], agents: Sequence[tuple[Member, Agent]]
     ) -> None:
+        """Raise `ConfigError` if the governance `table` of a pool names an agent that cannot vote, or is no member.
+
+        `place` is where the configuration has that table, and `agents` are those of this process.
+        """
         model = self._pools.governance(pool_id, table)
         stored = self._pools._records.get(pool_id)
         named = named_in(model, table)
@@ -160,7 +164,10 @@ class PoolChanges:
                     raise ConfigError(place, problem)
 
     def _apply(self, place: str, wanted: PoolRecord, stored: PoolRecord, members: Sequence[Member]) -> str | None:
-        """Apply what differs, and return what to log."""
+        """Give the `stored` pool this run's settings, from `wanted`. Return what to log, or None if none differ.
+
+        Raises `ConfigError` if that would remove a policy, or if the pool does not admit this run's `members`.
+        """
         pool = stored.id
         token = self._token_of(stored.id)
         if not (changes := _differences(wanted, stored.settings, token)):
@@ -169,6 +176,8 @@ class PoolChanges:
         flags = " ".join(f"--{option} …" for option in options)
         command = f"`{command_text(f'pools set {flags}', pool)}`"
         what = ", ".join(option.replace("-", "_") for option in options)
+        # The pool has had this run's settings before. They are not restored if a command has replaced them, or a run
+        # that is still going.
         is_earlier = any(not _differences(wanted, each, token) for each in stored.earlier)
         if is_earlier and (stored.changed_on is None or self._is_running(stored)):
             by = "a command" if stored.changed_on is None else "a newer run"

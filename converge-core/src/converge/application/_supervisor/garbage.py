@@ -66,6 +66,7 @@ class _CollectorPauses:
         self._restore_second()
 
     def _note_collection(self, phase: str, info: dict[str, int]) -> None:
+        """After each collection, begin a pause if enough in a row have found nothing. This is in `gc.callbacks`."""
         if phase != "stop":
             return
         self._count_down(info["collected"], is_full=info["generation"] == _OLDEST_GENERATION)
@@ -73,6 +74,7 @@ class _CollectorPauses:
             return
 
         self._restore_second()
+        # Thresholds that the program has set itself are left alone.
         if not self._countdown and gc.get_threshold() == _PYTHONS_THRESHOLDS:
             self._is_paused = True
             self._has_lowered_second = True

@@ -124,8 +124,8 @@ async def execute(
 
     if tool is not None and outcome.status == "failed":
         raise tool.error or ToolFailed(outcome.error or "the executor gives no reason")
-    # A failed outcome is a result of the step, which a model would be told after the restart. `Journal` stores no
-    # error that is raised in such a stop.
+    # The signal that shuts this worker down may have caused the failure. A failed outcome is a result of the step,
+    # which a model would be told after the restart. So raise: `Journal` stores no error that a shutdown may explain.
     if outcome.status == "failed" and may_stop_cause_failures(replay.attempt.began_at):
         raise ToolFailed(outcome.error or "the executor gives no reason")
     try:

@@ -122,6 +122,8 @@ class OtherTasks:
 
         refusal = self._recorded_outcome(refusal_key)
         was_passed = entry_key in replay.marks or replay._changes.has_passed(replay.body.branch())
+        # The task need not be looked up if an earlier attempt has gone past this cancel, if this is a dry run, or if
+        # this attempt is still submitting the task.
         needs_check = not was_passed and not replay.is_dry and submission is None
         if refusal is None and needs_check:
             refusal = _refusal_of(require_stored)
@@ -263,9 +265,10 @@ class OtherTasks:
         return outcome.result()
 
     def _begin(self, entry_key: str) -> bool:
-        """Take note that an exchange begins, and return whether it has a place among the facts."""
+        """Note that an exchange begins, and return whether that has a place in the order that a replay keeps."""
         replay = self._replay
         replay._check_caller()
+        # An earlier attempt has recorded the beginning, and this one repeats it.
         if replay.facts.is_ahead(entry_key + _BEGUN, SEEN):
             replay.note_seen(entry_key + _BEGUN, replay.marks)
             return True

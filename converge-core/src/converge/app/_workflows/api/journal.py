@@ -442,7 +442,7 @@ class Journal:
         return failures
 
     async def _stop_if_interrupted(self, call: Call, error: Exception) -> None:
-        """Raise `CancelledError` if a stop may have caused the `error` of a step, so that it is not recorded."""
+        """Raise `CancelledError` if the attempt's end or a shutdown may have caused `error`, so it is not recorded."""
         replay = self._replay
         # The end of an attempt cancels its steps, and a step may turn that into another error.
         if replay.is_ending:
@@ -481,7 +481,8 @@ class Journal:
             finally:  # a step may fail or be interrupted after it has paid
                 if replay.attempt.has_used_keys:
                     note_payments(replay, call, tool_call._once_key)
-            # If a stop has failed a tool inside the step, a framework may have turned that error into this result.
+            # If the worker's shutdown has failed a tool inside the step, a framework may have turned that error into
+            # this result.
             replay.attempt.raise_failure_in_stop()
             return cast("Plain", _copy_as_stored(result))
 

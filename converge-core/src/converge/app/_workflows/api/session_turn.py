@@ -135,7 +135,10 @@ class SessionTurn:
         return {"turns": turns, "replacements": replacements}
 
     def push_marks(self) -> None:
-        """Begin to store the marks, where no call of the journal may come before the turn is stopped."""
+        """Begin to store the marks of the tool calls now, if the next turn or a chat needs them.
+
+        They usually go with the journal's next call. Use this where the task could be cancelled before there is one.
+        """
         if self._marks_calls and not self._replay.is_dry:
             self._writer.push()
 
@@ -159,7 +162,7 @@ class SessionTurn:
         return call_id
 
     def end_progress(self, call_id: str, label: str, status: str) -> None:
-        """Show that it is "done", "failed" or "cancelled"."""
+        """Show the end of what `begin_progress` has begun. `status` is "done", "failed" or "cancelled"."""
         self._emit({"type": "tool_result", "name": label, "status": status}, call_id, status)
 
     def begin_step(self, key: str, name: str, arguments: Plain, *, has_compensation: bool) -> str:
@@ -209,7 +212,7 @@ class SessionTurn:
         return call_id
 
     def _mark_beginning(self, call_id: str, name: str, arguments: Plain) -> bool:
-        """Give a call its mark. Return False if an earlier attempt has."""
+        """Note in the journal that a tool call is running. Return False if an earlier attempt has noted that call."""
         if CALL_MARK + call_id in self._replay.marks:
             return False
         kept = _if_small("arguments", arguments) or {"arguments": _LEFT_OUT}

@@ -90,6 +90,8 @@ class Subtask(Handle[R_co]):
         if compensation is not None and joins:
             raise GiveUp(f'{name} has a compensation, so it cannot have if_busy="join": others could share its work')
 
+        # Find the entry of the call in the journal. `earlier` gives the request as it was before a deploy added
+        # defaults.
         earlier = partial(_earlier_requests, task, typed)
         terms = None if typed is None else FunctionTerms(task.inputs, typed.plain_defaults)
         request = Request("task", name, request_of(task), key, earlier, compensation, terms=terms)
@@ -110,6 +112,8 @@ class Subtask(Handle[R_co]):
             note_users(task, noted)
         self._is_resumed = call.entry_key in replay.entries  # an earlier attempt has made this call
 
+        # The id follows from the call, so that each replay submits the same task. A task with a key has its id from
+        # that.
         if key is None:
             task.id = str(UUID(digest(replay.writer.log.salt, call.entry_key)))
             task.constraints["once_key"] = replay.once_key(call)
@@ -129,6 +133,8 @@ class Subtask(Handle[R_co]):
         self._may_differ = key is not None or call.earlier_arguments is not None  # from the task that is stored
         self._is_unwanted = False  # its wait was cancelled before it was recorded
         self._first_id = None if joins else task.id
+        # Unless its outcome is recorded, the task is submitted beside the body. In a backtest, the interceptor takes
+        # it.
         self._start: asyncio.Future[None] | None = None
         if replay.has_ended(call):
             return

@@ -121,7 +121,12 @@ class EventReceiver:
             return taken
 
     def _hold_unless_released(self, call: Call, index: int) -> None:
-        """End the attempt of a workflow whose timeout would hide the skipped event at `index`."""
+        """When a wait is about to time out, hold its workflow instead, and raise `CancelledError`.
+
+        The event at `index` came in time, but was skipped because it does not fit the expected type. A timeout would
+        hide that, so the workflow waits for other code. This returns if a person has let the timeout fire, by `converge
+        retry`, which sets `released` in the entry.
+        """
         replay = self._replay
         released = [entry for entry in replay.entries.values() if entry.get("released") and entry["name"] == call.name]
         is_released = any(entry["held_by"] >= index for entry in released)

@@ -124,7 +124,10 @@ class BodyRun:
                 await writer.on_store(store_reply, store, writer.id, question.name, question.key, reply)
 
     async def _compensations_to_carry(self) -> list[Compensation]:
-        """Return those that a restart carries on. Raises `Held` if there are any, and the workflow has not chosen."""
+        """Return the compensations that stay owed after the body's `restart()`, as the option `on_restart` says.
+
+        "commit" drops them all. Raises `Held` if some are owed and the workflow has not set that option.
+        """
         choice = getattr(self._attempt.agent, "on_restart", None)
         is_backtest = self._replay.interceptor is not None  # which compensates nothing
         if choice == "commit" or is_backtest:
@@ -285,7 +288,12 @@ class BodyRun:
                 is_wanted.set()
 
     def _release_calls_in_doubt(self, quiet_sec: float) -> None:
-        """Let the calls in doubt begin, once no other branch can go on to repeat an earlier payment."""
+        """Let the calls begin that `Replay._choose_key` holds back, once the other branches can get no further.
+
+        Such a call may be an earlier run's payment with other arguments. It goes last, because another branch may still
+        repeat that payment exactly, and then no person has to be asked. `quiet_sec` is for how long the body has done
+        nothing.
+        """
         replay = self._replay
         is_sleeping = any(timer.timeout is None or timer.timeout.is_sleep for timer in replay.body.timers.pending)
         is_resting = replay.body.waits_or_sleeps() and not is_sleeping
@@ -398,6 +406,8 @@ class BodyRun:
         )
         is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
         was_cancelled = self._writer.log.marks.get(CANCEL, {}).get(SEEN)  # an earlier cleanup leaves the mark empty
+        # An error fails the cleanup only if work may be left undone: a call that the cleanup owes has failed, the
+        # replay has ended early, or the error came after the cancel, and so may have cut a `finally` block short.
         may_have_left_work = failed or is_cut_short or was_cancelled
         if error is not None and restart_in(error) is None and may_have_left_work:
             # The retry of the cleanup makes the failed calls again.
@@ -480,7 +490,8 @@ class BodyRun:
 def refund_stop(task: Task, log: JournalLog) -> str | None:
     """Return why a workflow must not go on until a person has said whether a payment was taken back, or None."""
     refunds = possible_refunds(log)
-    # A step may have run after a person has retried the task, as in its cleanup. She was then not asked about it.
+    # A likely refund always needs an answer. An unlikely one needs it if a person has retried the task, and an earlier
+    # task has recorded the step: that may have been after her retry, as in a cleanup, so she was not asked about it.
     has_earlier_step = any(log.calls[refund.step_key].get("by", task.id) != task.id for refund in refunds)
     is_unasked = has_earlier_step and is_retry_by_person(task.constraints)
     if is_unasked or any(refund.is_likely for refund in refunds):

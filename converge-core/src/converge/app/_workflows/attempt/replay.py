@@ -85,6 +85,10 @@ class Replay:
     """The body itself, once it has been started."""
 
     def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
+        """Prepare the replay of `attempt` from the journal that `writer` has read. The body does not start yet.
+
+        `project` has the user's source files, by which a call of the user's code is told from one of a library.
+        """
         self.attempt = attempt
         self.writer = writer
         self.project = project
@@ -96,11 +100,16 @@ class Replay:
         """Likewise, all else that the journal has, such as the timeouts that have fired."""
         self.journal: object = None
         """The `Journal` of this replay, once `current_journal()` has made it."""
+        # A cleanup is a task that runs the `finally` blocks and compensations of an ended task, which its constraint
+        # `cleans_up` names.
         cancelled_id = attempt.task.constraints.get("cleans_up")
         self.cleanup = None if cancelled_id is None else Cleanup(str(cancelled_id))
         """None unless this task is the cleanup of another."""
+        # What this attempt has to repeat: the recorded events (`facts`), apart from the calls that a deploy may remove.
         self._optional_keys = self._recorded_optional_keys()
         self.facts = self._recorded_facts()
+        # A step pays if it reads its `once_key`. A journal that follows the rule `PAYMENTS` notes that in the field
+        # `paid`. An older one does not, and may have steps that were declared to undo another call.
         knows_payments = writer.log.follows(PAYMENTS)
         self.failures = Failures(self.entries, knows_payments=knows_payments)
         """Follows the errors of calls, to decide what a retry does again."""
@@ -134,7 +143,8 @@ class Replay:
         self._pending_fields: dict[str, Entry] = {}
         """By entry key, the fields of the calls that are made but have not begun. `note` moves them to the entry."""
         self.held_for_rest: list[asyncio.Event] = []
-        """Each lets a call in doubt begin. `BodyRun` sets them once the other branches rest."""
+        """One event for each call that is held back because it may repeat an earlier payment; see `_choose_key`.
+        `BodyRun` sets them once the other branches only wait."""
         self.abandoned: list[asyncio.Event] = []
         """One event for each call that is held back because the body cancelled it last time. `BodyRun` sets them."""
         self.new_calls: set[str] = set()
@@ -146,7 +156,7 @@ class Replay:
         self.error: Exception | None = None
         """What `fail` was first called with. `BodyRun` ends the attempt with it."""
         self.put_back: Retry | None = None
-        """What ends the attempt once no step runs."""
+        """The `Retry` with which the attempt ends once no step runs. No further call begins meanwhile."""
         self.may_race = False
         """Whether a branch has started or a timeout has fired, so that the path may depend on what ends first."""
         self.last_site: Site | None = None
@@ -413,6 +423,9 @@ class Replay:
 
         A task is a *rerun* if it runs anew, with an empty journal, because the code that submits it runs again. A call
         that an earlier run has made too then gets the key that it had there, so that its effect is not doubled.
+
+        The usual key is the one that the call would have in a first run. A call is in doubt if it may be an earlier
+        payment with other arguments; that `Doubt` is kept for its entry too.
         """
         fields = self._pending_fields[call.entry_key]
         # A wait has no effect, nor has a read-only tool or a call with a `purpose`, such as that of a model.
@@ -436,26 +449,34 @@ class Replay:
             fields["once_key"] = key
 
     def runs_again(self, call: Call) -> list[float] | None:
-        """Tell a step that is about to begin whether its code may have run before under the same `once_key`.
+        """Return the value of `ToolCall._runs_again` for the step `call`, which is about to begin.
 
-        If so, return the Unix times at which its first try began and at which this one does. If not, return None. The
-        step finds the answer in `ToolCall._runs_again`.
+        That is None if the step's code cannot have run before under its `once_key`. Otherwise it is `[first_try_at,
+        this_try_at]` in Unix seconds, with the number of failed tries as a third item if there are any. The subtasks
+        and events of the step use the times to find those of its earlier tries.
         """
         now = time.time()
+        # An agent's call that `repeats` a failed one has the `once_key` of that call, so the entry of that call counts.
         entry = self.entries.get(call.repeats or call.entry_key, {})
-        # A step that has waited for its approval has an entry before its first try.
+        # An entry usually shows that the step was tried. But a step that asks for approval has one before its first
+        # try.
         has_only_asked = entry.get("asks") and entry.keys().isdisjoint(_SIGNS_OF_A_TRY)
         was_tried = bool(entry) and not has_only_asked
         if call.repeats or was_tried:
             failures = [entry["tries"]] if entry.get("tries") else []
             return [entry.get("at", 0.0), now, *failures]
-        # If the whole task runs anew with its caller, an earlier run may have made the call, at an unknown time.
+        # If the whole task runs anew with its caller, an earlier run may have made the call. Its time is not known, so
+        # `now` stands in for the first try too.
         if self.writer.rerun is not None:
             return [now, now]
         return None
 
     def doubt_of(self, call: Call) -> Plain:
-        """Return the `Doubt` under which `call` reads its key: its own, or else that of the whole task, or None."""
+        """Return the `Doubt` of `call` as plain data: why a person has to answer before it may read its `once_key`.
+
+        That is the doubt that `_choose_key` has found for the call, or else that of the whole task. None means that the
+        call cannot be mistaken for an earlier payment.
+        """
         task_doubt = self.attempt.call()._doubt
         if self.writer.rerun is None and task_doubt is None:
             return None
@@ -781,7 +802,8 @@ class Replay:
         else:
             outcome = await self.interceptor.answer(call, perform)
 
-        # The code of a step may have caught the stop of its payment. The next attempt has to make the call again.
+        # Reading a `once_key` that needs a person's answer raises `Stopped`, which the code of a step may have caught.
+        # No outcome is recorded then, because the next attempt has to make the call again.
         if self.attempt.stop is not None:
             raise asyncio.CancelledError
 

@@ -209,6 +209,8 @@ class Runner:
                 raise mismatch.in_same_code() from None
             raise self._wait_for_other_code(writer, mismatch) from None
         except Exception as error:
+            # A slip is a bug in the code, such as a `NameError`. If the failure would undo finished work, the workflow
+            # waits for a fix instead.
             would_compensate = self._is_workflow and _is_last_failure(writer, error) and bool(owed(writer.log))
             if run.slip is None or not would_compensate:
                 raise
@@ -224,18 +226,21 @@ class Runner:
 
 
 async def _drop_compensations_of_stopped_calls(writer: JournalWriter) -> None:
-    """In a cleanup, mark the calls as compensated that have stopped before their payment.
+    """In a cleanup, mark as compensated the calls that were still waiting for a person to allow their `once_key`.
 
-    They have paid nothing, so their compensations would refund the earlier payments that they were taken for.
+    Such a call has a `Doubt`: it may repeat an earlier payment. It has paid nothing itself, so its compensation would
+    refund that earlier payment.
     """
     attempt = writer.attempt
     entries = {step.entry_key: writer.log.calls.get(step.entry_key, {}) for step in owed(writer.log)}
     in_doubt = {key: entry for key, entry in entries.items() if entry and (entry.get("doubt") or attempt.call()._doubt)}
     if not in_doubt:
         return
+    # These are the tasks with an unanswered question, and their callers.
     stopped_ids = await writer.on_store(lambda: Stops(writer.tasks._tasks, attempt.task_id).stopped_ids())
     for entry_key, entry in in_doubt.items():
         is_unfinished = "ended_at" not in entry or (entry["kind"] == "task" and not is_done(entry))
+        # The question about a subtask is asked by that subtask, and the one about a step by the task of this journal.
         if is_unfinished and not entry.get("paid") and entry.get("task", writer.id) in stopped_ids:
             writer.note(entry_key, {"compensated": True})
     writer.push()

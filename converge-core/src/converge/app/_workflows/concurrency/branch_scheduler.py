@@ -277,7 +277,11 @@ class BranchScheduler:
                 timer.start()
 
     def _is_earliest(self, new_outcomes: NewOutcome) -> bool:
-        """Return whether no other wait can have ended before this one. If that is not known, have them read again."""
+        """Return whether no other wait can have ended before the outcome `new_outcomes` was due.
+
+        A wait learns of its end with a delay. So the waits of each kind that was last read before that time are made to
+        read the store again, and the answer is False until they have.
+        """
         if (
             new_outcomes.kind == "step" or new_outcomes.due < 0
         ):  # a step is no wait; negative: the body has seen it before
@@ -399,13 +403,17 @@ class BranchScheduler:
         """Help a body that gets no further, without any new effect. Return whether anything has gone on.
 
         If nothing helps, the body does not make a recorded call, and the attempt ends.
+
+        `head` is the recorded fact that has to happen next, and `waited` is the seconds without progress.
         """
+        # A sleep or a timeout may be all that keeps the body from the head.
         if self._end_sleep(head, is_in_the_way=True):
             return True
         if head.entry.get("kind") == "timeout" and self._rename_timeout(head):
             return True
         if head.what == MADE and self._end_sleep(head, is_in_the_way=False):
             return True
+        # Only a call that the body must make again can be a mismatch. Any other fact is skipped.
         if not head.binds:
             return self._skip()
         if self._queues.end(most=1):  # a deploy may have moved calls into another branch

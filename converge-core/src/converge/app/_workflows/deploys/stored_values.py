@@ -50,6 +50,8 @@ class StoredValues:
         """Return `value`, which was just made of `data`, with sets that have the same order in each replay."""
         if not may_hold_sets(kind, data):
             return value
+        # An older journal has recorded its calls in the order of the sets' hashes. There, a set is sorted only if that
+        # order was random anyway.
         is_sorted = self._replay.writer.log.follows(SORTED_SETS)
         return SetSorter(is_not_of_numbers if is_sorted else had_random_order).sort(value)
 
@@ -76,8 +78,14 @@ class StoredValues:
     def _validate_once(
         self, kind: ValueType, data: Plain, place: str, source: Source, *, is_first_read: bool
     ) -> object:
+        """Return the value of `data`. If that is JSON for classes, record what validation has made of it, for replays.
+
+        A validator may give another value for the same JSON later, or refuse it. Only the body's first read of the
+        value (`is_first_read`) is recorded.
+        """
         # With the place in their keys, the defaults of one value do not depend on how another one was restored.
         keep = partial(self._keep_default, place)
+        # Without classes there are no validators, and data in its exact form was stored from Python objects.
         if not kind.holds_classes or exact_part(data) is not None:
             return kind.restore(data, source, keep)
         mark = _VALIDATED + digest(place, data)

@@ -90,7 +90,12 @@ def _copy_without_fields(
     dropped: Collection[_Field],
     found: dict[_Field, None],
 ) -> dict[str, Plain]:
-    """Return `plain` without the `dropped` fields, and add to `found` all that could be dropped."""
+    """Return `plain` without the `dropped` fields, and add to `found` all that are at their default.
+
+    `plain` has the arguments of a call as plain data, `values` the same as typed values, and `defaults` those of the
+    parameters. A field is named `(class, name)`, with None as the class of a parameter. `fields_by_id` caches the
+    fields of each model by its `id`.
+    """
 
     def drop_fields(data: dict[str, Plain], owner: object, known: Mapping[str, _TypedValue]) -> dict[str, Plain]:
         """Copy the fields of a model of the class `owner`, or the parameters, without the dropped ones."""

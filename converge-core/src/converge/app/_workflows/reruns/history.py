@@ -108,9 +108,14 @@ class History:
         self.latest_at = max(self.latest_at, submitted_at)
 
     def add(self, run: Run, *, is_binding: bool) -> None:
-        """Add the calls of a run, and drop those that it has taken back or that are no longer needed."""
-        # No usual key equals a new key, so one that is undone only has to leave `calls`.
+        """Add the calls of a run, and drop those that it has taken back or that are no longer needed.
+
+        `is_binding` is False if a caller has raised `Retry` since the run; see `_Standing.is_binding`.
+        """
+        # An undone key is remembered so that no later run uses it. A key that `new_key` has made for this run cannot
+        # come up in another run by itself, so it only has to leave `calls`.
         self.undone_keys |= run.undone_keys - run.new_keys
+        # The known calls grow older only by a run that has made other calls.
         has_new_calls = any(call not in self.calls for call in run.calls)
         calls = {call: known._replace(age=known.age + has_new_calls) for call, known in self.calls.items()}
         for call, earlier in run.calls.items():
@@ -158,16 +163,20 @@ class KeyChooser:
         return self._unrepeated[round_number]
 
     def choose(self, call: KeyedCall, shown: str, *, may_be_undone: bool = False) -> Choice:
-        """Return the key and the doubt of a new call, whose `key` is the usual one. It changes nothing.
+        """Return `(once_key, doubt)` for a new call, by the rules in this package's docstring. It changes nothing.
 
-        With `may_be_undone`, the usual key is avoided too.
+        `call.key` is the key that the call would have in a first run. With `may_be_undone`, that key is avoided as if
+        its effect had been taken back. `doubt` is None, or the plain `Doubt` that a person has to answer before the
+        call may read its key; `shown` is the call as that person reads it.
         """
         is_undone = may_be_undone or self._is_undone(call.key)
         key = self._key_of_equal_call(call, must_be_binding=not is_undone)
+        # No equal call has a key to give, and the call's own key is spent.
         if key is None and (is_undone or call.key in self._used_keys):
             key = new_key(call.key, self._journal)
         made = call._replace(key=key or call.key)
         known = self._history.calls.get(made)
+        # A repeat of an earlier call has the doubt of that call, so that the same answer holds for both.
         if known is not None and not known.may_be_undone:
             return made.key, known.earlier.doubt
         doubt = self._doubt_about(made, shown)
@@ -184,7 +193,10 @@ class KeyChooser:
         self._used_keys.add(call.key)
 
     def _doubt_about(self, call: KeyedCall, shown: str) -> Doubt | None:
-        """Return the doubt of a call that is no plain repeat, if it has one."""
+        """Return why a person has to answer before `call` may read its key, or None if nobody has to.
+
+        `call` either equals no earlier call, or repeats one that a step in an `except` block may have taken back.
+        """
         if call in self._history.calls:
             earlier = self._earlier(call)
             payment = earlier.as_payment(self._answers)
@@ -192,11 +204,13 @@ class KeyChooser:
             doubt_id = digest(call.key, earlier.batch)
             payments = () if payment is None else (payment,)
             return Doubt("maybe undone", doubt_id, shown, self._journal, (doubt_id,), payments)
+        # An earlier run has not recorded its tool calls outside of steps, so any such call may repeat one of them.
         if self._history.lacks_tools and not call.is_step:
             return Doubt("unrecorded", call.identity, shown, self._journal, (call.key,))
         return self.unrepeated(call.round).doubt_about(call.name, shown, call.identity, call.key)
 
     def _note_repeat(self, call: KeyedCall, doubt: Plain) -> None:
+        """Count as repeated the earlier call that equals `call`, or that a person has said is the same payment."""
         unrepeated = self.unrepeated(call.round)
         if call in self._history.calls:
             unrepeated.repeat(self._earlier(call))

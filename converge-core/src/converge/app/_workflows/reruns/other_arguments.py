@@ -40,10 +40,16 @@ class LeftOutRuns:
         self._paid_runs: dict[str, dict[str, _PaidRun]] = {}
 
     def doubt_about(self, tasks: TaskStore, first: TaskRecord, answers: Answers) -> Plain:
-        """Return and store the doubt of the callee whose run `first` has begun, or None if it has none."""
+        """Return and store a plain `Doubt` if the task `first` may repeat a payment with other arguments; else None.
+
+        That is so if an earlier try of its caller has submitted the same function with other arguments, that task has
+        paid, and the present try has not submitted it again. `first` is the task that has begun the journal of this
+        run. `answers` says which earlier payments a person has ruled out.
+        """
         parent = first.rules.parent
+        # These are the Unix times at which the first try and the present try of the caller began.
         times = first.constraints.get(RUNS_AGAIN)
-        # A durable parent has its subtasks in its journal, and doubts them itself.
+        # A parent without an `attempt` is durable. It has its subtasks in its journal, and finds their doubts itself.
         if parent is None or parent.attempt is None or not times:
             return None
         this_try = digest(parent.id, times, [*first.required_capabilities])

@@ -44,11 +44,18 @@ class OutsideSteps:
         self._is_loaded = task.attempt <= 1 and self._journal == task.id  # a first attempt has nothing to load
 
     def key_for(self, name: str, arguments: Mapping[str, object], usual_key: str) -> Choice:
-        """Return the `once_key` and the doubt of a call of the tool `name` that begins, or begins again."""
+        """Return `(once_key, doubt)` for a call of the tool `name` that begins, or begins again.
+
+        `usual_key` is the key that the adapter has given the call, the same in each attempt. It is replaced if the call
+        repeats a failed one, or if the `rerun` chooses another. `doubt` is None, or the plain `Doubt` that a person has
+        to answer before the call may read its key.
+        """
         with self._lock:
             self._load()
             call = self._calls.get(usual_key) or self._new_call(name, arguments, usual_key)
             call = self._note(call._replace(has_failed=False))
+            # A call is stored only if a later run or attempt has to know it, or if its stored record may be out of
+            # date.
             is_needed = self._is_callee or call.is_repeat or usual_key in self._stored
         # Only this thread has the call, so the tools beside it need not wait for the write.
         if is_needed:
@@ -74,6 +81,7 @@ class OutsideSteps:
             self._is_loaded = True
 
     def _new_call(self, name: str, arguments: Mapping[str, object], usual_key: str) -> OutsideCall:
+        """Return the record of a new call. It takes over the key of an equal failed call, which may have acted."""
         identity = digest(name, json.dumps(arguments, sort_keys=True, default=repr))
         call = OutsideCall(len(self._calls), name, identity, usual_key, key=usual_key, shown=show_call(name, arguments))
         for failed in self._failed.values():

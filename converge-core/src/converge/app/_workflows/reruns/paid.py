@@ -13,10 +13,15 @@ if TYPE_CHECKING:
 
 
 def note_payments(replay: Replay, call: Call, key: str) -> None:
-    """After a try of the step `call`, whose key is `key`, move what it has paid from the attempt into its entry."""
+    """After a try of the step `call`, note in its entry whether it has paid, which means read a `once_key`.
+
+    `key` is the step's own key. The keys that were read move out of `attempt.payments`, which has them only in memory.
+    A later run needs them to tell which calls it has to repeat. `Entry` explains the fields.
+    """
     payments = replay.attempt.payments
     keys_read = payments.keys_read
     fields: Entry = {}
+    # The body may have read the key of the whole task, outside of any step. The mark `PAID` records that.
     if keys_read.pop(replay.once_key(), None) is not None and PAID not in replay.marks:
         replay.writer.note(PAID, {})
 
@@ -28,6 +33,7 @@ def note_payments(replay: Replay, call: Call, key: str) -> None:
         fields["paid_keys"] = [*replay.entries[call.entry_key].get("paid_keys", ()), *sorted(read.keys() & tool_keys)]
         paid_with = next((read[node_key] for node_key in read.keys() - tool_keys), paid_with)
 
+    # An agent that the step runs uses keys of its own, which count as a payment of the step.
     has_paying_agent = key in payments.outer_keys
     # Likewise, an agent that a node runs itself pays within the key of that node.
     if replay.attempt.agent.runs_own_tools and (node_keys := payments.outer_keys - replay.writer.outside_steps.keys()):
@@ -41,6 +47,7 @@ def note_payments(replay: Replay, call: Call, key: str) -> None:
         replay.writer.paying_steps.add(call.name)
         if "shown" not in replay.entries[call.entry_key]:
             fields["shown"] = call.shown
+    # The step has paid with another key than its own, as after a person's answer.
     if paid_with not in (None, key):
         fields["paid_with"] = str(paid_with)
     if fields:

@@ -63,7 +63,11 @@ def _entries_up_to_last_payment(log: JournalLog, is_lookup: Callable[[str], bool
 
 
 def _may_have_paid(entry: Entry, is_lookup: Callable[[str], bool], *, marks_payments: bool) -> bool:
-    """Return whether a call has read a key, or whether nothing shows that it has not."""
+    """Return whether the call in `entry` has read its `once_key`, or whether nothing shows that it has not.
+
+    `marks_payments` says whether its journal gives the field `paid` to each step that has read its key.
+    """
+    # A subtask may have paid without a trace in this journal. A wait has not paid.
     if entry.get("kind") != "step":
         return entry.get("kind") == "task"
     if any(map(entry.get, ("paid", "paid_keys", "has_subtasks"))):
@@ -72,7 +76,7 @@ def _may_have_paid(entry: Entry, is_lookup: Callable[[str], bool], *, marks_paym
     is_tool = entry["name"] != "model" and not is_optional(entry)
     if not is_tool or entry.get("read_only") or is_lookup(entry["name"]):
         return False
-    # The tool of a permit runs after its step.
+    # A missing `paid` proves nothing if the step has not ended, or if it is a "permit", whose tool runs after the step.
     would_show_payment = marks_payments and "ended_at" in entry and entry.get("purpose") != "permit"
     return not would_show_payment
 

@@ -117,7 +117,8 @@ class Rerun:
         self._answers = self._attempt.payments.read_answers()
         has_other_runs = self._read_history()
         self._task_doubt = read_doubt(self._tasks._tasks.store, self._task)
-        # Once a run with these arguments has made a call, it has been decided whether the callee is in doubt.
+        # The whole callee is in doubt, so that its payments need a person's answer, if its caller has paid before
+        # through a run with other arguments. That is decided only until a run with these arguments has made a call.
         has_begun = self._log.calls or (has_other_runs and self._history.calls)
         if self._task_doubt is None and not has_begun and (first := self._tasks._tasks.read(self._journal)) is not None:
             self._task_doubt = left_out_runs.doubt_about(self._tasks._tasks, first[0], self._answers)
@@ -128,8 +129,9 @@ class Rerun:
         return has_other_runs
 
     def _read_history(self) -> bool:
-        """Set `_history`, and list this run in the stored one. Return False if there is no other run."""
+        """Set `_history` and `replies`, and list this run in the stored history. Return False without other runs."""
         stored = self._tasks.store.get(attachment_key(self._task, _HISTORY))
+        # An earlier attempt at this run may have listed it already.
         if stored is not None and self._journal in History.from_plain(stored).unsummed:
             self._stored = History.from_plain(stored)
         elif stored is None and self._log.calls and self._log.follows(RUN_HISTORY):
@@ -141,6 +143,7 @@ class Rerun:
         if not self._log.calls:  # later, the wait would change no key that matters
             self._wait_for_undos()
         self._sum_up()
+        # The guide is the earlier run whose model replies this run gets again.
         guide = None
         if self._history.guide is not None:
             guide = JournalLog(self._tasks.store, self._history.guide)
@@ -198,34 +201,49 @@ class Rerun:
     # -- keys
 
     def choose(self, call: KeyedCall, shown: str, *, has_compensation: bool = False) -> Choice:
-        """Return the key and the doubt of a new call, whose `key` is the usual one. The caller stores both."""
+        """Return `(once_key, doubt)` for a call that this run makes for the first time, and note that it is made.
+
+        A call that repeats one of an earlier run gets the key of that call, so that the effect is not doubled;
+        `KeyChooser.choose` has the rules. `doubt` is None, or a plain `Doubt`: the call may be an earlier payment, so a
+        person has to answer before the call may read its key. The caller stores both before the call begins.
+
+        - `call.key` is the key that the call would have in a first run.
+        - `shown` is the call with its arguments, as that person reads it.
+        - A call that `has_compensation` avoids a key that an earlier run may still use and then take back.
+        """
         with self._lock:
+            # The choice is kept, since this method may be repeated after an error of the store.
             if call.key not in self._chosen:
                 key, doubt = self._chosen[call.key] = self._choice_for(call, shown, has_compensation=has_compensation)
                 self._chooser.note_call(call._replace(key=key), doubt)
             return self._chosen[call.key]
 
     def is_in_doubt(self, call: KeyedCall) -> bool:
-        """Return whether `choose` would now give `call` a doubt that has no answer."""
+        """Return whether `call`, if it began now, would need a person's answer before it may read its `once_key`."""
         with self._lock:
             key, doubt = self._choice_for(call, call.name, has_compensation=False)
         return self._answers.key_for(key, Doubt.from_plain(doubt)) is None
 
     def _choice_for(self, call: KeyedCall, shown: str, *, has_compensation: bool) -> Choice:
+        """Work out the `(once_key, doubt)` that `choose` returns, without noting that the call is made."""
+        # A read-only tool has no effect that could be doubled.
         if self._is_lookup(call.name):
             return call.key, None
         self._read_unsettled()
         # A worker that has not noticed a cancel yet may still make this call, which is then compensated.
         may_be_undone = has_compensation and any(other.may_still_act for other in self._others.values())
         key, doubt = self._chooser.choose(call, shown, may_be_undone=may_be_undone)
+        # A call that repeats no earlier one is also in doubt if an earlier subtask has paid. If the search finds such a
+        # subtask, the choice has to be made again.
         if not self._chooser.is_repeat(call._replace(key=key)) and self._find_paid_subtask(call.round):
             return self._chooser.choose(call, shown, may_be_undone=may_be_undone)
         return key, doubt
 
     def _find_paid_subtask(self, round_number: int) -> bool:
-        """Unless an unrepeated payment is known, look for one in the unrepeated subtasks. Return whether it is found.
+        """Look for a payment in the earlier subtasks that this run has not repeated. Return whether one is found.
 
-        The journal of a run does not say whether its subtasks have paid.
+        The journal of a run does not say whether its subtasks have paid, so this reads those tasks, and tells the
+        chooser what it finds. It returns False at once if an unrepeated payment is known already.
         """
         unrepeated = self._chooser.unrepeated(round_number)
         for subtask in [] if unrepeated.has_payment else unrepeated.subtasks():
@@ -278,10 +296,14 @@ class Rerun:
                 self._unsafe_keys |= run.undoable_keys
 
     def _add(self, history: History, other: _EarlierRun) -> Run:
+        """Add the calls of the `other` run to `history`, and return them."""
         run = self._run_of(other)
         history.add(run, is_binding=history.unsummed[other.journal])
+        # A framework with checkpoints calls its tools outside of steps, and an old journal has no record of those.
         if self._has_checkpoints and not other.log.follows(CALLS_OUTSIDE_STEPS):
             history.lacks_tools = True
+        # The latest run with the most calls becomes the guide, whose model replies are reused. The value in `unsummed`
+        # is False if a caller has raised `Retry` since that run, which rules the run out.
         if history.unsummed[other.journal] and len(run.calls) >= history.guide_calls:
             history.guide, history.guide_calls = other.journal, len(run.calls)
         return run
@@ -295,7 +317,10 @@ class Rerun:
         return self._read_run(self._log, self._journal, has_failed=False)
 
     def _read_run(self, log: JournalLog, journal: str, *, has_failed: bool) -> Run:
-        """Return the calls of a run without its lookups."""
+        """Return the calls of the run with this journal, including the tool calls that are no steps.
+
+        Left out are read-only tools, and the steps that only enclose other calls and have not paid themselves.
+        """
         stored = StoredRun(log, journal, self._task)
         run = read_run(stored, has_failed=has_failed)
         wrapping = names_of_wrapping_steps(log) if self._has_checkpoints else ()
@@ -308,9 +333,11 @@ class Rerun:
         return run
 
     def _was_refused(self, call: EarlierCall) -> bool:
-        """Return whether a call in doubt has never had a key. A later run then judges an equal call anew.
+        """Return whether an earlier call needed a person's answer for its `once_key` and has got none, so has not paid.
 
-        A payment within the call may have got an answer of its own, which holds only under the same doubt.
+        The history leaves such a call out, and a later run judges an equal call anew. But a step or subtask with calls
+        `within` it stays once anybody has answered "same": that answer may be for a payment within the call, and holds
+        only under the same `Doubt`.
         """
         return call.as_payment(self._answers) is None and not (call.within and self._answers.same)
 

@@ -125,7 +125,10 @@ def _compensations_in(log: JournalLog) -> set[str]:
 
 
 def _undone_entries(entries: dict[str, Entry], *, has_failed: bool) -> set[str]:
-    """Return the entry keys of the calls that were taken back, and of the undos that did so."""
+    """Return the entry keys of the calls that were taken back, and of the undos that did so.
+
+    An undo is a step of an older journal that was declared to take back another call; see `_migrations.undos`.
+    """
     undone = set()
     undos = set()
     for entry_key, entry in entries.items():
@@ -137,5 +140,6 @@ def _undone_entries(entries: dict[str, Entry], *, has_failed: bool) -> set[str]:
             undos.add(entry_key)
         elif is_compensated or (entry.get("undone") and not entry.get("stays")):
             undone.add(entry_key)
-    # An undo alone has taken back the work of other code. That work keeps its key, so the undo has to keep its own.
+    # If none of this journal's calls was taken back, its undos have taken back the work of other code. That work keeps
+    # its key, so the undos have to keep theirs, and are not returned.
     return undone | undos if undone else undone

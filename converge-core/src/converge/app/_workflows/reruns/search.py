@@ -86,7 +86,10 @@ class RunSearch:
         return any(ending.event in _ERRORS or _is_retry(ending) for ending in self._endings(after, before))
 
     def _endings(self, after: float, before: float) -> Iterator[TaskEvent]:
-        """Yield for each caller the end of the attempt that it was in at the Unix time `after`, if it is `before`."""
+        """Yield for each caller the event that has ended the attempt which it was in at the Unix time `after`.
+
+        A caller is left out if that attempt had not ended by the Unix time `before`.
+        """
         for caller in self._callers:
             if caller.submitted_at > after:
                 continue
@@ -111,6 +114,7 @@ class RunSearch:
                 continue
             assert sibling.rules.parent is not None  # it is called
             has_same_parent = first_id(sibling.rules.parent.id) == first_id(parent.id)
+            # The present try, or another step of the parent, has submitted this one. So its key is not left out.
             if has_same_parent and not first_try_at <= sibling.submitted_at < this_try_at:
                 repeated_keys.add(sibling.constraints["once_key"])
             elif _begins_journal(sibling):

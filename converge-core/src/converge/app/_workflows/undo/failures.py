@@ -223,9 +223,11 @@ class Failures:
     def _mark_loose(
         self, reactions: Collection[int], later: Collection[int], changes: dict[str, Entry]
     ) -> dict[str, Fields]:
-        """Return `changes`, and that a retry need not make the `reactions` and `later` calls.
+        """Return `changes` with the field `loose` for the calls that a retry need not make.
 
-        The result also says which reactions may have taken back a payment; see `refunds`.
+        Those are the `reactions`, which the body has made because of the failure or the cancel, and the `later` calls,
+        which have only followed a failure. Both are indexes into `_begun`. A reaction also loses its place in the
+        recorded order. The result also says which reactions may have taken back a payment; see `refunds`.
         """
         recorded = []
         for at, begun in enumerate(self._begun):

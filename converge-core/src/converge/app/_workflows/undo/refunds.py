@@ -51,9 +51,11 @@ def values_given_to(request: Request) -> tuple[int, ...]:
 
 
 def find_refunds(calls: Iterable[RecordedCall], *, knows_payments: bool) -> dict[str, Fields]:
-    """Return the fields to record for the reactions that may be refunds, and for the payments before them.
+    """Return, by entry key, the fields to record for the calls that may be refunds, and for the payments before them.
 
-    Unless the journal `knows_payments`, its steps lack the field `paid`, and each that has succeeded counts as one.
+    Only a reaction can be a refund: a call that the body has made because of the failure, as in an `except` block.
+    Unless the journal `knows_payments`, its steps lack the field `paid`, and each that has succeeded counts as a
+    payment.
     """
     changes: dict[str, Fields] = {}
     payments: list[_Payment] = []
@@ -92,6 +94,7 @@ def find_refunds(calls: Iterable[RecordedCall], *, knows_payments: bool) -> dict
 
 
 def _is_payment(entry: Entry, *, knows_payments: bool) -> bool:
+    """Return whether the call in `entry` may have paid, so that a later step could be its refund."""
     # Converge takes such a call back itself, and a retry then makes it anew.
     if "compensation" in entry:
         return False
