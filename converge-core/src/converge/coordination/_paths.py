@@ -34,9 +34,11 @@ def paths_of(task: Task | TaskRecord) -> list[tuple[str, ...]]:
 def find_overlap(task: Task | TaskRecord, held: Iterable[Task | TaskRecord]) -> str | None:
     """Return the id of another task whose paths overlap those of `task`. Different pools never overlap."""
     for other in held:
+        # A task without a pool may overlap a task of any pool.
         if other.id != task.id and len({task.pool_id, other.pool_id} - {None}) < 2:
             with suppress(ValueError):  # invalid paths block nothing
                 paths, other_paths = paths_of(task), paths_of(other)
+                # Two paths overlap if one is the beginning of the other.
                 if any(one[: len(two)] == two[: len(one)] for one in paths for two in other_paths):
                     return other.id
     return None

@@ -52,7 +52,7 @@ def is_retry_by_person(constraints: Mapping[str, Plain]) -> bool:
 
 
 def names_in(refunds: Sequence[PossibleRefund], log: JournalLog) -> tuple[list[str], list[str]]:
-    """Return the names of the steps in `except`, and of the payments that they may have taken back."""
+    """Return two lists of names: the steps in `except`, and the payments that those may have taken back."""
     steps = dict.fromkeys(log.calls[refund.step_key]["name"] for refund in refunds)
     payments = dict.fromkeys(log.calls[refund.payment_key]["name"] for refund in refunds)
     return [*steps], [*payments]
@@ -70,7 +70,7 @@ def question_about(refunds: Sequence[PossibleRefund], log: JournalLog, task_id: 
 
 
 def payments_stand(log: JournalLog) -> Iterator[tuple[str, Fields]]:
-    """Yield the fields that record the answer that nothing was taken back."""
+    """Yield the changes to the journal, as entry keys and fields, for the answer that no payment was taken back."""
     refunds = possible_refunds(log)
     for refund in refunds:
         # A step that has not succeeded may run again, and then the question is a new one.
@@ -82,7 +82,7 @@ def payments_stand(log: JournalLog) -> Iterator[tuple[str, Fields]]:
 
 
 def payments_are_redone(log: JournalLog) -> Iterator[tuple[str, Fields]]:
-    """Yield the fields that record the answer `--redo`."""
+    """Yield the changes to the journal, as entry keys and fields, for the answer `--redo`: the retry pays anew."""
     for refund in possible_refunds(log):
         # If the retry fails too, the refund has to run again. A replay of its result would keep the new payment.
         answer: Entry = {"may_refund": None, "undone": True, "stays": True, "loose": True, "guarded": False}
@@ -91,6 +91,7 @@ def payments_are_redone(log: JournalLog) -> Iterator[tuple[str, Fields]]:
 
 
 def _end_doubts(log: JournalLog) -> Iterator[tuple[str, Entry]]:
+    """Yield the changes that clear `maybe_undone`, the flag of a payment that a step in `except` may have refunded."""
     for entry_key, entry in log.calls.items():
         if entry.get("maybe_undone"):
             yield entry_key, {"maybe_undone": False}

@@ -177,6 +177,7 @@ class TaskTrust:
         return newer, [key for page in pages for key, version in page.items() if version > cursor]
 
     def _count_outcomes(self, record: TaskRecord) -> int:
+        """Give the outcomes of a task to its trust models, and return how many were new to at least one model."""
         outcomes = _outcomes_of(record)
         models = self._models_for(record) if outcomes else []
         counted = 0

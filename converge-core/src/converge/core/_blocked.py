@@ -20,7 +20,10 @@ _FRESH_START = re.compile(r"Your (organization's )?budget starts afresh on \d{4}
 
 
 def limit_reached(error_text: str) -> str:
-    """Return the reason of a task that is over budget. It takes nothing else from the error, as the user reads it."""
+    """Return the reason to store for a task whose user or tenant is over budget.
+
+    The user reads it, so all that it takes from `error_text` is the sentence on when the budget starts afresh.
+    """
     fresh_start = _FRESH_START.search(error_text)
     return LIMIT_REACHED if fresh_start is None else f"{LIMIT_REACHED} {fresh_start[0]}"
 

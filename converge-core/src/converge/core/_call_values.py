@@ -40,7 +40,10 @@ running_approved: ContextVar[tuple[str, Approved] | None] = ContextVar("converge
 
 @contextmanager
 def executing_approved(tool_name: str, approved: Approved | None) -> Iterator[None]:
-    """Enclose the execution of a registered tool, which validates its arguments again, and then compares the values."""
+    """During the block, tell the executor what a person has `approved` of the call of `tool_name`, if anything.
+
+    A registered tool validates its arguments again when it runs, and then compares the values with those.
+    """
     earlier = running_approved.get()
     running_approved.set(None if approved is None else (tool_name, approved))
     try:
@@ -80,7 +83,10 @@ class CallValues(NamedTuple):
         return None
 
     def _candidates(self, shown: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        """Yield the arguments as given first, since a validator must not be applied to its own result."""
+        """Yield the arguments that may validate to the values that were `shown`, taking ever more from those values.
+
+        The arguments as given come first, since a validator must not be applied to its own result.
+        """
         yield self.given
         if _is_unpacked(shown, self.given):
             (shown,) = shown.values()
@@ -112,6 +118,7 @@ def _is_unpacked(values: Values, given: Mapping[str, Any]) -> bool:
 
 
 def _plain_items(items: Mapping[str, object], given: object) -> dict[str, Plain]:
+    """Return `items` as plain data, by the rules of `shown_form`. `given` is what the model has written for them."""
     given = plain_part(given)
     shown: dict[str, Plain] = {}
     for name, value in items.items():

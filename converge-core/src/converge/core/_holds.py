@@ -18,6 +18,6 @@ class Hold(Enum):
 
 
 def hold_in(reason: str) -> tuple[Hold, str] | None:
-    """Return the cause and the detail in the reason for which a workflow waits for other code, if it is a hold."""
+    """Split a text from `Hold.reason` into its cause and its detail. Return None for any other `reason`."""
     start, _, detail = reason.partition(": ")
     return next(((hold, detail) for hold in Hold if hold.value == start), None)

@@ -71,7 +71,7 @@ def _returning_sorted(method: Callable[..., Any]) -> Any:  # noqa: ANN401  # a m
 
 
 def _forgetting_order(method: Callable[..., Any]) -> Any:  # noqa: ANN401  # as above
-    """Wrap a method of `set` that may add items."""
+    """Wrap a method of `set` that may add items, so that it clears the order that `pop` has cached."""
 
     def call(self: SortedSet, *others: object) -> object:
         self._to_pop.clear()

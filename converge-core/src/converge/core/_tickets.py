@@ -80,6 +80,7 @@ class Tickets:
         return self._deletions.add(tickets)
 
     def _store_new(self, requests: list[None]) -> list[str]:
+        """Store and return a new ticket for each request. While questions follow each other, store spare ones too."""
         tickets = [new_id() + TICKET_SUFFIX for _ in range(len(requests) + (_SPARE if self._used else 0))]
         self._store.put_many({_PREFIX + ticket: {"since": time.time()} for ticket in tickets})
         self._spare.extend(tickets[len(requests) :])

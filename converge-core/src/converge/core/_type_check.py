@@ -57,6 +57,10 @@ def _unwrap_hint(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
 
 
 def _conformed_to_one(value: object, hints: tuple[Any, ...], where: str) -> object:
+    """Like `conformed`, for a union of `hints`. Raises the first `TypeError` if no member takes `value`.
+
+    It prefers a member that takes the value as it is, and then one that keeps its class.
+    """
     converted = []
     errors = []
     kind = PLAIN_SETS.get(type(value), type(value))

@@ -42,7 +42,10 @@ class TaskCosts:
         return total_of(amounts.values())
 
     def _ledger_began_at(self) -> float:
-        """Return a Unix time before which a task may have calls that only its journal has."""
+        """Return a Unix time before which a task may have model calls that only its journal has.
+
+        That is -inf if no model was called before there was a ledger, and inf while the ledger is still empty.
+        """
         store = self._tasks.store
         if self._began_at is None:
             self._began_at = read_beginning(store) if has_opening_balance(store) else -math.inf

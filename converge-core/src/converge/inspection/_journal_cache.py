@@ -67,6 +67,7 @@ class JournalCache:
         return kept.log
 
     def _keep(self, task_id: str, journal: str, log: JournalOfTask) -> None:
+        """Cache `log` with the versions of its first and last page, and drop the oldest journals beyond the limit."""
         prefix = owned(JOURNAL, journal)
         keys = [f"{prefix}0", f"{prefix}{log.pages - 1}"]
         versions = self._store.versions_of(keys)

@@ -335,6 +335,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
 
 def _innermost_span() -> Span | SpanContext | None:
+    """Return the current span: OpenTelemetry's if that was entered within Converge's, and else Converge's."""
     ours = _current.get()
     otel_span = _opentelemetry.current()
     if otel_span is None or otel_span is ours.covered:

@@ -367,9 +367,12 @@ class SharedLimiter(Limiter):
             raise ValueError(f"limits:{self.owner} holds no dict for {name}; delete the record to start again")
         entry = present_limit_entry(entry, repr(limit), own)
         counts = entry.get("counts", {})
+        # The record also has the meters of processes with other limits. What is taken here counts for those too.
         meters = {key: _stored_meter(key) for key in counts if key not in own} | own
         for key, state in counts.items():
             meters[key].restore(state)
+        # The meter of a changed limit starts with what the latest stored limit has used, so that a change resets
+        # nothing.
         new = [meter for key, meter in own.items() if key not in counts]
         for meter in new:
             latest = [meters[key] for key in entry.get("latest", ())]

@@ -110,7 +110,7 @@ class NameRecord:
         return evolve(self, replicas={other: each for other, each in self.replicas.items() if other != key})
 
     def with_successor(self, key: str, successor: str, now: float) -> NameRecord:
-        """Return the record in which `successor` has replaced `key`, and the keys that this one had replaced."""
+        """Return the record in which `successor` is the heir of `key`, and of each key that `key` had replaced."""
         record = self.changed(key, heir=successor, replaced_at=now)
         for other, replica in self.replicas.items():
             if replica.heir == key and other != successor:

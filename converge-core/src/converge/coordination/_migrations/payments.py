@@ -42,12 +42,17 @@ def read_old_inner_calls(store: Store, task: Task | TaskRecord, request: InnerRe
 
 
 def has_shared_keys(store: Store, line: Sequence[TaskRecord], request: InnerRequest) -> bool:
-    """Return whether such an inner call may have had its outer call's key. `line` is the task and its callers."""
+    """Return whether an earlier release may have given the inner call of `request` the key of its outer call.
+
+    `line` has the task, and then its callers.
+    """
+    # A first claim by this release sets `own_keys`, so only a task that has begun without it may have shared a key.
     if not any(record.attempt and not record.own_keys for record in line):
         return False
     if not request.is_in_agent:
         return True
 
+    # Within the tool of an added agent, the attachment or else the journal shows whether calls had their own keys.
     task = line[0]
     attachment = "own-keys-for-inferred" if request.is_inferred else "own-keys"
     if store.get(attachment_key(task, attachment)) is not None:

@@ -61,11 +61,15 @@ class InnerRun:
         self._shares_key: dict[bool, bool] = {}  # by `InnerRequest.is_inferred`
 
     def choose(self, request: InnerRequest) -> tuple[str, Plain]:
-        """Return the key and the doubt of an inner call."""
+        """Return the `once_key` of an inner call, and its `Doubt` as plain data, or None if it has none.
+
+        A call is in doubt if it may be an earlier payment in other words. Reading its key then needs a person's answer.
+        """
         with self._lock:
             self._read_old_records(request)
             shares_key = self._is_sharing(request)
             key = request.outer_key if shares_key else request.key
+            # A call that equals an earlier one gets the same doubt, and so the same answer.
             if (equal := self._earlier.get(request.key)) is not None:
                 self._unrepeated.repeat(equal)
                 return key, equal.doubt
@@ -77,7 +81,10 @@ class InnerRun:
             return key, None if doubt is None else doubt.to_plain()
 
     def _read_old_records(self, request: InnerRequest) -> None:
-        """Add the calls of this tool that were recorded before they began, whether or not they then paid."""
+        """Add the calls of the tool of `request` that an earlier release has recorded, once for each tool.
+
+        That release recorded a call before it began, so the call may or may not have paid.
+        """
         if request.tool in self._read_tools:
             return
         batch = digest(request.outer_key, request.tool)
@@ -88,7 +95,8 @@ class InnerRun:
         self._read_tools.add(request.tool)
 
     def _is_sharing(self, request: InnerRequest) -> bool:
-        """Return whether the outer call was begun when all its inner calls had its own key."""
+        """Return whether the inner calls share the outer call's key, as they did in the release that began it."""
+        # If inner calls are recorded already, their doubts show how an earlier run has decided this.
         if self._earlier:
             doubts = (Doubt.from_plain(call.doubt) for call in self._earlier.values())
             return any(doubt is not None and doubt.reason == "shared key" for doubt in doubts)

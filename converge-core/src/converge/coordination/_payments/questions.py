@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def ask(tasks: TaskStore, task_id: str, key: str, doubt: Doubt) -> bool:
-    """Store the question of a task, and return whether it needs a person."""
+    """Store the question whether the call with `key` repeats an earlier payment. Return whether a person must answer.
+
+    `doubt` names the earlier calls. If none of them is left to repeat, this stores the answer "new" instead.
+    """
     stops = Stops(tasks, task_id)
     answers = stops.answers()
     earlier, is_complete = _look_up_payments(tasks, doubt, answers)
@@ -33,7 +36,7 @@ def ask(tasks: TaskStore, task_id: str, key: str, doubt: Doubt) -> bool:
 
 
 def _look_up_payments(tasks: TaskStore, doubt: Doubt, answers: Answers) -> tuple[list[Payment], bool]:
-    """Return the payments that a stopped call may repeat, and whether no other is possible.
+    """Return the payments that the call with `doubt` may repeat, the most similar first, and whether those are all.
 
     An earlier subtask, or a step that has submitted some, stands for the payments that were made within it.
     """

@@ -120,7 +120,10 @@ class Stops:
         return [question for question in questions if answers.key_for(question.key, question.doubt) is None]
 
     def _those_of_task(self, questions: list[Question]) -> list[Question]:
-        """Return the questions that a person means by the id of the task."""
+        """Return the `questions` of this task or, if it has none, those of its subtasks at any depth.
+
+        Those are the questions that a person means by the id of the task.
+        """
         own = [question for question in questions if question.task_id == self._task_id]
         below = own or [question for question in questions if self._task_id in question.task_ids]
         records = {record.id: record for record, _ in self._tasks.read_each([question.task_id for question in below])}

@@ -47,12 +47,18 @@ class OutsideCall(NamedTuple):
 
 
 def outside_call_name(journal: str, usual_key: str) -> str:
-    """Return the name of the attachment of an `OutsideCall`."""
+    """Return the name of the attachment that records a tool call without an entry in `journal` (an `OutsideCall`).
+
+    `usual_key` is the `once_key` that the call has in a first run. With "", this is the prefix of all such names.
+    """
     return f"tool-call-{digest(journal)}-{usual_key}"
 
 
 def read_outside_calls(store: VersionedStore, task: Task | TaskRecord, journal: str) -> list[OutsideCall]:
-    """Return the stored calls of the run with the id `journal`, in their order. `task` is any run of the callee."""
+    """Return the tool calls that the run with the id `journal` has made without a journal entry, in their order.
+
+    They are attachments of `task`, which may be any run of the same callee.
+    """
     keys = store.list(attachment_key(task, outside_call_name(journal, "")))
     stored: dict[str, Any] = store.get_many(keys) if keys else {}
     return sorted((OutsideCall(*fields) for fields, _version in stored.values()), key=attrgetter("number"))
@@ -71,7 +77,7 @@ class StoredRun:
         self._paid_keys = {key for entry in log.calls.values() for key in entry.get("paid_keys", ())}
 
     def usual_key(self, entry_key: str) -> str:
-        """Return the key that the call in `entry_key` has in a first run."""
+        """Return the `once_key` that the call in `entry_key` has if no earlier run affects the choice of its key."""
         return digest(self._body_key, entry_key)
 
     def effects(self) -> Iterator[tuple[str, Entry]]:
@@ -85,10 +91,12 @@ class StoredRun:
                 yield entry_key, entry
 
     def call_in(self, entry_key: str, entry: Entry) -> EarlierCall:
-        """Return the call in one of `effects`."""
+        """Return an entry from `effects` as an `EarlierCall`, which says whether it has paid, and with which key."""
         key = entry.get("once_key", self.usual_key(entry_key))
         # Only a step that has succeeded says all that it has done.
         is_known = is_done(entry) and self.log.follows(PAYMENTS)
+        # `within` says that calls inside this one may have paid. Unless it is marked as paid, `has_paid` then stays
+        # None, for unknown.
         within: Within = None
         if entry["kind"] == "task":
             within = "subtask"
@@ -114,13 +122,18 @@ class StoredRun:
         )
 
     def call_outside(self, call: OutsideCall) -> EarlierCall:
-        """Return a call of this run that has no entry."""
+        """Return a tool call of this run that has no journal entry as an `EarlierCall`."""
+        # Its key may have been read without a note in the journal, so `has_paid` is True or None (unknown), never
+        # False.
         has_paid = call.key in self._paid_keys or None
         return EarlierCall(call.name, call.key, self.journal, self.journal, has_paid, call.shown, doubt=call.doubt)
 
 
 def read_doubt(store: VersionedStore, task: Task | TaskRecord) -> Plain:
-    """Return the doubt of a whole task: that from its caller, or else that of its `TASK_DOUBT`. Blocks."""
+    """Return the `Doubt` of a whole task as plain data, if the task may repeat an earlier payment. Blocks.
+
+    The caller's doubt, in the constraint `DOUBT`, wins over the task's own, in the attachment `TASK_DOUBT`.
+    """
     return task.constraints.get(DOUBT) or store.get(attachment_key(task, TASK_DOUBT))
 
 
@@ -137,7 +150,8 @@ def payments_under(
 ) -> list[Payment] | None:
     """Return the calls that may have paid in a task and in all its subtasks. None if the task is gone. Blocks.
 
-    For those `within` a "step", the task's own steps are left out. Nothing says which step has made the others.
+    With `within="step"`, the caller asks what was paid inside one step of the task, so the task's own steps are left
+    out. It gets all inner calls and subtasks, since nothing says which step has made them.
     """
     found = tasks.read(task_id)
     if found is None:

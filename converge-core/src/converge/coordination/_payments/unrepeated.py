@@ -43,7 +43,7 @@ class EarlierCall(NamedTuple):
     """See `Payment.has_key`."""
 
     def as_payment(self, answers: Answers) -> Payment | None:
-        """Return the call as a payment. None if it has never been given its key."""
+        """Return the call as a `Payment`. None if its doubt is unanswered, since it then got no key to pay with."""
         key = answers.key_for(self.key, Doubt.from_plain(self.doubt))
         if key is None:
             return None
@@ -107,7 +107,10 @@ class Unrepeated:
             self._remove(payment.key)
 
     def note_doubt(self, key: str, doubt: Doubt | None) -> None:
-        """Note that the run makes a call with `key` and `doubt`. An answer may say that it repeats an earlier one."""
+        """Note that the run makes a call with `key` and `doubt`.
+
+        If a person has answered that the call is the same as an earlier payment, that payment now counts as repeated.
+        """
         if doubt is not None and (answered := self._answers.key_for(key, doubt)) is not None:
             self._remove(answered)
 
@@ -121,12 +124,18 @@ class Unrepeated:
         return bool(self._paid.payments)
 
     def doubt_about(self, name: str, shown: str, identity: str, key: str) -> Doubt | None:
-        """Return the doubt of a call that equals no earlier one, or None if all earlier payments are repeated."""
+        """Return the `Doubt` of a call that equals no earlier one, or None if no earlier payment is left to repeat.
+
+        `name` is the call's function, and `shown` its text with the arguments. `identity` becomes the id of the doubt,
+        and `key` is the `once_key` that the call would get.
+        """
         groups = [self._by_name[name], self._paid]
+        # An earlier call that has the same key counts too, if it is not known whether it has paid.
         holder = self._calls.get(key)
         if holder is not None and holder.has_paid is None:
             groups.append(_Group())
             groups[-1].add(self._by_name[holder.name].payments[key], holder.batch)
+        # The unary plus drops the batches whose count has fallen to 0.
         batches = sorted({batch for group in groups for batch in +group.batches})
         if not batches:
             return None

@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 def hold_answer(
     approvals: Approvals, policy: ApprovalPolicy, agent_id: str, decision: Vote | SubmitBid
 ) -> Outcome | None:
-    """Queue the answer to a poll request, if it is one. All keys of a name share one approval, and its denial."""
+    """Have a vote or a bid wait for approval, if it answers a poll request. Return "waiting" or "refused".
+
+    Return None if the agent has no poll request and the poll has not ended; the caller then queues the decision like
+    any other. All keys of a name share one approval, and its denial.
+    """
     calls = Calls(approvals._records.store)
     poll, answer = (
         (decision.vote_id, decision.option) if isinstance(decision, Vote) else (decision.auction_id, decision.amount)
@@ -35,6 +39,7 @@ def hold_answer(
     record = approvals.get(call.approval) if call.approval is not None and is_awaited(call) else None
     if record is not None and record.standing is ApprovalState.DENIED:
         return Outcome(decision, "refused", error=why_refused(record))
+    # This key takes over an approval that is still open, or that was granted to another key of the name.
     if record is not None and (record.is_open or (record.agent_id != agent_id and record.approved_by)):
         approvals._take_over(record.id, agent_id)
         return Outcome(decision, "waiting", value=record.id)

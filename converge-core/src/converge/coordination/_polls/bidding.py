@@ -161,7 +161,10 @@ class BiddingProtocol:
         return Bid(agent_id, amount, content, stored[0].at or now)
 
     def _other_replicas_of(self, key: Key) -> set[str]:
-        """Return the other keys of a name, where a bid of theirs would set the price for this one."""
+        """Return the ids of the other keys with the name of `key` in a second-price auction, and else none.
+
+        Only in such an auction could their bids set the price that `key` pays.
+        """
         if key.name is None or self.auction_type is not AuctionType.SECOND_PRICE_SEALED_BID:
             return set()
         records = Names(self._records.store).find([key.name]).values()

@@ -163,6 +163,7 @@ class Calls:
             self.store.delete_many(PREFIX + call_id for call_id in ids)
 
     def _change_by_id(self, ids: Iterable[str], move: Callable[[Call], Call]) -> list[Call]:
+        """Like `change`, for the poll requests with these ids. Withdraw the approval of each one that has ended."""
         calls = [*self._records.change_many(ids, lambda _, call: None if call is None else move(call)).values()]
         for call in calls:
             if call.approval is not None and not call.is_open:

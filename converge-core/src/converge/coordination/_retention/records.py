@@ -111,12 +111,18 @@ class ExpiredRecords:
 
     # So a file is downloaded only just before its deletion, and only if it is in a history or no answer has followed.
     def _without_young_ranks(self, kind: RecordKind, keys: list[str]) -> list[str]:
-        """Leave out the histories and notes whose rank shows that they are not due. They may hold files."""
+        """Return `keys` without the histories and notes that were used too recently to have expired.
+
+        The rank of such a record in its lane is the time of its last use, in Unix ms. So this need not download the
+        records, which may hold files.
+        """
         now = self._clock.time()
         due_at = self._due_at[kind.prefix]
         shortest_sec = min(self._kept_sec[kind.retention], self._kept_sec[_STATES.retention])
         for key, used_at_ms in self._store._ranks_of(keys).items():
-            if used_at_ms:  # facts have their own time, and the rank may be missing
+            # The facts about a user have rank 0, as they keep their time in a field. A record without a rank is read
+            # too.
+            if used_at_ms:
                 due_at[key] = used_at_ms / 1000 + shortest_sec
         return [key for key in keys if due_at.get(key, now) <= now]
 
@@ -148,7 +154,10 @@ class ExpiredRecords:
         return later_notes
 
     def _read_expired(self, kind: RecordKind, keys: list[str]) -> list[tuple[str, int, str]]:
-        """Return the key, the version and the option of each of these records that may go. A damaged one stays."""
+        """Return the key, the version and the option of `[retention]` of each record among `keys` that may be deleted.
+
+        A damaged record stays.
+        """
         expired = []
         for key, record, version in read_some(self._store, keys):
             if not isinstance(record, dict):
@@ -191,7 +200,11 @@ class ExpiredRecords:
 
 
 def exact_kind(kind: RecordKind, record: dict[Any, Any]) -> RecordKind:
-    """Return the kind of a record with the prefix of `kind`. Facts and the states of functions share one."""
+    """Return the kind of `record`, which was found under the prefix of `kind`.
+
+    Three kinds with their own retention times share the prefix `SESSION`: the histories of agents, the facts that are
+    remembered about users, and the session states of functions.
+    """
     if kind.prefix != SESSION:
         return kind
     if FACTS_USED_AT in record:

@@ -44,6 +44,8 @@ def note_missed(store: VersionedStore, function: str, first: float, last: float,
     def noted(stored: Plain) -> Plain:
         missed = cast("Missed | None", stored) or Missed(spans=[], when=when)
         spans = sorted([*missed["spans"], [first, last]])
+        # Separate spans are kept only for one version of an `@app.every`, and up to `_MAX_SPANS`. Otherwise one span
+        # encloses all missed times.
         is_exact = missed["when"] == when and len(spans) <= _MAX_SPANS
         if times is not None and is_exact:
             return _record(_join_spans(spans, times), when)
@@ -56,10 +58,11 @@ def note_missed(store: VersionedStore, function: str, first: float, last: float,
 
 
 def note_made_up(store: VersionedStore, function: str, first: float, last: float, times: Schedule) -> None:
-    """Record that each time of an `@app.every` from `first` to `last` has a task now."""
+    """Remove the times from `first` to `last` from the missed times of an `@app.every`, as each has a task now."""
     key = MISSED + function
     while (found := store.get_versioned(key)) is not None:
         missed = cast("Missed", found[0])
+        # The spans are of another schedule, or only enclose the missed times, so these times cannot be cut out.
         if missed["when"] != str(times):
             return
         before = [[start, min(end, times.preceding(first))] for start, end in missed["spans"] if start < first]
@@ -81,7 +84,7 @@ def read_missed(store: VersionedStore) -> Iterator[tuple[str, Missed]]:
 
 
 def describe_missed(function: str, missed: Missed) -> str:
-    """Return a sentence with the oldest missed times, and the commands that end the need."""
+    """Return a sentence with the oldest missed times, and the commands that run or dismiss them."""
     times = Schedule.parse(missed["when"] or "@daily UTC")  # only for its zone
     first, last = (times.local(at).isoformat() for at in missed["spans"][0])
     span = first if first == last else f"{first}..{last}"

@@ -51,7 +51,7 @@ def holds_up(last: TaskRecord, overlap: Overlap) -> bool:
 
 
 def is_parked(task: TaskRecord) -> bool:
-    """Return whether a task has begun, and waits in its own code."""
+    """Return whether a pending task has begun and waits in its own code, rather than for a retry after a failure."""
     waits_for_retry = task.failures > 0 and task.waits_for is None
     return task.is_pending and bool(attempts_begun(task)) and not waits_for_retry
 

@@ -114,7 +114,10 @@ class DueSchedules:
         return 0.0
 
     def _take_step(self) -> list[Found]:
-        """Remove and return the next schedules of the batch: all of them, unless many have `if_busy`."""
+        """Remove and return the first schedules of the batch, with at most `_IF_BUSY_AT_ONCE` that have `if_busy`.
+
+        Each of those needs statements of its own, while the others share theirs.
+        """
         indexes = [index for index, found in enumerate(self._batch) if IF_BUSY in found.record.template.constraints]
         end = indexes[_IF_BUSY_AT_ONCE] if len(indexes) > _IF_BUSY_AT_ONCE else len(self._batch)
         step = self._batch[:end]
@@ -169,13 +172,19 @@ class DueSchedules:
             self._log_skips([skip for skip in others if skip.schedule.key in stored], now)
 
     def _note_late(self, schedules: list[ScheduleRecord], now: float) -> None:
-        """Make a need of the times that rare schedules have missed before their latest."""
+        """Record for a person the times that late schedules have missed, if they are hourly or rarer.
+
+        A late schedule gets a task only for its latest time, so it misses those from `next_at` to the one before.
+        """
         late = [record for record in schedules if record.next_at < _times_around(record.times, now)[0]]
         rare = [record for record in late if _is_rare(record.times, record.next_at)]
         self._note_missed(rare, lambda times: times.preceding(_times_around(times, now)[0]))
 
     def _note_skips(self, skips: list[_Skip], now: float) -> list[_Skip]:
-        """Make a need of the skips of rare schedules, and of those for a parked workflow. Return the others."""
+        """Record for a person the skips of hourly or rarer schedules, and the skips for a parked workflow.
+
+        Return the other skips, which are only logged.
+        """
         holders = self._read_tasks([skip.task_id for skip in skips]) if skips else {}
         parked_ids = {task.id for task in holders.values() if is_parked(task)}
         needed = []
@@ -189,7 +198,10 @@ class DueSchedules:
         return others
 
     def _note_missed(self, schedules: list[ScheduleRecord], last_missed: Callable[[Schedule], float]) -> None:
-        """Record the times from the `next_at` of each schedule on, with one write for each function."""
+        """Record that these schedules have missed the times from their `next_at` to `last_missed(times)`.
+
+        The schedules of one function share one span, and one write.
+        """
         for function in {record.function for record in schedules}:
             own = [record for record in schedules if record.function == function]
             first = min(record.next_at for record in own)
@@ -202,7 +214,10 @@ class DueSchedules:
             self._skips.note_skip(schedule.function, schedule.times.local(latest), task_id, now)
 
     def _submit(self, due_tasks: list[_DueTask]) -> tuple[list[Write], list[_Skip]]:
-        """Submit the tasks. Return the writes that move their schedules on, and the times that have joined a task."""
+        """Submit the tasks. Return the writes that move their schedules on to the next time, and the skipped times.
+
+        A time counts as skipped if its task has joined an open one (`if_busy="join"`) instead of being stored.
+        """
         # The last look before the commit, for a pause or a deletion that has come meanwhile.
         current = {*self._store.versions_of([due.schedule.key for due in due_tasks]).values()}
         due_tasks = [due for due in due_tasks if due.found.version in current]

@@ -98,6 +98,7 @@ def wait_for_turn(tasks: TaskManager, task: Task, stopping_sec: float) -> TurnWa
         tasks._dependents.settle(unsettled)  # it may put a cleanup at the front of the queue
         settled |= unsettled
 
+    # An earlier turn that was ended from outside may still be running, until its worker notices.
     for record in ended:
         if stopping_sec and _was_stopped(record):
             seconds = record.ended_at + stopping_sec - tasks._clock.time()
@@ -157,6 +158,9 @@ def load_session(
     saved_by = saver_of(record)
     has_own_turn = saved_by == journal_id(task.id, task.constraints)
     noted: list[UnfinishedTurn] = value_in(note) or []
+    # Each note names the turn that had saved the state when it was written (`after`). If another turn has saved since,
+    # the note is outdated. But a repeated attempt of that very turn starts from the state before, and needs the note.
+    # The same holds for the replacement below.
     is_in_history = bool(noted) and noted[0]["after"] != saved_by
     if is_in_history and not has_own_turn:
         store.delete_unchanged({unfinished_key: note_version})
@@ -202,9 +206,10 @@ def notes_of(tasks: TaskManager, task: Task) -> Notes:
 def save_state(
     tasks: TaskManager, task: Task, state: Plain, ledger: SnapshotLedger | None = None, *, of_function: bool = False
 ) -> None:
-    """Leave `state` to the next task. Raises `ClaimLost` if this attempt is over.
+    """Store `state` for the next task of the session. Raises `ClaimLost` if this attempt is over.
 
-    Retention keeps the state `of_function` for `session_states_sec`, and an agent's history for `sessions_sec`.
+    `of_function` says that it is a function's state, which retention keeps for `session_states_sec`. Otherwise it is an
+    agent's history, which is kept for `sessions_sec`.
     """
 
     def noted(record: Plain) -> Plain:

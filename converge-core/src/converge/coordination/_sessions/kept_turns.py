@@ -54,6 +54,10 @@ def _texts_of(turn: dict[str, Any], stored: dict[str, Any], tasks: TaskStore) ->
 
 
 def _files_of(turn: dict[str, Any], stored: dict[str, Any], tasks: TaskStore) -> Plain:
+    """Return the files of `turn`: from its note among the `stored` ones, or from its task if that note is deleted.
+
+    Return None if the task is gone too.
+    """
     if (files := stored[turn[_FILES_NOTE]]) is not None:
         return [{"name": files[index]["name"], "data": files[index]["data"]} for index in turn["file_places"]]
     found = tasks.read(turn["task"])

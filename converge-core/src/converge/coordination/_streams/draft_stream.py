@@ -52,11 +52,11 @@ class DraftStream(TaskStream):
 
     @property
     def has_shown_unstored(self) -> bool:
-        """Whether it has returned text that it has not found in the store since."""
+        """Whether this reader has returned text from a draft, and has not found that text in the store since."""
         return any(source.lacks_items_of(draft.batch) for source, draft in self._shown.values())
 
     def store_shown(self) -> None:
-        """Store the text that it has returned from drafts, unless that is stored, or a later attempt has begun.
+        """Store the text that this reader has returned from drafts, unless it is stored, or a later attempt has begun.
 
         It blocks. The worker of a cancelled task stores nothing more, so without this the text would be lost.
         """
@@ -70,6 +70,7 @@ class DraftStream(TaskStream):
         return self._take_draft() or await super().read_async(timeout)
 
     def _take_draft(self) -> Items:
+        """Return the new items of the latest draft, and remember that draft for `store_shown`."""
         self._follow_source()
         draft = self._latest_draft
         items = [] if draft is None else self._merger.add_draft(draft)

@@ -78,7 +78,11 @@ class DraftExchange:
         return tasks._shared((DraftExchange, asyncio.get_running_loop()), partial(cls, tasks._tasks.store))
 
     def note_growth(self, send_draft: Callable[[], None]) -> None:
-        """Call `send_draft`: at once for a new draft, and else when the next tokens of other streams have gathered."""
+        """Have a writer's `send_draft` called, because its draft has grown.
+
+        The first call for a draft is made at once. Later ones wait for a timer that all writers share, so that each
+        send carries several tokens.
+        """
         if send_draft not in self._writers:
             self._writers.add(send_draft)
             send_draft()
@@ -98,7 +102,10 @@ class DraftExchange:
         self._unsent.discard(send_draft)
 
     def send(self, channel: str, draft: Draft) -> bool:
-        """Pass `draft` to the readers on this event loop, and to those elsewhere. Return False if there is no way."""
+        """Pass `draft` to the readers on this event loop, and announce it to other processes through the store.
+
+        Return False if no reader is on this loop and the store cannot announce.
+        """
         readers = self._readers.get(channel, [])
         for reader in readers:
             reader.hear(draft)

@@ -133,7 +133,11 @@ def check_event(name: object, value: object, key: object) -> None:
 
 
 def _note_for(receiver: TaskRecord) -> dict[str, Plain]:
-    """Return the fields by which an erasure finds the receiver, for those users of the sender that it does not name."""
+    """Return the fields by which `converge forget --user` finds the receiver of an event.
+
+    They name the receiver, and the digests of the users whose words the sending code may hold. Users that the receiver
+    names itself are left out, and without any other user there are no fields.
+    """
     strangers = {*_current_users()}.difference(users_of_task(receiver.constraints))
     return {USERS: [*sorted(strangers)], "task": receiver.id} if strangers else {}
 

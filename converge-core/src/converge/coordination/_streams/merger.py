@@ -67,6 +67,7 @@ class StreamSource:
         entries = with_extras(page)
         batch = self.open_batches.pop(page["batch"], _OpenBatch())
         self.unread += entries[batch.taken - batch.stored :]
+        # A reader has stored this page from a draft. The rest of its batch may follow in another page.
         if "is_part" in page:
             stored = batch.stored + len(entries)
             self.open_batches[page["batch"]] = _OpenBatch(taken=max(batch.taken, stored), stored=stored)
@@ -124,7 +125,11 @@ class Merger:
         return self._take_unread()
 
     def leave_specialist(self, *, has_answered: bool) -> Numbered:
-        """Go back to the caller of `source`, whose pages have all been added. Return the items that waited."""
+        """Go back to the caller of `source`, whose pages have all been added. Return the caller's items that waited.
+
+        `has_answered` says that the specialist has answered. If its text was shown, and the caller has no answer of its
+        own, the caller's reply only repeats that text, and is left out.
+        """
         caller = self.source = self._callers.pop()
         caller.round_offset = self._last_round - caller.handed_in_round
         caller.repeats_answer = has_answered and self._has_text and not caller.has_own_answer
@@ -151,6 +156,7 @@ class Merger:
         return [extra] if self._shows_all else []
 
     def _enter_specialist(self, handoff: dict[str, Any]) -> None:
+        """Make the stream of the task in `handoff` the `source`. Its rounds are numbered on from the caller's."""
         caller = self.source
         caller.handed_in_round = handoff["turn"]
         caller.has_own_answer = handoff.get("returns", False)
@@ -161,6 +167,10 @@ class Merger:
         self.source = StreamSource(handoff["task"], shows_text=shows_text, round_offset=self._last_round)
 
     def _take_item(self, item: Any) -> list[Plain]:  # noqa: ANN401  # whatever the task has emitted
+        """Return a list with a stored item as the reader gets it, or an empty list if the reader does not get it.
+
+        A "turn" gets its round number in the merged stream, and a "tool_result" gets the result of its call.
+        """
         if not self._is_shown(item.get("type") if isinstance(item, dict) else None):
             return []
         if self.hides_inner_agents and self.source is self.root and _is_of_inner_agent(item):
@@ -178,6 +188,7 @@ class Merger:
         return [item]
 
     def _is_shown(self, kind: object) -> bool:
+        """Return whether the reader gets an item of the present `source` whose "type" is `kind`."""
         source = self.source
         if source is not self.root and kind not in _OF_AN_AGENT:
             # The reader of an agent may know no other items, and they may hold any text.

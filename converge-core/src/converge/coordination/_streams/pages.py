@@ -218,7 +218,10 @@ class Appender:
         tasks._forgetting.delete_own_late_writes(task_id, task_id)
 
     def begin_draft(self) -> int | None:
-        """Return the number of the next page. None if it is not known, as earlier attempts may have stored some."""
+        """Note that readers may store parts of a batch from now on, and return the number of the next page.
+
+        Return None, and note nothing, if that number is not known, as earlier attempts may have stored pages.
+        """
         if self._attempt > 1 and not self._next:
             return None
         self._has_drafts = True
@@ -229,6 +232,8 @@ class Appender:
 
         Raises `ClaimLost` if the task has ended or has a later attempt, and `ValueError` if the stream is full.
         """
+        # An item with a replay id must not be stored twice, so all pages have to be read for their ids. Otherwise the
+        # first append skips to the last page, unless readers may have stored parts of its batch.
         if any(item.replay_id for item in items):
             if self._replay_ids is None:
                 self._replay_ids = set()
@@ -267,6 +272,11 @@ class Appender:
         return task.is_latest_claim(self._claim) and (task.is_open or self._is_reader)
 
     def _build_page(self, batch: str, items: Sequence[Item], found: tuple[TaskRecord, int] | None) -> Page:
+        """Return the next page, with those `items` of `batch` that no page has yet.
+
+        `found` has the task and its version. Raises `ClaimLost` if the attempt is over, and `ValueError` if the stream
+        is full.
+        """
         task_id = self._task_id
         if found is None or not self._may_append_to(found[0]):
             raise ClaimLost(f"cannot emit: attempt {self._attempt} of task {task_id} is over", task_id)

@@ -99,7 +99,10 @@ class StreamPoller:
         self._being_read: set[Reader] = set()  # another thread changes these
 
     def add(self, reader: Reader, timeout: float) -> asyncio.Future[Items | None]:
-        """Return the reader's next items; none after `timeout` seconds, or when its progress has changed."""
+        """Return a future for the reader's next items.
+
+        It gets an empty list after `timeout` seconds, or when the reader's `progress` has changed.
+        """
         now = self.loop.time()
         wait = self._waits[reader] = _ReaderWait(self.loop.create_future(), now + timeout, reader.progress)
         self._due[reader] = now + reader._pause_sec
@@ -113,7 +116,10 @@ class StreamPoller:
         return wait.answer
 
     def offer_draft(self, reader: Reader, *, is_ahead: bool) -> None:
-        """End the wait of a reader that has heard a draft. If that `is_ahead` of its pages, read those first."""
+        """Give a waiting reader the items of the draft that it has heard.
+
+        `is_ahead` says that pages which the reader has not read come before that draft. Then poll for those at once.
+        """
         wait = self._waits.get(reader)
         if wait is None or wait.answer.done() or reader in self._being_read:
             return
@@ -162,6 +168,7 @@ class StreamPoller:
         return self._has_few_readers and not self._has_notices
 
     async def _follow(self) -> None:
+        """Poll whenever a reader is due, until no reader waits."""
         remove_listener = self._tasks.add_listener(self._note_own_task_change)
         try:
             while self._waits:
@@ -196,6 +203,10 @@ class StreamPoller:
         return min(timeout_at, self._polled_at + NOTIFIED_INTERVAL_SEC)  # a notice may be lost
 
     async def _poll(self) -> None:
+        """Read for the readers that are due, in one call, and give each its result.
+
+        A hint does not say which stream was written, so a poll that follows hints reads for all readers.
+        """
         now = self.loop.time()
         follows_hints = self._follows_hints()
         if follows_hints:

@@ -144,7 +144,10 @@ class TaskStream:
         return self._pages.keys(self._merger.source.next_page, self._pages_to_read)
 
     def _result_of_read(self, pages: list[Page], records: Mapping[str, tuple[TaskRecord, int]]) -> Result:
-        """Return the result of a read that has found `pages`, or else the `records` of its tasks."""
+        """Return the reader's new items after one read, or an `UnknownTask`, and set the pause before the next read.
+
+        The read has found `pages`. Without any, the `records` of the tasks say whether the stream has ended.
+        """
         source = self._merger.source
         self._has_read_state = not pages
         if pages:
@@ -205,7 +208,10 @@ class TaskStream:
 
 
 def _read_together(tasks: TaskManager, readers: list[TaskStream]) -> list[Result]:
-    """Read these streams. An empty result of one that `_is_behind` is not final."""
+    """Read for all `readers` in one call of the store, and return the result of each.
+
+    If a reader `_is_behind` afterwards, an empty result does not mean that its stream has nothing more.
+    """
     keys = [reader._next_keys() for reader in readers]
     task_keys = {TASK + task_id for reader in readers for task_id in (reader._task_id, reader._source_id)}
     found = tasks._tasks.store.get_many([*task_keys, *(key for own in keys for key in own)])

@@ -54,6 +54,7 @@ def unreceived(store: VersionedStore, record: TaskRecord) -> dict[str, int]:
 
 
 def _count_taken(store: VersionedStore, journal: str) -> Counter[str]:
+    """Return by name how many events a journal has received and not skipped. An unreadable one has received none."""
     log = JournalLog(store, journal)
     try:
         log.read()
@@ -67,7 +68,10 @@ def _count_taken(store: VersionedStore, journal: str) -> Counter[str]:
 
 
 def report_unreceived(store: VersionedStore, record: TaskRecord) -> None:
-    """Note whether a task that has ended has left events. The note is deleted with the task."""
+    """Store a note and log a warning if an ended task has unreceived events, and else delete that note.
+
+    The note puts the task on the list of what needs a person. It is deleted with the task.
+    """
     if (text := _describe(store, record)) is None:
         store.delete(_note_key(record))  # a retry has received them
         return
@@ -76,7 +80,7 @@ def report_unreceived(store: VersionedStore, record: TaskRecord) -> None:
 
 
 def describe_unreceived(store: VersionedStore, record: TaskRecord) -> str | None:
-    """Return two sentences on the events that an ended task has left, or None if those are no need."""
+    """Return which events an ended task has not received, and what to do. None unless they still need a person."""
     return _describe(store, record) if _is_need(store, record) else None
 
 
@@ -98,6 +102,7 @@ def _note_key(record: TaskRecord) -> str:
 
 
 def _is_need(store: VersionedStore, record: TaskRecord) -> bool:
+    """Return whether the task has a note from `report_unreceived` that nobody has dismissed, and was not retried."""
     note = store.get(_note_key(record))
     return isinstance(note, dict) and note.get("task") == record.id and not record.retried
 

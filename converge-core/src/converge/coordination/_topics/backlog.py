@@ -32,7 +32,10 @@ async def follow_backlog(context: AgentContext, subscription: Subscription, orig
 
 
 async def _adopt(context: AgentContext, subscription: Subscription, origin: str) -> bool:
-    """End the subscriptions of the replicas that have stopped, and submit their events. Return whether others run."""
+    """End the subscriptions of the stopped replicas, and submit a task for each event that waits in their mailboxes.
+
+    Return whether any of the replicas still runs.
+    """
     tasks, transport, topic = context.tasks, context.network.transport, Topic(subscription.topic)
     assert tasks is not None  # a worker has them
     on_store = context.node.caller(tasks)

@@ -30,7 +30,7 @@ def erase_name(store: VersionedStore, user: str, now: float) -> None:
 
 
 def erase_record(store: VersionedStore, key: str) -> None:
-    """Take the name off one record of the users' book, if that exists."""
+    """Replace the user's name by None in the usage record at `key`, under `usage:user:`, if that record exists."""
     if store.versions_of([key]):
         update(store, key, _without_name)
 
@@ -43,7 +43,11 @@ def _without_name(stored: Any) -> Any:  # noqa: ANN401  # a `Record`
 
 
 def erase_if_late(store: VersionedStore, first_charges: Mapping[str, Charge]) -> None:
-    """Take the name off those new records, given by key, whose user was erased after her task had got its grant."""
+    """Take the user's name off each new usage record whose charge was under way when that user was erased.
+
+    `first_charges` has the first charge of each new record, by its key. A charge counts as under way if its task got
+    its grant before the erasure. A later grant means that the user has come back, so that record keeps the name.
+    """
     notes = {ERASED + digest(charge.user) for charge in first_charges.values()}
     erased_at = {key: note["at"] for key, note, _ in read_some(store, [*notes]) if isinstance(note, dict)}
     for key, charge in first_charges.items():

@@ -41,7 +41,11 @@ _COST_OF_OWNER: Final = 10  # of an `Allowance`, for its statements
 
 
 def fold_old_records(store: VersionedStore, clock: Clock, allowance: Allowance) -> Job:
-    """The job of a sweep. It lists the keys of both books, and reads only the owners that have something to fold."""
+    """Merge the old usage records of each user and each agent, as a job of the retention sweep.
+
+    It lists all their keys, and reads only the owners that have an old record or were erased. Each `yield` gives the
+    cost of the next piece of work, and waits until the `allowance` covers it.
+    """
     yield 1
     erased = {key.removeprefix(ERASED) for key in store.list(ERASED)}
     for book in (AGENTS, USERS):
@@ -59,7 +63,10 @@ def fold_old_records(store: VersionedStore, clock: Clock, allowance: Allowance) 
 
 
 def _owner_prefix(key: str) -> str:
-    """Return a key up to its owner."""
+    """Return the start of `key` that all records of its owner share.
+
+    That is `usage:user:<month>:<owner>:` or `usage:agent:<owner>:`.
+    """
     parts = key.split(":")
     return ":".join(parts[: 4 if key.startswith(USERS) else 3]) + ":"
 
@@ -77,7 +84,7 @@ def _is_old(key: str, now: float) -> bool:
 
 
 def fold_owner(store: VersionedStore, prefix: str, now: float) -> None:
-    """Take the records of one owner through the steps that are due. After a conflict, a later pass goes on."""
+    """Close, merge and delete the due records under one owner's `prefix`. After a conflict, a later pass goes on."""
     records = _read_records(store, store.list(prefix))
     closings = []
     for key, (record, version) in records.items():
@@ -100,12 +107,16 @@ def _read_records(store: VersionedStore, keys: list[str]) -> dict[str, tuple[Rec
 
 
 def _choose_target(key: str, of_owner: dict[str, tuple[Record, int]], now: float) -> str | None:
-    """Return the key into which a record that is still open should fold now, if any."""
+    """Return the key of the record into which the open record at `key` should be merged now, or None.
+
+    `of_owner` has all records of its owner with their versions, by key.
+    """
     record, _ = of_owner[key]
     prefix = _owner_prefix(key)
     if not record.get("is_erased"):
         return prefix + FOLDED if _is_old(key, now) else None
-    # Only this record tells readers to skip the ones that it includes.
+    # An erased record goes to the owner `erased`. But it waits until the records that it includes are deleted, since
+    # only it tells readers to skip them.
     if any(other["id"] in record.get("includes", {}) for other, _ in of_owner.values()):
         return None
     month = prefix.rsplit(":", 2)[0]
@@ -146,7 +157,11 @@ def _merge(store: VersionedStore, key: str, sources: dict[str, tuple[Record, int
 
 
 def _coarser(lines: list[Line], now: float) -> list[Line]:
-    """Return an agent's lines by the hour. Those beyond the charts move to its first time, which says since when."""
+    """Return an agent's usage lines with coarser times, so that `merged_lines` can add up more of them.
+
+    A line of the last two days, which the charts may show, moves to the start of its hour. An older one moves to the
+    time of the first line. That time is kept, because it says since when the agent has spent.
+    """
     first = min(at for (at, _), _ in lines)
     coarser = []
     for (at, agent), amounts in lines:

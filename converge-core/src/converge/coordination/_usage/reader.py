@@ -102,7 +102,10 @@ def _as_row(amounts: Amounts) -> dict[str, Any]:
 
 
 def _read_lines(store: VersionedStore, prefix: str, *, is_strict: bool = False) -> Iterator[Line]:
-    """Yield each line under `prefix` once, also during a fold. If it `is_strict`, a damaged record raises."""
+    """Yield the labels and amounts of each usage line under `prefix`. With `is_strict`, a damaged record raises.
+
+    A record that was merged into another one, and is not deleted yet, is skipped, so that no line counts twice.
+    """
     records = []
     for key, stored in _read_all(store, store.list(prefix)):
         if is_record(stored):
@@ -141,7 +144,11 @@ def read_task_amounts(store: VersionedStore, task_ids: Iterable[str]) -> dict[st
 
 
 def read_opening_balance(key: str, stored: Any) -> tuple[list[Any], Amounts]:  # noqa: ANN401  # a record
-    """Return such a record as a line of the agents' book. Raises one of `UNREADABLE` if it is damaged."""
+    """Parse the record `spending:<name>`, which has what an agent had spent before there was a ledger.
+
+    Return it in the form of a line under `usage:agent:`: the labels `[Unix time since when it counts, agent's name]`,
+    and the amounts. Raises one of `UNREADABLE` if the record is damaged.
+    """
     counts = [int(stored[name]) for name in ("requests", "input_tokens", "output_tokens", "unpriced")]
     nano_money = round(float(stored["money"]) * NANO)
     amounts = Amounts(*counts)._replace(nano_money=nano_money)
@@ -173,6 +180,7 @@ def has_opening_balance(store: VersionedStore) -> bool:
 def read_beginning(store: VersionedStore) -> float | None:
     """Return a Unix time by which the ledger had its first charge, or None if it has none."""
     first = min((at for (at, _), _ in _read_lines(store, AGENTS)), default=None)
+    # The time of a line is rounded down to its minute.
     return None if first is None else first + MINUTE_SEC
 
 

@@ -101,7 +101,10 @@ def hour_text(at: float) -> str:
 
 
 def places_of(charge: Charge) -> dict[str, Labels]:
-    """Return the labels of the charge in each book, by the prefix of its record there."""
+    """Return the records to which a charge is added, by their key prefixes, each with the labels of its line there.
+
+    There is one for the user (or without a user, the tenant), one for the agent, and one for the task, if any.
+    """
     hour = hour_text(charge.at)
     day = hour[:10]
     owner = digest(None, charge.tenant) if charge.user is None else digest(charge.user)

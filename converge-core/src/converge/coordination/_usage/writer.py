@@ -53,6 +53,7 @@ class _OpenRecord:
         return self.prefix + self.id
 
     def next_write(self) -> Write:
+        """Return the write that stores the `lines` with the `unsaved` charges added."""
         added = [(entry.labels, entry.charge.amounts) for entry in self.unsaved]
         lines = merged_lines([*self.lines, *added])
         return Write(self.key, {"id": self.id, "lines": lines, "last_charge": self.unsaved[-1].number}, self.version)
@@ -90,13 +91,19 @@ class ChargeWriter:
         return bool(self._unchecked) or any(number <= up_to for number in oldest)
 
     def flush(self) -> None:
-        """Store what no commit has taken along, as after a Stop or during a long tool. Store errors propagate."""
+        """Store the charges that no other commit has taken along, as after a cancellation or during a long tool.
+
+        Store errors propagate.
+        """
         with self._commit_lock:
             self._commit_with_usage([], self._store.compare_and_set_many)
             self._finish(self._store.compare_and_set_many)
 
     def commit(self, write: Callable[[list[Write]], list[_Outcome]], writes: list[Write]) -> list[_Outcome]:
-        """Return `write(writes)`, in whose commit the unsaved charges ride. `write` gives a version for a success."""
+        """Return `write(writes)`, and store the unsaved charges in the same call of `write`.
+
+        `write` returns an outcome for each of its writes, which is the new version, an int, for a success.
+        """
         if not self._unsaved:
             return write(writes)
         with self._commit_lock:
@@ -108,6 +115,10 @@ class ChargeWriter:
             return outcomes
 
     def _commit_with_usage(self, writes: list[Write], write: Callable[[list[Write]], list[_Outcome]]) -> list[_Outcome]:
+        """Call `write` with the unsaved usage records in front of `writes`, and return the outcomes of `writes`.
+
+        The usage records that were not stored are left in `_refused`.
+        """
         with self._lock:
             records = [*self._unsaved.values()]
             usage_writes = [record.next_write() for record in records]
@@ -146,8 +157,10 @@ class ChargeWriter:
                 self._replace(record)
 
     def _note_stored(self, record: _OpenRecord, stored: Any, version: int) -> None:  # noqa: ANN401  # a `Record`
+        """Update `record` from its `stored` value and `version`, and drop the unsaved charges that this value has."""
         with self._lock:
             first = record.unsaved[0].charge
+            # The user may have been erased before this new record was stored. `_finish` checks that.
             if not record.version and record.prefix.startswith(USERS) and first.user is not None:
                 self._unchecked[record.key] = first
             record.lines = stored["lines"]

@@ -77,7 +77,10 @@ def optional_by_name(calls: Mapping[str, Mapping[str, Any]]) -> set[str]:
 
 
 def has_become_workflow(marks: Iterable[str]) -> bool:
-    """Return whether a task with `durable=True` has written these marks before 0.10, which made it a workflow."""
+    """Return whether a journal is of a task that an earlier release declared with `durable=True`, now a workflow.
+
+    `marks` has the keys of the journal's marks. Such a task has left marks that begin with `#site:`.
+    """
     return any(entry_key.startswith("#site:") for entry_key in marks)
 
 

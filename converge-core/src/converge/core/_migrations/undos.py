@@ -34,12 +34,16 @@ def target_of(entry: _Entry) -> str | None:
 
 
 def calls_met_by_undos(calls: Mapping[str, _Entry]) -> set[str]:
-    """Return the entry keys of the standing calls after which one of their undos has begun."""
+    """Return the entry keys of the calls that are not marked as taken back, although an undo began after them."""
     return {target for _undo, targets in _undos_with_targets(calls) for target in targets}
 
 
 def unnoted_refunds(calls: Mapping[str, _Entry], marks: Mapping[str, _Entry]) -> dict[str, str]:
-    """Return by entry key the steps that may have taken back a standing call, each with the last such call."""
+    """Return the possible refunds in an old journal, which has no `may_refund` to name them.
+
+    The result maps the entry key of each step that may have taken back a call to the entry key of the last such call.
+    The steps are the undos, and those that the mark `#warning` names.
+    """
     refunds = {undo: targets[-1] for undo, targets in _undos_with_targets(calls) if targets}
 
     warning = marks.get("#warning", {}).get("text") or ""

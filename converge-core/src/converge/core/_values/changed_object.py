@@ -117,6 +117,7 @@ class ChangedObject:
     # -- what validation has done
 
     def _validate_alone(self) -> Validated:
+        """Validate the sent fields as an object by itself, without the value that holds it."""
         once = validate_alone(self._hint, self._sent_fields)
         if once is MISSING and self._sent.unset:  # a validator may never have seen the default of an unset field
             once = self._without_unset
@@ -169,7 +170,11 @@ class ChangedObject:
         return True
 
     def _find_migrations(self, kept: list[str]) -> set[str]:
-        """Return the fields among `kept` whose validated value wins, and note those whose change is `repeated`."""
+        """Return the fields among `kept` that a validator migrates, so that the validated value replaces the sent one.
+
+        A change counts as a migration only if a second validation leaves it alone. The fields that would change again
+        are noted in `repeated`.
+        """
         changed = [name for name in kept if self._is_changed(name, self._sent_fields[name])]
         self.repeated = [name for name in changed if not self._is_stable(name)]
         # Nothing says whether the sent class had that validator too.
@@ -269,7 +274,10 @@ class ChangedObject:
         return None
 
     def _is_loose(self, name: str) -> bool:
-        """Return whether a field has never had its type. Without a mark, it has if validation has nothing better."""
+        """Return whether a field did not fit its hint when it was sent either, so that no deploy has retyped it.
+
+        If the sent object does not list such fields, assume so unless validation gives the field a stable value.
+        """
         if is_named_tuple(self._kind) or self._relation is not Relation.SAME:
             return False
         if self._sent.loose is not None:
@@ -391,7 +399,8 @@ class ChangedObject:
 
     def _check_new_validators(self, state: dict[str, object]) -> None:
         """Raise `Unfit` if a new validator would change a field each time, or could not fill a new one."""
-        # Validation left a value with a spare alone when it was sent, so a validator that repeats is new.
+        # A spare exact form is stored only for a value that validation left alone when it was sent. So a validator that
+        # changes it each time is new.
         for name in self.repeated if self._is_spare else ():
             if not _holds_objects(state[name]) and not self._fields[name].is_computed:
                 raise notices.repeat_error(f"{self._kind.__qualname__}.{name}")

@@ -69,6 +69,7 @@ class Field(NamedTuple):
             return False
         if self.factory is None:
             return self.is_default(value)
+        # A factory such as `uuid4` may have made any value, and one such as `list` only an empty one.
         return self.has_varying_default or not value
 
     def make_default(self) -> object:

@@ -63,7 +63,7 @@ class Stamp(NamedTuple):
         return [STAMP, *self]
 
     def counting(self, value: object) -> Stamp:
-        """Return this stamp with the numbers of the objects in `value`."""
+        """Return this stamp with `members` saying how many objects of each class of a union `value` holds."""
         counts = Counter(kind.__qualname__ for kind in _object_classes_in(value))
         return self._replace(members={name: counts[name] for name in self.members})
 
@@ -222,19 +222,29 @@ class _Change:
             self._check_order(kind)
 
     def _check_choice(self, value: object, options: list[Hint]) -> None:
-        """Refuse a member of a new union, if validation has preferred it to the class that stood there alone."""
+        """Raise `Unfit` if a deploy has put a class into a union, and its stored value now validates as another member.
+
+        For example, the hint `Card` has become `Transfer | Card`, and a stored card arrives as a `Transfer`. `value` is
+        what validation has made, and `options` are the members of today's union.
+        """
         kind: type = type(value)
         is_new = is_object_class(kind) and self._name(kind) not in self._stored_names
+        # The classes that the stored hint had outside of any union.
         stood_alone = self._stored_names - self._stored.members.keys()
         for option in options:
             other = _class_at_top(option)
             if other is None or self._name(other) not in stood_alone or fits(value, option):
                 continue
+            # `value` is not of the class `other`. It may have been stored as one if its own class was not in the stored
+            # hint, or if `other` accepts its plain form too.
             if (is_new and is_object_class(other)) or accepts_value(option, value):
                 raise Unfit(f"a stored {other.__qualname__} would arrive as {kind.__qualname__} in the new union")
 
     def _check_predecessor(self, kind: type) -> None:
-        """Refuse a new class in the place of one that still exists."""
+        """Raise `Unfit` if `kind` is new in the hint, and a class that has left the hint still exists.
+
+        That class was then replaced and not renamed, so its stored objects must not arrive as `kind`.
+        """
         if self._name(kind) in self._stored_names:
             return
         for name in self._left:

@@ -115,7 +115,11 @@ def validate_again_alone(once: object) -> object:
 
 
 def first_repeat(once: Any, twice: object, location: str = "the value") -> str | None:  # noqa: ANN401  # any value
-    """Return the first `Class.field` that a second validation has changed again, or None if it has changed none."""
+    """Return the first `Class.field` that a second validation has changed again, or None if it has changed none.
+
+    `once` is a validated value, and `twice` the result of validating that again, or `MISSING`. `location` names the
+    field that holds `once`.
+    """
     kind: type = type(once)
     if is_object_class(kind):
         return _first_repeat_in_object(once, twice if type(twice) is kind else validate_again_alone(once))

@@ -61,6 +61,10 @@ class Inheritance:
         return len(items)
 
     def _items_successor_lacks(self, topics: Collection[Topic], others: Collection[str]) -> list[Item]:
+        """Return the new items in the old mailbox that are for the successor, and that nobody has handled.
+
+        Left out are those that the successor has a copy of, and the events of other topics than `topics`.
+        """
         _, changes = self._follower.poll()
         items = [item for key, value, _ in changes if value is not DELETED and (item := _parse_item(key, value))]
         if not items:

@@ -73,6 +73,7 @@ def _parse_item(key: str, value: object) -> Item | None:
 
 
 def _parse_mailbox(record: object) -> tuple[tuple[Topic, ...], float]:
+    """Return the topics of a mailbox record, and the Unix time until which it is kept. An invalid one has `(), 0.0`."""
     match record:
         case {"topics": [*topics], "until": int() | float() as until}:
             try:

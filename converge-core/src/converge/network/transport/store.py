@@ -222,6 +222,7 @@ class StoreTransport(Transport):
                 return
 
     async def _ask_about(self, mailboxes: StoreMailboxes, messages: Sequence[Message]) -> None:
+        """On a networked store: update the view of the mailboxes that `messages` go to, before they are written."""
         recipients = {each.recipient for each in messages if each.recipient is not None}
         is_direct = bool(recipients)
         if published := [each for each in messages if each.recipient is None]:
@@ -244,6 +245,10 @@ class StoreTransport(Transport):
         return mailboxes.post(frame, self._tag, recipients, message.timestamp / 1000 + ttl_sec)
 
     def _recipients(self, mailboxes: StoreMailboxes, message: Message, size: int) -> list[str]:
+        """Return the agents that get a copy of `message`, which has `size` bytes, and count those without room.
+
+        Raises `Undeliverable` if its recipient has no mailbox or no room, or if no agent that it is for has room.
+        """
         if message.recipient is not None:
             if not mailboxes.has_mailbox(message.recipient):
                 raise Undeliverable(

@@ -117,6 +117,7 @@ class GrantChecks:
     # -- shared
 
     async def _count(self, decision: InvokeTool, grants: Grants, task_id: str | None, once_key: str) -> Receipt:
+        """Check a tool call against `grants`, and add it to their totals under `once_key`. Raises `Refused`."""
         if (permit := self._take_permit(decision, task_id)) is not None:
             # This call replaces the one that was counted before a plugin got it. It counts under that call's key, so
             # that the first check knows a repeat after a crash, whatever the plugin adds to the arguments.

@@ -102,7 +102,8 @@ class ApprovalGate:
     def needs(self, name: str, decision: Decision, *, by_rule: bool = False) -> bool:
         """Return whether `decision`, handled as a `name`, needs approval; True if the policy raises.
 
-        A tool's own rule is evaluated only `by_rule`, when that very tool is about to get these arguments.
+        Pass `by_rule` only when the tool itself is about to get these arguments. A tool whose `approval` is a function
+        of its arguments is then asked. Without `by_rule`, each call of such a tool needs approval.
         """
         if self.allowed(decision) or id(decision) in self.cleared:
             return False
@@ -149,7 +150,11 @@ class ApprovalGate:
         return Outcome(decision, "waiting", value=approval_id)
 
     def _with_values(self, decision: Decision) -> tuple[Decision, Plain]:
-        """Return `decision` as its request shows it, and for a tool whose values are known, the arguments as given."""
+        """Return the decision to show in a request for approval, and the original arguments or None.
+
+        A tool call is shown with its validated values and defaults, if those are known. Only then are the arguments
+        returned too, as the agent gave them.
+        """
         if not isinstance(decision, InvokeTool):
             return decision, None
         shown = values_of_registered(self._tools.get(decision.tool_name), decision.params).to_show()

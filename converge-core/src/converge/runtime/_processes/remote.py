@@ -125,6 +125,7 @@ async def serve_request(kind: str, *arguments: Any) -> bytes:
 
 
 def _serve_report(*arguments: Any) -> bytes:
+    """Call `job.report` with these arguments for a worker process, and return the frame of the reply."""
     try:
         report(*arguments)
     except Exception as error:  # noqa: BLE001  # raised in the worker

@@ -86,7 +86,7 @@ class Payments:
         return self._inner_runs[request.run].choose(request)
 
     def keeps_waiting(self, key: str, stored_doubt: Plain) -> bool:
-        """See `Job`."""
+        """Return whether a call that may repeat a payment should wait for a person's answer; see `Job`."""
         doubt = Doubt.from_plain(stored_doubt)
         assert doubt is not None  # the caller has checked
         # Only a tool that has paid is sure to read its key, and only a person who has answered is likely to be near.
@@ -98,7 +98,10 @@ class Payments:
             return self.outlast_outage(partial(self._ask_or_look, key, doubt))
 
     def _ask_or_look(self, key: str, doubt: Doubt) -> bool:
-        """Ask about a call, unless that has been done, and return whether it still has to wait."""
+        """Store the question whether a call repeats a payment, or look for its answer. Return whether to go on waiting.
+
+        The wait ends with the answer, or `MAX_WAIT_SEC` after the latest question was stored.
+        """
         is_answered = self.read_answers().key_for(key, doubt) is not None
         # A task has one question at a time, so parallel calls take turns.
         if self._asked_key is None and not is_answered:
@@ -120,6 +123,7 @@ class Payments:
         """See `Job`. This blocks only for an inner call, which it records."""
         key: str | None = use.key
         doubt = Doubt.from_plain(use.doubt)
+        # An earlier release gave all calls of this inner agent one key. The first call that pays with it keeps it.
         if doubt is not None and doubt.reason == "shared key" and not doubt.is_inherited:
             # `once()` has replaced the shared key with one of its own, as it has always done.
             if use.key != doubt.earlier[0].key:
@@ -133,6 +137,7 @@ class Payments:
             if key is None:
                 self._attempt.stop_for(use.key, doubt)
                 return None
+        # Remember the use, so that a later run knows what may have paid.
         if use.inner is not None:
             self.outlast_outage(partial(record_inner_call, self._tasks.store, self._attempt.held, use))
             self.outer_keys.add(InnerRequest(*use.inner).outer_key)

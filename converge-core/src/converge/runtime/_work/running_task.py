@@ -73,6 +73,7 @@ class StoredRunningTask:
         return Notes(self._tasks._tasks.store, _session_key(record), session, self._own_record().user)
 
     def _find_task_with_session(self) -> TaskRecord | None:
+        """Return this task or its nearest ancestor with a session, or None. The session of a handoff does not count."""
         store = self._tasks._tasks
         task_id = self.id
         seen: set[str] = set()  # a program may write any id into the constraint `parent`

@@ -168,6 +168,7 @@ class StreamWriter:
             self._store_by(now + _THINKING_SEC)
 
     def _store_by(self, when: float) -> None:
+        """Have the queued items stored by `when`, a time of the event loop, unless they are due earlier."""
         if when < self._due_at:
             self._cancel_timer()
             self._due_at = when
@@ -193,6 +194,7 @@ class StreamWriter:
         self._plan_next_write()
 
     def _end_draft(self) -> None:
+        """Send no more drafts of this batch, and store it at once if it has text."""
         self._is_draft = False
         self._exchange.note_end(self._send_draft)
         # Readers get nothing more until the drafted text is stored.

@@ -135,6 +135,7 @@ class TaskView:
         if now >= self._calm_until:
             self._calm_until = 0.0
         shown = [task for task in pending if not self._skipped or not self._is_skipped(task)]
+        # The agent has passed over all of this later page too, so the next look goes on behind it.
         if position and all(task.id in self._left for task in shown):
             self.passed = position
             self._may_have_more = True
@@ -150,6 +151,7 @@ class TaskView:
             self._passed_while_busy = True
             self._advance_page(pending)
         tasks = [*held, *shown]
+        # After a failed call, its tasks are shown apart from all else, to find the one that has caused the failure.
         while self._trials:
             task_ids = self._trials.pop(0)
             if on_trial := [task for task in tasks if task.id in task_ids]:
@@ -158,6 +160,7 @@ class TaskView:
         self.is_trial = False
         signature = self._signature(tasks)
         of_held = self._signature(held)
+        # While an agent that answers tasks with more tasks is backed off, only a change of its held tasks is news.
         is_calm = self._known is not None and self._calm_until > 0 and of_held == self._known_held
         if signature == self._known or is_calm:
             self._news = []
@@ -181,6 +184,7 @@ class TaskView:
             self._ignores_own = False
             return
         holds = any(task.assigned_to == self._agent_id for task in tasks)
+        # `_fed` counts the calls in a row that have answered new tasks with more tasks. Each prolongs the backoff.
         if not any(isinstance(decision, SubmitTask) for decision in decisions):
             self._fed = 0
         elif self._news:  # else it answers a message

@@ -202,7 +202,7 @@ class FailureReporter:
             log_with_details(_log, logging.ERROR, "%s failed: %s", None, _task_id=record.id, _args=args)
 
     def _plain_parts(self, record: TaskRecord) -> tuple[str, str]:
-        """Return the task and the reason for `_log_plain`, without hidden values."""
+        """Return two texts for `_log_plain`: the name of the task, and why it has failed, without hidden values."""
         failed = record.failed_attempt()
         if record.events()[-1].event == "timed out":  # its holder writes that, and knows which inputs are hidden
             return self._hidden.for_log(record.id, failed).parts()

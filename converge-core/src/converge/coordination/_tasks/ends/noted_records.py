@@ -143,6 +143,7 @@ class NotedRecords:
         return ended_at is None and deadline > self._now
 
     def _without_user(self, log: Plain) -> Plain:
+        """Return the dashboard's `log` of messages without the lines that have the user's digest."""
         if not isinstance(log, list):
             return log
         others = [line for line in log if self._user_digest not in str(line)]

@@ -99,6 +99,7 @@ class UserErasure:
         return count, histories, left
 
     def _why_it_stays(self, task: TaskRecord, holders: Mapping[str, str]) -> str:
+        """Return why `task` was not erased, and what to do. `holders` is the result of `_work_that_stays`."""
         if task.is_open and task.user == self._user:
             return _IS_OPEN
         if task.is_open:
@@ -201,9 +202,10 @@ class UserErasure:
                 self._tasks.store.delete(key)
 
     def _remember_left(self, reasons: Mapping[str, str]) -> dict[str, str]:
-        """Store why these tasks stay. Return that, with the reasons of earlier erasures for tasks that still exist.
+        """Store the `reasons` why tasks stay, by id. Return them, and the earlier reasons of tasks that still exist.
 
-        Only the user's tasks lead to them. So without this record, a repeat would report that nothing is left.
+        Such tasks are found only through the user's own tasks, which are being deleted. So without this record, a
+        repeat would report that nothing is left.
         """
         store = self._tasks.store
         key = LEFT + self._user_digest

@@ -50,7 +50,11 @@ class HiddenInputs:
         return HiddenValues.among(task.inputs, hidden)
 
     def note(self, task: Task, values: HiddenValues, *, has_job: bool = True) -> None:
-        """Keep `values` out of the lines about `task`. Without a job, its tools ask in the name of the app."""
+        """Keep `values` out of the log lines about `task`, and about the questions that are asked for it.
+
+        `has_job` says that a worker's job runs the task, so that only its agent asks those questions. Otherwise its
+        tools ask in the name of the app, and `of_asker` returns the values for any agent.
+        """
         if not values:
             return
         self.tasks[task.id] = _Noted(task.assigned_to if has_job else None, values)

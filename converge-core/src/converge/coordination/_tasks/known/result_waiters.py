@@ -224,9 +224,10 @@ class TaskWaits:
         return cursor, await self._call(self._ended_among, self._open_ids())
 
     def _ended_after(self, cursor: int, new_ids: list[str]) -> tuple[int, dict[str, Task | None]] | None:
-        """Like `_ended_among`, for `new_ids` and the awaited tasks that changed after `cursor`. Adds the next cursor.
+        """Return the next cursor, and the tasks that have ended, by id, as `_ended_among` does.
 
-        Returns None if the feed no longer reaches back so far, or if comparing all versions costs less than reading it.
+        It reads only `new_ids`, and the awaited tasks that changed after `cursor`. Returns None if the feed no longer
+        reaches back so far, or if comparing all versions costs less than reading it.
         """
         limit = max(len(self._waiting), _MANY)  # in a store thread, this may run after the waiters have left
         try:

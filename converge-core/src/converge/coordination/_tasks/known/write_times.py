@@ -62,7 +62,7 @@ class Sightings:
         self._cursors[1 : _KEPT + 1] = merged
 
     def of(self, version: int) -> Sighting:
-        """Return the sighting of the write with this version."""
+        """Return when this process first saw the write with this version, or now if no read has reached it yet."""
         index = bisect_left(self._cursors, version, key=itemgetter(0))
         return self._cursors[index][1] if index < len(self._cursors) else self.now()
 

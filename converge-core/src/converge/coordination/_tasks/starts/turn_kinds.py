@@ -18,14 +18,21 @@ if TYPE_CHECKING:
 
 
 def with_kind_of_agent(claimed: TaskRecord, kind: str | None) -> TaskRecord:
-    """Return a task that a worker of this `kind` has just claimed, with that kind if the claim is to store it."""
+    """Return the task that was just `claimed`, with the worker's `kind` as its `journal_kind` if it gets one now.
+
+    It does so at the first claim of a turn in a session, if the worker is durable and no workflow.
+    """
     # The kind that a workflow stores depends on its task.
     is_agent = kind is not None and not kind.startswith(WORKFLOW_KIND)
     return claimed.relabelled(journal_kind=kind) if is_agent and _is_first_claim_of_turn(claimed) else claimed
 
 
 def has_kind_from_claim(record: TaskRecord) -> bool:
-    """Return whether the claim has stored the kind of a task, given that its attempt has recorded nothing."""
+    """Return whether the present claim has set the `journal_kind` of a task, by `with_kind_of_agent`.
+
+    Call this only while the attempt has written no journal, since beginning a journal sets that field too. The caller
+    may then remove the kind, so that any kind of worker can claim the turn.
+    """
     return record.journal_kind is not None and _is_first_claim_of_turn(record)
 
 
@@ -35,7 +42,7 @@ def drop_kind(record: TaskRecord, agent_id: str, attempt: Fence, now: float) -> 
 
 
 def put_back(record: TaskRecord, agent_id: str, attempt: Fence, now: float) -> TaskRecord:
-    """Like `TaskRecord.put_back`, without the kind that the claim has stored."""
+    """Release a task that was claimed and not begun, and remove its `journal_kind` if that claim has set it."""
     released = record.put_back(agent_id, attempt, now)
     return released.relabelled(journal_kind=None) if has_kind_from_claim(record) else released
 
