@@ -182,11 +182,13 @@ async def _body(request: Request, kind: object) -> object:
 
 
 def _query(request: Request, kind: type[msgspec.Struct]) -> object:
+    """Return the query parameters of `request` as a `kind`. Raises `ValueError` with the valid choices."""
     lists = {field.name for field in msgspec.structs.fields(kind) if field.default == ()}
     given = {name: request.query_params.getlist(name) for name in request.query_params}
     for name in ("user", "tenant", "may", "expires"):
         if len(given.get(name, ())) > 1:
             raise ValueError(f"{name} is given twice; give it once")
+    # A repeated parameter stays a list even if its field takes one value, so that the conversion rejects it.
     values = {name: texts if name in lists or len(texts) > 1 else texts[0] for name, texts in given.items()}
     try:
         return msgspec.convert(values, kind, strict=False)

@@ -45,7 +45,10 @@ def audit_rows(view: StoreView, start: int, count: int) -> list[AuditRow]:
 
 
 def _task_ids(entry: AuditEntry, approval: ApprovalRecord | None) -> list[str]:
-    """Return the ids of the first tasks that an entry may name. A selector names none."""
+    """Return the ids that the `target` of an audit entry has for tasks, at most `_MAX_TASKS`.
+
+    `approval` is the request that the entry has answered, if any. A target that is a selector (`--…`) has no ids.
+    """
     if approval is not None:
         return [] if approval.task_id is None else [approval.task_id]
     if entry.target.startswith("--"):

@@ -70,7 +70,10 @@ def now_page(view: StoreView, query: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _fits_in_row(control: Control, names: set[str]) -> bool:
-    """Return whether the row of one of these functions shows a control, with the button that ends it if it has one."""
+    """Return whether `control` can be shown in the table row of its function, and so needs no entry of its own.
+
+    `names` are the functions whose rows have a button to pause and resume. That button ends only a pause by name alone.
+    """
     return control.name in names and (control.kind != "pause" or pauses_only(control, "name"))
 
 

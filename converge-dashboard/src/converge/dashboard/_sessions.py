@@ -103,6 +103,10 @@ class Sessions:
 
 
 def _events_of(timeline: Timeline) -> _TurnEvents:
+    """Return the tool calls and handoffs of one turn, with its last agent, its usage and its duration.
+
+    Each call that a model has asked for takes its status from the first unused step of its task, round and name.
+    """
     events = list[_TurnEvent]()
     agent = function_of(timeline.spans[0].task)
     steps = [span for span in timeline.spans if span.kind == "step" and not span.is_superseded]

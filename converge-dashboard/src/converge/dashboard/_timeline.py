@@ -103,7 +103,11 @@ class Timeline:
         return spans
 
     def _child_spans(self, task: TaskSummary, work: dict[str, Any], depth: int) -> list[Span]:
-        """Return the spans of the steps and the subtasks of a task."""
+        """Return the spans of the steps and the subtasks of a task.
+
+        `work` is the task's `StoreView.describe_work`. The spans are ordered by start, and a subtask's own spans follow
+        it.
+        """
         self.omitted += work["steps"]["omitted"] + work["subtasks"]["omitted"]
         children = self._view.tasks_by_id([item["id"] for item in work["subtasks"]["items"] if not item["depth"]])
         unfolds = len(children) <= self._may_unfold  # all of them, or none
@@ -118,6 +122,7 @@ class Timeline:
             groups += [[span] for span in _earlier_failures(step, item)]
         for child in children:
             spans = self._subtask(child, depth, unfolds=unfolds)
+            # This subtask has not changed since `task` began, so it ran for an earlier task that `task` resumes.
             if child.parent_id != task.id and child.changed_at < task.events()[0].at:
                 for span in spans:
                     span.is_inherited = True
@@ -138,6 +143,10 @@ class Timeline:
         return [span, *self._child_spans(task, work, depth + 1)]
 
     def _step(self, task: TaskSummary, step: dict[str, Any], traceback: str | None, depth: int) -> Span:
+        """Return the span of a `step` from `describe_work`, with its arguments, error or result as texts.
+
+        `traceback` is that of the task. The step shows it only if its own error has failed the task.
+        """
         start = step["at"] or task.events()[0].at
         end = step["ended_at"] or self._end_of(task)
         span = Span(f"{task.id} {step['number']}", step["kind"], step["name"], step["status"], start, end, depth, task)
@@ -160,6 +169,7 @@ class Timeline:
         if step["repeats"] is not None:
             span.is_repeat = True
             span.note = f"repeats step {step['repeats']}, which has failed, with the same once_key"
+        # The step of a poll is named "vote in POOL" or "auction in POOL".
         poll, _, pool = span.name.partition(" in ")
         if span.kind == "step" and poll in ("vote", "auction") and pool:
             span.kind = poll
@@ -216,6 +226,7 @@ def _number_rounds(spans: list[Span], steps: list[dict[str, Any]]) -> None:
 
 
 def _describe_reply(span: Span, reply: dict[str, Any]) -> None:
+    """Turn `span` into that of a model call, with the tokens, cost, messages and tool calls of the stored `reply`."""
     usage = reply["usage"]
     span.kind, span.name = "model", reply.get("model") or "call"
     span.note = f"{usage.get('input_tokens', 0):,} tokens in · {usage.get('output_tokens', 0):,} out"

@@ -73,6 +73,7 @@ class Split[M: (Ask, Answer)]:
         return len(self._large) < self._max_leaves and len(ascii(path)) <= _MAX_PATH_CHARS
 
     def _set_aside(self, path: list[str | int], form: Form, content: bytes) -> None:
+        """Add `content` to the large values of the message. `path` says where in the message it belongs."""
         index = 0 if form == "json" else len(self._large)  # a field comes before the values that go into it
         self._large.insert(index, _name_by_digest(path, form, content))
         self._contents.insert(index, content)

@@ -19,7 +19,10 @@ _NOTICE_SEC = 14 * 86_400.0
 
 
 def ending_invitations(store: Store) -> Iterator[Need]:
-    """Yield a need for each invitation near its end. It stays open past that end, which resolves nothing."""
+    """Yield a `Need`, an item for an operator to act on, for each invitation that ends soon or has expired.
+
+    Expiry does not close the need; renewing or revoking does. A guest whose code has expired unused gets none.
+    """
     now = time.time()
     for guest in Records(store).under(GUEST, Guest).values():
         since = guest.until - _NOTICE_SEC

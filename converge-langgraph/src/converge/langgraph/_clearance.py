@@ -41,7 +41,11 @@ class Clearance(NamedTuple):
 
 
 def clear_call(tool: BaseTool, tool_input: object, call_id: str | None) -> Clearance:
-    """Apply the answers about a call that a model has chosen, or else the rule of its tool."""
+    """Decide whether a tool call that a model has chosen may run, and with which values.
+
+    A tool is marked if its function has `@tool(approval=…)`. The first of these decides: the answer to a request that
+    has named this call, a middleware's review, the answer to a node's own question, the approval rule of the tool.
+    """
     is_marked = needs_approval(tool)
     if not is_marked and not called_tools().consents.has_decisions:
         return Clearance(tool)
@@ -66,7 +70,10 @@ def clear_call(tool: BaseTool, tool_input: object, call_id: str | None) -> Clear
 
 
 def with_approved_values(tool: BaseTool, tool_input: object, call_id: str) -> BaseTool:
-    """Return the tool of a workflow with the values that a middleware's request has shown, if there was one."""
+    """Return the workflow's `tool`, held to the values that a person has approved in a middleware's request.
+
+    Return `tool` unchanged if there is no such approval, or if the subtask of this call has already run.
+    """
     invocation = Invocation(tool, tool_input, call_id)
     decision = _decision_on(tool, invocation, call_id)
     if decision is None or decision.refusal is not None:
@@ -115,7 +122,10 @@ def _with_refusal(tool: BaseTool, reason: str) -> BaseTool:
 
 
 def _take_own_answer(tool: BaseTool, invocation: Invocation, call_id: str | None) -> bool | None:
-    """Return whether the graph has got a yes to a question that quotes this call. None if it has not asked."""
+    """Return whether a person has approved this call through a node's own `interrupt()`, or None if nobody was asked.
+
+    Such a question counts if its text quotes the id of the call. A yes may be used up by this check.
+    """
     called = called_tools()
     arguments = shown_arguments(invocation.arguments)
     calls = called.calls_behind(tool.name, arguments, call_id)
@@ -130,7 +140,10 @@ def _take_own_answer(tool: BaseTool, invocation: Invocation, call_id: str | None
 
 
 def _answer_about(call: RequestedCall, arguments: dict[str, object]) -> bool | None:
-    """Return the answer about `call`, as far as it holds for these `arguments`, which its node may have changed."""
+    """Return the yes or no to a node's own question about `call`, or None if there was no such question.
+
+    `arguments` are those that the node passes to the tool. A yes becomes False if it does not cover them.
+    """
     answer = called_tools().consents.own_answer_on(call.id)
     if answer is None:
         return None

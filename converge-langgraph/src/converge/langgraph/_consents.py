@@ -58,7 +58,10 @@ class Consents:
         return bool(self._decisions)
 
     def note(self, question: Question, answer: object) -> None:
-        """Take the answer to an interrupt."""
+        """Record the `answer` to an interrupt.
+
+        A bool answers a node's own question. Any other answer gives a `Decision` for each action with a `tool_call_id`.
+        """
         if isinstance(answer, bool):
             with self._lock:
                 self._own_answers = [*self._own_answers, OwnAnswer(question.value, answer)]
@@ -89,7 +92,11 @@ class Consents:
             self._own_answers = [*filterfalse(quotes_one, self._own_answers)]
 
     def decision_on(self, call_id: str, name: str, arguments: object, namespace: str) -> Decision | None:
-        """Return the decision on a call that the node in `namespace` makes. It may be for other `arguments`."""
+        """Return the decision on a call that the node in `namespace` makes. It may be for other `arguments`.
+
+        The latest with equal arguments is preferred. A decision that a `ToolNode` has asked for holds only in that
+        node.
+        """
         of_call = [decision for decision in self._decisions if (decision.call_id, decision.name) == (call_id, name)]
         in_force = [decision for decision in of_call if decision.namespace in (None, namespace)]
         equal = [decision for decision in in_force if decision.arguments == arguments]

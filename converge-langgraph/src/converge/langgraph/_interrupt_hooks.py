@@ -50,6 +50,7 @@ _NO_CHECKPOINTER: Final = (
 
 
 def _copy_function(function: Any) -> Callable[..., object]:  # noqa: ANN401  # a plain function
+    """Return a copy of `function` that still runs the present code after `function.__code__` is replaced."""
     copied = FunctionType(function.__code__, function.__globals__, function.__name__, None, function.__closure__)
     copied.__kwdefaults__ = function.__kwdefaults__
     return copied
@@ -61,8 +62,13 @@ _original_interrupt: Final = _copy_function(langgraph.types.interrupt)
 def watch_interrupts() -> None:
     """Add the hooks on `interrupt()`, and on the start and the end of a graph. LangGraph has no public way."""
 
-    # This code runs with the globals of LangGraph, so it gets ours as a default.
+    # Only the code of this function is used: it becomes the body of LangGraph's `interrupt` below.
     def interrupt(value: object, *, response_schema: object = None, _ask: Any = None) -> object:  # noqa: ANN401
+        """Pass each call of `langgraph.types.interrupt` on to the function `_ask` of this module.
+
+        The code runs with LangGraph's globals, where that name does not exist. So `_ask` is a parameter, and the
+        assignment to `__kwdefaults__` below replaces its default None by the function. No caller passes it.
+        """
         return _ask(value, response_schema)
 
     # Programs have imported the function by name, so it has to stay the same object.
@@ -72,6 +78,11 @@ def watch_interrupts() -> None:
 
 
 def _hook_loop(kind: Any) -> None:  # noqa: ANN401  # a private class
+    """Wrap the start and the end of `kind`, LangGraph's `PregelLoop`, which runs one graph or subgraph.
+
+    The start notes the graph's tools in `Answers.tools`. The end raises `GiveUp` for an interrupt that nobody could
+    resume.
+    """
     original_start = kind.__init__
     original_end = kind._suppress_interrupt
 
@@ -95,7 +106,10 @@ def _hook_loop(kind: Any) -> None:  # noqa: ANN401  # a private class
 
 
 def _is_lost(loop: Any) -> bool:  # noqa: ANN401  # as above
-    """Return whether nobody could resume the graph of `loop`. Its caller would take its state for a result."""
+    """Return whether the interrupted graph of `loop` runs in a task and can never be resumed.
+
+    Without an error, its caller would take the state at the interrupt for the result.
+    """
     if loop.checkpointer is not None or not InnerCall.is_needed():
         return False
     # An added graph answers by the ids of interrupts, and a subgraph without checkpoints has new ones each time.
@@ -108,7 +122,7 @@ def current_node_run() -> object:
 
 
 def _current_answers() -> Answers | None:
-    """Return those of the added graph that keeps the checkpoints of the calling node, if any."""
+    """Return the `Answers` on the calling node's checkpointer. Only a graph added with `app.add` has them."""
     answers = getattr(ensure_config()["configurable"].get(_CHECKPOINTER), "answers", None)
     return answers if isinstance(answers, Answers) else None
 
@@ -119,8 +133,9 @@ def _of_current_node(answers: Answers) -> NodeAnswers:
 
 
 def _ask(value: object, response_schema: Any) -> object:  # noqa: ANN401  # a type, a JSON schema or None
-    """Stand in for `interrupt`."""
+    """Stand in for `interrupt`: return the answer to this question, or else interrupt the node to ask it."""
     answers = _current_answers()
+    # This is no added graph, so LangGraph finds the answer. A yes or no is noted, as it may approve a tool call.
     if answers is None:
         answer = _original_interrupt(value, response_schema=response_schema)
         if isinstance(answer, bool) and InnerCall.is_needed():
@@ -138,15 +153,20 @@ def _ask(value: object, response_schema: Any) -> object:  # noqa: ANN401  # a ty
         return _interrupt_at(position, value, response_schema)
     if (decision := _decision_of_tool_node(question)) is not None:
         return decision
+    # Nobody has answered yet. A request about tool calls gets their ids and validated values first.
     if question.actions:
         value = question.with_actions(_with_details(question.actions, answers)).value
     return _interrupt_at(len(node.answered), value, response_schema)
 
 
 def _interrupt_at(position: int, value: object, response_schema: object) -> object:
-    """Return the node's answer at `position`, as `interrupt` validates it. After the last one, interrupt the node."""
+    """Call LangGraph's `interrupt` so that it validates and returns the node's answer at `position`.
+
+    If `position` is past the last answer, it interrupts the node.
+    """
     config = get_config()
     settings = config["configurable"]
+    # LangGraph picks an answer by counting the node's calls of `interrupt`, so its counter is replaced.
     scratchpad = dataclasses.replace(settings[_SCRATCHPAD], interrupt_counter=lambda: position)
     token = var_child_runnable_config.set(config | {"configurable": settings | {_SCRATCHPAD: scratchpad}})
     try:
@@ -164,7 +184,10 @@ def _keep_answers() -> None:
 
 
 def _decision_of_tool_node(question: Question) -> dict[str, str] | None:
-    """Return the answer for a middleware that asks about a call which its `ToolNode` has just asked about."""
+    """Return the answer for a middleware's `question` about one call, if its `ToolNode` has just asked about that call.
+
+    So a person is not asked twice. Return None for any other question, or if the arguments differ.
+    """
     if question.is_batch or not question.actions:
         return None
     action = question.value
@@ -218,6 +241,7 @@ def ask_about_calls(tools: Mapping[str, BaseTool], calls: Sequence[ToolCall]) ->
         return
 
     node = _of_current_node(answers)
+    # Use up the answers to this node's earlier requests about these calls. `Consents` has them already.
     while node.take_first(partial(_is_about, calls)) is not None:
         _keep_answers()
     known = [call for call in calls if call["id"] and call["name"] in tools]
@@ -251,7 +275,11 @@ def _is_about(calls: Sequence[ToolCall], question: Question) -> bool:
 
 
 def _action_for(tool: BaseTool, call: ToolCall) -> Action | None:
-    """Return what to ask about `call`, or None if there is nothing to ask."""
+    """Return the entry for `call` in a request for approval, or None if nobody has to be asked.
+
+    Nobody is asked if the call has its answer, if its arguments are invalid, or if the tool's approval rule lets it
+    run.
+    """
     if not needs_approval(tool) or workflows_behind(tool):  # the call of a workflow asks by itself
         return None
     arguments: Any = plain(own_arguments(tool, call["args"]))
@@ -260,7 +288,7 @@ def _action_for(tool: BaseTool, call: ToolCall) -> Action | None:
     if decision is not None and decision.arguments == arguments:
         return None
 
-    # The rule and the request get the same objects.
+    # The arguments are validated once, so that the approval rule and the person see the same values.
     values = expected_values(tool, call["args"])
     if values is None and _is_invalid(tool, call["args"]):
         return None

@@ -95,6 +95,10 @@ class KeptResults:
 
     @contextmanager
     def _keep_result(self, tool: BaseTool, key: str | None) -> Iterator[_Body]:
+        """Enclose the body of a tool, and keep under `key` the `result` that the block sets.
+
+        Nothing is kept if the tool has raised, or has called `interrupt()` and so has to run again.
+        """
         body = _Body()
         token = _running_body.set(body)
         try:

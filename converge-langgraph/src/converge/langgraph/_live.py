@@ -38,7 +38,10 @@ class Streaming:
 
     @classmethod
     def of(cls, graph: Graph, live: object) -> Streaming:
-        """Raises `ConfigError` unless `live` is a bool, or a list of nodes that can stream."""
+        """Return how `graph` streams.
+
+        Raises `ConfigError` unless `live` is a bool, or a list of nodes that can stream.
+        """
         model_node = model_node_of(graph)
         is_prebuilt = model_node is not None
         has_checks = is_prebuilt and checks_replies(graph)

@@ -59,7 +59,11 @@ class Question(NamedTuple):
 
     @property
     def subject(self) -> object:
-        """What the person is asked. Of a tool call, no request shows the description, and the values may vary."""
+        """What makes two approvals the same question: the names and arguments of their calls, or else their value.
+
+        The description of a call is left out because no request shows it, and its validated values because they may
+        vary.
+        """
         return [(action["name"], action["args"]) for action in self.actions] or self.value
 
     def with_actions(self, actions: list[Action]) -> Question:

@@ -46,7 +46,10 @@ class DefaultSerializer:
 
 
 def _own_objects(value: object) -> list[object]:
-    """Return the objects in the containers of `value`, without messages and the like. Each checkpoint has all those."""
+    """Return the objects inside the containers of `value`, except those whose class is from `_KNOWN_PACKAGES`.
+
+    That leaves out messages and the like, which every checkpoint has.
+    """
     if isinstance(value, dict | list | tuple | set | frozenset):
         items = value.values() if isinstance(value, dict) else value
         return [found for item in items for found in _own_objects(item)]

@@ -68,7 +68,10 @@ class Invocation:
         """What the latest `parse` has made for the body of the tool, or has raised."""
 
     def parse(self, arguments: dict[str, Any]) -> Mapping[str, object]:
-        """Validate `arguments` in place of the call's own."""
+        """Validate `arguments` in place of the call's own, and return the validated values by name.
+
+        This also sets `outcome`, with which `pin` gives the tool's body the very same objects.
+        """
         # A validator may change its input.
         tool_input = _copy_data(arguments) | self._injected if isinstance(self._input, dict) else self._input
         try:
@@ -81,7 +84,10 @@ class Invocation:
 
 
 def pin(tool: BaseTool, outcome: BodyArguments | Exception) -> BaseTool:
-    """Return a copy of `tool` whose validation has this `outcome`. It runs `tool` itself, which other tasks share."""
+    """Return a copy of `tool` that skips validation: its body gets the arguments in `outcome`, or it raises that error.
+
+    The copy calls the body of `tool`, which stays unchanged because other tasks share it.
+    """
 
     def to_args_and_kwargs(*_: object) -> BodyArguments:
         if isinstance(outcome, Exception):

@@ -51,7 +51,10 @@ def checks_output(agent: AbstractAgent[Any, Any]) -> bool:
 
 
 def admit_if_unchanged(conversation: Conversation, messages: Sequence[ModelMessage]) -> None:
-    """Admit the request if a model gets it as it was written. A hook may have masked it."""
+    """Let later turns see this turn's request, if `messages` for the model have it as it was written.
+
+    If a hook has masked it, this does nothing.
+    """
     prompts = [part.content for message in messages for part in message.parts if isinstance(part, UserPromptPart)]
     texts = [text for prompt in prompts for text in ([prompt] if isinstance(prompt, str) else prompt)]
     if any(isinstance(text, str) and conversation.request.content in text for text in texts):

@@ -31,7 +31,8 @@ def load_result(decoded: object, typed: Plain, kind: Any, tool: str) -> object: 
         value = StateChanges.load(typed, [kind], f"the result of {tool}")
         return replace(decoded, return_value=value) if isinstance(decoded, ToolReturn) else value
 
-    # The result may be too large to be stored twice.
+    # Without `typed`, the result is plain JSON, or could not be stored a second time, as when it is too large. Rebuild
+    # it from its JSON if that changes no data.
     with suppress(Exception):  # validators may raise anything
         validated: object = TypeAdapter(kind).validate_python(decoded, by_name=True)
         if to_json(validated, by_alias=False) == to_json(decoded):

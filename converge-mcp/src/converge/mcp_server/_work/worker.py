@@ -351,11 +351,16 @@ class Worker(RelayAgent):
     # -- tasks
 
     async def _claim_next(self) -> tuple[Task | None, Outcome | None]:
-        """Claim a task whose paths are free. Without one, return the claim that waits or was not allowed, if any."""
+        """Claim a task whose paths are free, and return `(task, None)`.
+
+        Without one, return `(None, outcome)`. That is the outcome of a claim that waits or was refused, or None if
+        there was no task to claim.
+        """
         for outcome in self._deferred.values():
             if isinstance(outcome.decision, ClaimTask):
                 return None, outcome  # a person is asked about one task at a time
-        # A report that waits must not end a later attempt. One that waits for approval expires with its own.
+        # Skip a task whose report waits for the store, as that report must not end a later attempt. A report that waits
+        # for approval expires with its own attempt. Also skip the tasks that a person has denied this worker.
         tried = {task_id for task_id, outcome in self._deferred.items() if outcome.is_temporary} | self._denied
         refused: list[Outcome] = []
         while len(refused) < _MAX_REFUSALS:

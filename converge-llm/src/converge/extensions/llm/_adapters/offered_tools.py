@@ -49,9 +49,10 @@ class OfferedTools:
 
 
 def declare_request(offered: OfferedTools, digest: str | None) -> bool:
-    """Tell the journal of a request, and return whether it is a step. Raises as `AgentSteps.note_request` does.
+    """Tell the journal of a model request with this `digest`, and return whether the request is made in a step.
 
-    Under `may`, raise `GiveUp` if nothing would check one of its tools.
+    Raises as `AgentSteps.note_request` does. If the task has the grant `may`, this raises `GiveUp` for an `offered`
+    tool whose calls nothing would check against that grant.
     """
     has_may = is_under_may()
     if has_may:

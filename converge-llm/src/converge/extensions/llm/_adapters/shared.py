@@ -89,7 +89,7 @@ def _new_owner() -> str:
 
 
 async def _current_party() -> _Party | None:
-    """Return for whom the running task works. None for a task of the program itself."""
+    """Return for whom the running task works: `("user", id)`, else `("session", key)`, or None if it has neither."""
     call = current_call()
     if call.user is not None:
         return "user", call.user
@@ -122,7 +122,10 @@ class _Watch:
                 del _watches[id(self._shared)]
 
     def look(self, active: _WatchedChanges | None = None) -> None:
-        """Note who may have made the changes since the last look. The code of the `active` attempt has just run."""
+        """Take a new snapshot, and blame each change since the last one on the users or sessions that were running.
+
+        `active` is an attempt whose code has just run. A field that has its original value again is blamed on nobody.
+        """
         before = self._seen
         self._seen = snapshot_of(self._shared)
         # If the steps of two users have overlapped, either may have seen what the other wrote. So both count.
@@ -162,6 +165,7 @@ class _TurnChanges(StateChanges):
         return super().restore(result)
 
     def _begin(self) -> None:
+        """At the first call, take the present state as the start against which changes are recorded and restored."""
         if not self._has_begun:
             self._has_begun = True
             self._start = self._known = snapshot_of(self._root)
@@ -210,6 +214,7 @@ class _WatchedChanges(_TurnChanges):
         self.refuse_if_changed()
 
     def require_unshared(self) -> None:
+        """Look at the shared object now, and raise `GiveUp` if another user or session has changed it."""
         self._watch.look(self)
         self.refuse_if_changed()
 

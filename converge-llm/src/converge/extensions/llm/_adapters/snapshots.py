@@ -49,6 +49,7 @@ def snapshot_of(value: Any, holders: tuple[int, ...] = ()) -> Snapshot:  # noqa:
     fields = None
     if isinstance(value, SCALARS):
         content: object = value
+    # Neither a cycle nor a connection inside the state is followed.
     elif id(value) in holders or (len(holders) > 1 and _is_connection(value)):
         content = None
     elif isinstance(value, CONTAINERS) and len(value) > _MAX_ITEMS:
@@ -60,12 +61,16 @@ def snapshot_of(value: Any, holders: tuple[int, ...] = ()) -> Snapshot:  # noqa:
         digests = [snapshot_of(each, inner).digest for each in [*(value.items() if isinstance(value, dict) else value)]]
         content = sorted(digests) if isinstance(value, set | frozenset) else digests
     else:
+        # Of a library's object, only a replacement counts as a change.
         content = id(value)
     return Snapshot(value, sha256(ascii((type(value).__name__, content)).encode()).hexdigest()[:16], fields)
 
 
 def _digest_of_items(container: Any, holders: tuple[int, ...]) -> object:  # noqa: ANN401  # one of `CONTAINERS`
-    """Return what a large container holds. msgspec reads builtins and dataclasses many times faster than Python."""
+    """Return the digest of a large container's items, or a list of their digests if msgspec cannot encode them.
+
+    msgspec reads builtins and dataclasses many times faster than `snapshot_of` does.
+    """
     items = [*container.items()] if isinstance(container, dict) else container
     # It cannot sort each set, nor keys other than texts, and it finds a cycle only by running out of stack.
     with suppress(TypeError, ValueError, OverflowError, RecursionError):
@@ -140,6 +145,9 @@ def can_close(kind: type) -> bool:
 
 
 def _is_connection(value: object) -> bool:
-    """Return whether `value` is a library's object that can be closed. The program's own ticket can be closed too."""
+    """Return whether `value` is a library's object that can be closed, such as a client or a file.
+
+    Being closable is not enough: a class of the program's own data, such as a support ticket, may have `close` too.
+    """
     kind: type = type(value)
     return not _is_data(kind) and can_close(kind)

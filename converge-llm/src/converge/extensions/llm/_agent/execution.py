@@ -74,7 +74,11 @@ class Execution:
         self._page_calls = PageCalls(agent, task)
 
     def plan(self, calls: Mapping[int, InvokeTool]) -> tuple[dict[str, Repeat], list[list[int]]]:
-        """Return the `repeats` and `together` of a new reply, given its `calls` of tools by index."""
+        """Return `Choices.repeats` and `Choices.together` for a new reply, given its `calls` of tools by index.
+
+        The first says which calls may repeat a failed one. The second groups the indexes of the calls that run at the
+        same time, which they do only in a long task.
+        """
         tools = {index: self._tool_of(call) for index, call in calls.items() if call.tool_name != READER}
         repeats = self._failed.repeats_among(
             {index: WrittenCall(calls[index], is_lookup(tools[index])) for index in tools}

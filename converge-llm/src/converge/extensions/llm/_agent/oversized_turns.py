@@ -75,6 +75,7 @@ def _without_largest_calls(rounds: _Rounds) -> _Rounds:
 
     kept: list[ChatMessage] = []
     for index, reply in enumerate(rounds):
+        # The results follow their reply in the order of its calls, so `at` is the index of a call's result.
         calls = {at: call for at, call in enumerate(reply.tool_calls, index + 1) if at not in dropped}
         if calls:
             kept.append(evolve(reply, tool_calls=tuple(calls.values())))

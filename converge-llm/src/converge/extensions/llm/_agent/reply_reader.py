@@ -119,7 +119,10 @@ class ReplyReader:
         return self._corrections <= talk.useless < _MAX_REFUSED_REPLIES
 
     def _is_forgiven(self, talk: Talk) -> bool:
-        """Return whether the task goes on only because of `Choices.is_forgiven`."""
+        """Return whether the task goes on although its unusable replies have used up the `corrections`.
+
+        It does if the reply's `Choices.is_forgiven` is set, and the reply has called something other than an ending.
+        """
         if not talk.choices.is_forgiven or talk.useless <= self._corrections:
             return False
         # A result of the wrong form is no refused call: it gets as many corrections as it would as a text.
@@ -172,7 +175,9 @@ class ReplyReader:
             )
         except Refused as refused:
             self._agent.counts.add("bad_replies", reason=refused.reason)
-            talk.useless += refused.reason != "arguments"  # as when the tool rejects them, only a repeat counts
+            # Invalid arguments do not make a reply unusable. As when the tool itself rejects them, only a repeat of
+            # that call counts.
+            talk.useless += refused.reason != "arguments"
             if talk.useless <= self._corrections or self._is_forgiven(talk):
                 return None
             problem = str(refused).replace("your reply", "the reply").partition("; give it to")[0]

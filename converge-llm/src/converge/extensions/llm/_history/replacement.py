@@ -77,6 +77,10 @@ class Rebuilder:
         return gap + exchanges_of(passed)
 
     async def _exchanges_after_rewind(self, rewind: Rewind, saved: Saved) -> list[Exchange]:
+        """Return the history after an edit: any summary, the checked turns that stay, and the reminder.
+
+        A turn reuses its `saved` exchange where one matches. `GAP` comes first if turns are left out.
+        """
         reminder = rewind.reminder()  # last, where no cut removes it
         indexes = range(saved.summarized_count, len(rewind.turns))
         turns = {index: rewind.turns[index] for index in indexes if self._keeps_turn(rewind.turns[index], saved, index)}
@@ -93,11 +97,14 @@ class Rebuilder:
         return [*gap, *saved.summary, *history, *reminder]
 
     def _keeps_turn(self, turn: KeptTurn, saved: Saved, index: int) -> bool:
+        """Return whether the turn at `index` goes into the new history. One that a model has got always does."""
         if not turn.is_unanswered:
             return True
         if turn.status == "blocked" or not self.keeps_unanswered:
             return False
-        may_be_refused = turn.status == "failed" and saved.lacks(index)  # the vendor would refuse later turns too
+        # A failed turn that the saved history lacks may be one that the vendor has refused. With it in the history, the
+        # vendor would refuse later turns too.
+        may_be_refused = turn.status == "failed" and saved.lacks(index)
         return not may_be_refused
 
     def _indexes_that_fit(self, turns: dict[int, KeptTurn], before: list[Exchange], after: list[Exchange]) -> list[int]:

@@ -117,6 +117,7 @@ class Saved:
         after_summary = history[1:] if has_summary else history
         self._exchanges = [exchange for exchange in after_summary if not is_reminder(exchange.question)]
         self._turns = turns[: counts.kept]
+        # The first `_safe_count` exchanges are surely of turns that stay, since a dropped message has left at most one.
         self._safe_count = max(len(self._exchanges) - counts.dropped, 0)
         self._start = self._first_turn()
 
@@ -135,7 +136,11 @@ class Saved:
         return not any(_begins_with_request(exchange, request) for exchange in self._exchanges)
 
     def exchanges_for(self, checked: dict[int, KeptTurn]) -> dict[int, Exchange]:
-        """Return the exchanges that are plainly those of the `checked` turns. Both are by the index of the turn."""
+        """Return the saved exchange of each turn that has an unambiguous one, by the index of the turn.
+
+        Turns and exchanges are matched in order, by their requests and their ends. `checked` has the turns as
+        `check_question` has left them, also by index.
+        """
         uses = Counter(turn.objective for turn in self._turns)
         found = {}
         next_free = 0
@@ -156,7 +161,11 @@ class Saved:
         return found
 
     def _first_turn(self) -> int:
-        """Return the index of the turn that has left the first exchange. Messages that have left none move it back."""
+        """Return the index of the turn to which the first saved exchange belongs.
+
+        If each turn has left an exchange, counting from the end finds it. But some leave none, so this searches back
+        from there for a turn with the same request.
+        """
         latest = max(len(self._turns) - self._safe_count, 0)
         for index in reversed(range(min(latest + 1, len(self._turns)))):
             if self._exchanges and _begins_with_request(self._exchanges[0], self._turns[index].request()):

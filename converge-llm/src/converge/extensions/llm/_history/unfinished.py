@@ -70,7 +70,11 @@ def is_stuck(turns: list[Unfinished]) -> bool:
 def read_exchanges(
     turns: list[Unfinished], hidden: Collection[str], tasks: TaskManager, *, keeps_results: bool
 ) -> list[Exchange]:
-    """Return what stays of `turns`. Their texts so far and their files are read from their tasks, so this blocks."""
+    """Return what stays of `turns`. Their texts so far and their files are read from their tasks, so this blocks.
+
+    A turn stays whole unless a check or the vendor has objected to it, or the vendor has refused the last two turns. In
+    those cases it stays only if it has made tool calls, and without their results.
+    """
     history = []
     for turn in turns:
         ending = STOPPED if turn.is_cancelled else FAILED

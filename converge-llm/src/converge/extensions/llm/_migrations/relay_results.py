@@ -12,7 +12,7 @@ from converge.extensions.llm._relay.key_text import describe_argument
 
 
 def omits_data(arguments: dict[str, object]) -> bool:
-    """Return whether the text of these arguments lacks a value or a field that tells calls apart."""
+    """Return whether the `key_text` of `arguments` leaves out data, so that unequal calls could share that text."""
     omissions = ["self" in arguments]
 
     def describe(value: object) -> object:

@@ -17,12 +17,12 @@ def is_json_text(stored: object) -> bool:
 
 
 def plain_of_json(text: str) -> Any:  # noqa: ANN401  # JSON
-    """Return the plain form of such a value."""
+    """Return the plain form of a value that was stored as the JSON `text`."""
     return json.loads(text)
 
 
 def value_of_json(text: str, kind: Any) -> object:  # noqa: ANN401  # an annotation
-    """Return such a value. Raises what pydantic and the validators of `kind` raise."""
+    """Return a value that was stored as the JSON `text`, as a `kind`. Raises what pydantic and validators raise."""
     from pydantic import TypeAdapter  # the frameworks bring it
 
     return TypeAdapter(kind).validate_json(text)
@@ -52,7 +52,7 @@ def shallow_digest(value: Any, holders: tuple[int, ...]) -> str:  # noqa: ANN401
 
 
 def _was_seen(holder: object, name: str) -> bool:
-    """Return False for a slot that `holder` has inherited."""
+    """Return whether the old digest has covered the field `name` of `holder`. It missed inherited slots."""
     if isinstance(holder, CONTAINERS):
         return True
     attributes = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")

@@ -46,7 +46,10 @@ class OllamaContext:
             raise self._refuse(tokens)
 
     def check_reply(self, reply: Reply) -> None:
-        """Raise `ContextFull` if the prompt has filled the context. Digits take more tokens than estimated."""
+        """Raise `ContextFull` if the reply's input tokens show that its prompt has filled the context.
+
+        `check_request` only estimates, and misses a prompt with many digits, which take more tokens.
+        """
         if self._tokens is not None and self._tokens - 1 <= reply.usage.input_tokens <= self._tokens:
             raise self._refuse(self._tokens)
 

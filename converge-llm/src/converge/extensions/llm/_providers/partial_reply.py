@@ -63,7 +63,10 @@ class PartialReply:
             partial_reply._is_replayed = True
 
     def billed_calls(self, model: str, used: Usage | None) -> list[tuple[str, Usage]]:
-        """Return the model and the usage of each attempt that a vendor bills. The last has `used`, or None if free."""
+        """Return the model and the usage of each attempt that a vendor bills, the failed ones first.
+
+        `model` and `used` are those of the last attempt. It is left out if `used` is None, or a recording has answered.
+        """
         if used is None or self._is_replayed:
             return self._failed_attempts
         return [*self._failed_attempts, (model, used)]

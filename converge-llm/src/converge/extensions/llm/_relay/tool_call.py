@@ -85,9 +85,11 @@ class MarkedCall:
         return stored["result"]
 
     def _claim_key(self) -> str:
+        """Return the key for this call's result: the result key if it owns or can claim that, else the spare key."""
         if (owner := self._claim.get()) is not None:
             return self._result_key.key if owner == self._location.key else self._spare.key
-        # The claim on a stored result may be missing.
+        # An earlier release has stored results without a claim. Such a result counts as this call's only if its key has
+        # all of the arguments.
         has_unclaimed_result = self._result_key.get() is not None
         if has_unclaimed_result and omits_data(self._counted_arguments):
             _log.warning(

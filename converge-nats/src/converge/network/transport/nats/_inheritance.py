@@ -52,6 +52,11 @@ class Inheritance:
     async def _items_successor_lacks(
         self, items: list[Item], topics: Collection[Topic], peers: Collection[str]
     ) -> list[Item]:
+        """Return the `items` that neither wait in the successor's mailbox nor have been acknowledged.
+
+        An acknowledgement by the successor, the former key or one of `peers` counts. An event is returned only if it
+        has one of `topics`.
+        """
         waiting = await self._waiting_for_successor()  # first, since a message is marked as read before it is deleted
         mailboxes = [self._successor, *{self._former, *peers} - {self._successor}]
         lacking = []
@@ -67,6 +72,7 @@ class Inheritance:
         return lacking
 
     async def _waiting_for_successor(self) -> set[str]:
+        """Return the digests of the messages in the successor's mailbox, whether or not its reader has fetched them."""
         fetched, last = ([], None) if self._reader is None else ([*self._reader.unfinished], self._reader.last)
         items = fetched + [item async for item in self._streams.items(self._successor, last)]
         return {digest_of(item.message) for item in items if item.message is not None}

@@ -184,6 +184,7 @@ class Streams:
     async def post(self, mailbox: str, sender: str, frame: bytes) -> bool:
         """Store a frame in a mailbox. Return False if that holds `maxsize` messages of this sender."""
         once = {"Nats-Msg-Id": new_id()}  # a retry stores no second copy
+        # The sequence number in the answer shows whether the server has lost messages that it had stored before.
         check_last = self._losses.begin_check()
         try:
             answer = await self._connection.request(f"{self._prefix}.mail.{mailbox}.{sender}", frame, once)

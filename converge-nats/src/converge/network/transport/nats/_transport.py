@@ -119,6 +119,7 @@ class NatsTransport(Transport):
         await self.acknowledge([])  # what an outage has left over would be handled again after a restart
 
     async def _renew(self) -> None:
+        """Renew this agent's mailbox and subscriptions, and the `REPLACED` entry of each inherited mailbox."""
         async with self._renewing:
             await self._link.streams.set_topics(self._mailbox, {_group_of(topic) for topic in self.subscriptions})
             for former in [*self._inheritances]:
@@ -144,6 +145,7 @@ class NatsTransport(Transport):
             raise Undeliverable(message.recipient, refusal)
 
     async def _send_to(self, mailbox: str, frame: bytes) -> str | None:
+        """Store `frame` in one mailbox. Return why that was refused, or None if it is stored."""
         if not await self._link.has_mailbox(mailbox):
             return "no agent of that id has a mailbox in NATS; start it with the same url and namespace, or fix the id"
         if not await self._link.streams.post(mailbox, self._mailbox, frame):
@@ -151,6 +153,10 @@ class NatsTransport(Transport):
         return None
 
     async def _send_copies(self, message: Message, frame: bytes) -> str | None:
+        """Store `frame` for each other subscriber of the message's topics, or without topics for all other agents.
+
+        Return the reason for a refusal if all their mailboxes are full, and else None.
+        """
         groups = [_group_of(topic) for topic in message.topics] or [ALL]
         audience = [*{mailbox for group in groups for mailbox in await self._link.members(group)} - {self._mailbox}]
         if not audience:
@@ -163,7 +169,10 @@ class NatsTransport(Transport):
         return f"the mailboxes of all {len(full)} agents it is for are full" if full == audience else None
 
     async def _post_copies(self, audience: list[str], frame: bytes) -> list[str]:
-        """Store a copy in each mailbox, and return the full ones. An error is `OutcomeUnknown` if any may have one."""
+        """Store a copy of `frame` in each mailbox of `audience`, and return those that are full.
+
+        A `ConnectionError` is raised as `OutcomeUnknown` if any mailbox may have got its copy.
+        """
         results: list[bool | BaseException] = []
         for start in range(0, len(audience), _COPIES_AT_ONCE):
             mailboxes = audience[start : start + _COPIES_AT_ONCE]
@@ -191,6 +200,7 @@ class NatsTransport(Transport):
         await asyncio.gather(*(self._finish(item) for item in [*self._to_delete]))
 
     async def _finish(self, item: Item) -> None:
+        """Mark an acknowledged item as read, and delete it from the mailbox."""
         # The sender of an unverified message may be forged, so remembering it could block a real message.
         if item.message is not None and item.message.verify():
             await self._link.streams.mark_read(self._mailbox, item.message)
@@ -221,10 +231,12 @@ class NatsTransport(Transport):
         link = self._link
         former = token_of(former_id)
         peers = [token_of(peer) for peer in peers]
+        # Before the start, or for a caller that takes the messages itself, the mail is moved once.
         if self._reader is None or into is not None:
             async with link.opened():
                 await link.streams.join(REPLACED, former)
                 return await Inheritance(link.streams, former, self._mailbox, self._reader).move(topics, peers, into)
+        # A running transport is called again and again. So it listens for new mail, and reads only when that is due.
         if (inheritance := self._inheritances.get(former)) is None:
             inheritance = self._inheritances[former] = Inheritance(link.streams, former, self._mailbox, self._reader)
             self._started.push_async_callback(link.connection.stop_listening, inheritance.notifier.notify)

@@ -112,6 +112,10 @@ def _page(text: str, start: int, size: int) -> Plain:
 
 
 def _search(readable: Readable, words: str, start: int, size: int) -> Plain:
+    """Return the hits of `words` from the position `start` on, as many as fit into about `size` bytes.
+
+    `found` has the hits. `next_start` is the position of the first hit that is left out, or None.
+    """
     pattern = re.compile(re.escape(words), re.IGNORECASE)  # a pattern of the model's own could run for ever
     most = min(size // _HIT_BYTES, _MAX_HITS)
     positions = [hit.start() for hit in islice(pattern.finditer(readable.text, start), most + 1)]

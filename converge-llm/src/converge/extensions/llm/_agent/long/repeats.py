@@ -79,7 +79,11 @@ class FailedCalls:
             failure.is_final = False
 
     def repeats_among(self, uses: Mapping[int, WrittenCall]) -> dict[str, Repeat]:
-        """Return the repeats that are allowed among the calls of a reply. Both go by the index in that reply."""
+        """Return the permissions to repeat a failed call, for the calls of one reply.
+
+        `uses` and the result are both keyed by the index of a call in that reply. A call that has used up its tries
+        gets a permission only if an earlier call of the reply can unlock it.
+        """
         repeats = {}
         earlier: dict[str, int] = {}  # the first index of each call
         for index, use in uses.items():

@@ -169,7 +169,11 @@ class Transcript:
             self.asks_for_summary = False
 
     def summarize(self, summary: str, summarized: Summarized, reader: str) -> None:
-        """Let `summary` and a list of their effects stand for the old rounds. Without a text, the last one stays."""
+        """Replace the rounds before `summarized.before` by `summary` and a list of their effects.
+
+        If `summary` is empty, the previous summary stays. `reader` is the name of the tool that can still read their
+        results.
+        """
         old_rounds = [old_round for old_round in self.rounds if old_round.number < summarized.before]
         self.rounds = self.rounds[len(old_rounds) :]
         for call in _calls_of(old_rounds):
