@@ -75,12 +75,15 @@ class Facts:
 
     def __init__(self, calls_and_marks: Mapping[str, FactFields], optional: Container[str] = ()) -> None:
         entries = cast("Mapping[str, Entry]", calls_and_marks)  # see `Fact.entry`
+        # An entry has up to two facts, each with its place in the order: the call was made, and its end was seen.
         found = (
             Fact(place, entry_key, what, entry, entry_key in optional)
             for entry_key, entry in entries.items()
             for what, place in ((MADE, entry.get(MADE)), (SEEN, entry.get(SEEN)))
             if place
         )
+        # An exchange through a task's handle stores the place of its end under another name. Only a `MADE` fact can
+        # bind the body, so it does not matter whether these are optional.
         between = (
             Fact(place, entry_key, SEEN, entry)
             for entry_key, entry in entries.items()

@@ -16,11 +16,13 @@ def omits_data(arguments: dict[str, object]) -> bool:
     omissions = ["self" in arguments]
 
     def describe(value: object) -> object:
+        """Describe a value that is not JSON as `key_text` does, and add to `omissions` whether that drops data."""
         description = describe_argument(value)
         if isinstance(value, set | frozenset):
             omissions.extend(_is_missing(item, str(item)) for item in value)
         elif isinstance(description, dict):
             omissions.append(bool(getattr(value, "__pydantic_extra__", None)))
+        # The text has only the name of the value's class.
         elif description == type(value).__name__:
             omissions.append(is_data(value))
         return description

@@ -94,7 +94,10 @@ class Link:
         return True
 
     async def members(self, group: str) -> list[str]:
-        """Return the mailboxes in a group."""
+        """Return the mailboxes in a group.
+
+        Just after a reconnection, agents may not have joined it again yet. Then this waits for them, and reads anew.
+        """
         while True:
             mailboxes = await self.streams.members(group)
             if not await self._wait_for_rejoins():
