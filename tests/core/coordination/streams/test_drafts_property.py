@@ -1,4 +1,4 @@
-"""Whichever drafts get lost, and whoever stores them, each reader and the stored stream have each token once."""
+"""Each reader and the stored stream have each token once, although drafts get lost and readers store some."""
 
 import asyncio
 import random
