@@ -30,7 +30,7 @@ html_css_files = ["diagrams.css", "examples.css"]
 exclude_patterns = ["_build"]
 suppress_warnings = ["toc.not_included"]  # design records are built, but are not in the sidebar
 myst_heading_anchors = 3
-myst_enable_extensions = ["colon_fence"]
+myst_enable_extensions = ["alert"]  # the boxes that a repository's web page draws too
 myst_fence_as_directive = ["mermaid"]  # the fence that a repository's web page draws too
 # Where a block has prompts, the button copies only the commands.
 copybutton_prompt_text = r"(?:host|guest|anyone)?\$ "

@@ -58,12 +58,13 @@ def render() -> str:
     lines = [_INTRODUCTION]
     for file in sorted(PAGE.with_suffix("").glob("*.toml")):
         for heading, rows in tomllib.loads(file.read_text("utf-8")).items():
-            lines += [f"## {heading}", "", "|what|value|to change it|", "|---|---|---|"]
+            lines += [f"## {heading}", "", "| what | value | to change it |", "|---|---|---|"]
             for row in rows:
                 if unknown := row.keys() - {"what", "value", "unit", "change"}:
                     raise ValueError(f"{file.name}: {row['what']}: unknown key {min(unknown)}")
                 value = _with_unit(_value_of(row["value"]), row.get("unit", ""))
-                lines.append(f"|{row['what']}|{value}|{row.get('change', '')}|")
+                change = f" {row['change']} " if "change" in row else " "
+                lines.append(f"| {row['what']} | {value} |{change}|")
             lines.append("")
     return "\n".join(lines)
 

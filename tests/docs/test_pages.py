@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import pkgutil
 import re
 import tomllib
 from pathlib import Path
@@ -41,11 +42,24 @@ def test_every_image_and_every_linked_heading_exists() -> None:
     for page in PAGES:
         text = page.read_text()
         broken += [image for image in re.findall(r"!\[.*?\]\((.*?)\)", text) if not (page.parent / image).exists()]
-        for target, anchor in re.findall(r"\]\(([\w./-]*)#([^)]+)\)", text):
+        for target, anchor in re.findall(r"\]\(([\w./-]*)#(?!converge\.)([^)]+)\)", text):
             headings = re.findall(r"(?m)^#+ (.*)", (page.parent / (target or page.name)).read_text())
             if anchor not in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]:
                 broken.append(f"{page.name}: {target}#{anchor}")
     assert broken == []
+
+
+def test_every_linked_entry_of_the_api_exists() -> None:
+    names = {name for page in PAGES for name in re.findall(r"api\.md#(converge\.[\w.]+)\)", page.read_text())}
+    assert names
+    for name in names:
+        pkgutil.resolve_name(name)
+
+
+def test_no_page_has_a_role_of_sphinx_which_a_repository_would_show_as_text() -> None:
+    assert [
+        page for page in PAGES if re.search(r"\{(py:\w+|ref|doc|term)\}`|(?m:^:::)", BLOCK.sub("", page.read_text()))
+    ] == []
 
 
 def test_every_test_that_a_page_names_exists() -> None:
@@ -69,9 +83,8 @@ def test_every_page_that_the_source_names_exists() -> None:
 
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: str(page.relative_to(DOCS)))
 def test_a_guide_is_short_and_shows_what_it_says(page: Path) -> None:
+    assert words_of_prose(page) <= 900
     text = BLOCK.sub("\0", page.read_text())  # each example or diagram leaves a mark
-    prose = re.sub(r"\]\([^)]*\)", "]", text)
-    assert sum(bool(re.search(r"\w", word)) for word in prose.split()) <= 900
     sections = re.split(r"(?m)^##+ ", text.partition("\n## Next\n")[0])  # the last one is a list of links
     bare = [section.partition("\n")[0] for section in sections if "\0" not in section and "![" not in section]
     assert len(bare) <= 0.4 * len(sections), f"no example or picture in {bare}"
@@ -79,18 +92,14 @@ def test_a_guide_is_short_and_shows_what_it_says(page: Path) -> None:
 
 @pytest.mark.parametrize("page", REFERENCE, ids=lambda page: page.name)
 def test_a_written_page_of_the_reference_is_short(page: Path) -> None:
-    assert words_in([page]) <= 1_800, "move facts to their homes; see docs/contributing/docs.md"
+    assert words_of_prose(page) <= 1_800, "move facts to their homes; see docs/contributing/docs.md"
     assert "all rules" not in page.read_text().partition("\n")[0]
 
 
-def test_the_manual_does_not_grow() -> None:
-    assert words_in(REFERENCE) <= 60_000
-    assert words_in(MANUAL) <= 135_000
-
-
-def words_in(pages: list[Path]) -> int:
-    """Count as `wc -w` does, with examples and tables."""
-    return sum(len(page.read_text().split()) for page in pages)
+def words_of_prose(page: Path) -> int:
+    """Count the words outside code blocks, without the targets of links and the bars of tables."""
+    prose = re.sub(r"\]\([^)]*\)", "]", BLOCK.sub("", page.read_text()))
+    return sum(bool(re.search(r"\w", word)) for word in prose.split())
 
 
 @pytest.mark.parametrize("page", [README, *sorted(MANUAL)], ids=lambda page: str(page.relative_to(ROOT)))

@@ -1,4 +1,4 @@
-"""In a warning box of a guide, the wrong form loses money and the right form does not."""
+"""Below a warning box of a guide, the wrong form loses money and the right form does not."""
 
 import asyncio
 import re
@@ -58,10 +58,10 @@ async def restart_once(app, submit, is_halfway):
         return await handle
 
 
-def test_each_box_has_the_wrong_form_and_then_the_right_one():
+def test_each_box_is_followed_by_the_wrong_form_and_then_the_right_one():
     for page in ROOT.glob("docs/*.md"):
-        for box in re.findall(r"(?ms)^:::\{warning\}\n(.*?)^:::$", page.read_text()):
-            assert re.findall(r"```python\n# (\w+)", box) == ["Wrong", "Right"], page
+        for after_box in page.read_text().split("> [!WARNING]\n")[1:]:
+            assert re.findall(r"```python\n# (\w+)", after_box)[:2] == ["Wrong", "Right"], page
 
 
 @pytest.mark.quick
