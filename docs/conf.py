@@ -1,9 +1,7 @@
 """Sphinx: MyST Markdown, the furo theme; no network at build time."""
 
-import re
 import sys
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -19,16 +17,15 @@ extensions = [
     "sphinxcontrib.mermaid",
     "generate",
     "highlights",
+    "sidebar",
     "outside_links",
     "llms",
-    "rule_pages",
 ]
 html_theme = "furo"
 html_title = "Converge"
 html_static_path = ["_static"]
 html_css_files = ["diagrams.css", "examples.css"]
 exclude_patterns = ["_build"]
-suppress_warnings = ["toc.not_included"]  # design records are built, but are not in the sidebar
 myst_heading_anchors = 3
 myst_enable_extensions = ["alert"]  # the boxes that a repository's web page draws too
 myst_fence_as_directive = ["mermaid"]  # the fence that a repository's web page draws too
@@ -49,16 +46,3 @@ llms_txt_nested_enabled = False
 llms_txt_suffix_mode = "replace"
 llms_txt_exclude = ["design/*"]
 llms_txt_build_parallel = False  # each build rewrites reference/generated
-
-
-def _relink_readme(_app: object, path: Path, _parent: str, content: list[str]) -> None:
-    """Point the README's links at the pages of the site. Links to other files of the repository become text."""
-    if path.name != "README.md":
-        return
-    text = re.sub(r"\[([^\]]*)\]\((?!docs/|https?:|#)[^)]*\)", r"\1", content[0])
-    content[0] = text.replace("](docs/", "](")
-
-
-def setup(app: Any) -> None:  # noqa: ANN401  # only `make docs` installs Sphinx
-    """Adapt the README, which `index.md` includes."""
-    app.connect("include-read", _relink_readme)

@@ -49,6 +49,14 @@ TABLES: dict[str, type] = {
     "[[pools]]": config.PoolConfig,
     "[[agents]]": config.AgentConfig,
 }
+# What the site adds to these pages. In their own files, a repository's viewer would show it as code.
+_DIRECTIVES = {
+    "reference/api": ".. toctree::\n   :maxdepth: 1\n   :glob:\n\n   generated/*",
+    "reference/cli": ".. click:: converge.cli.main:cli\n   :prog: converge\n   :nested: full",
+    "reference/http-api": ".. include:: generated/http.inc",
+    "reference/metrics": ".. include:: generated/metrics.inc",
+    "reference/options": ".. include:: generated/options.inc",
+}
 
 
 def exports(module: str) -> dict[str, Any]:
@@ -205,9 +213,15 @@ def _convert_examples(_app: object, _what: str, _name: str, _obj: object, _optio
     lines[:] = re.sub(example, convert, "\n".join(lines) + "\n").splitlines()
 
 
+def _add_generated_part(_app: object, page: str, source: list[str]) -> None:
+    if page in _DIRECTIVES:
+        source[0] += f"\n```{{eval-rst}}\n{_DIRECTIVES[page]}\n```\n"
+
+
 def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` installs Sphinx
     """Write the pages before Sphinx looks for them."""
     app.connect("autodoc-process-docstring", _convert_examples)
+    app.connect("source-read", _add_generated_part)
     exporters = defaultdict(list)
     for module in MODULES:
         for value in exports(module).values():

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from docs import sidebar
 from tests.docs.reader import BLOCK, MANUAL, PAGES, ROOT, WIDTH, blocks_of
 
 pytestmark = pytest.mark.quick
@@ -56,7 +57,8 @@ def test_every_linked_entry_of_the_api_exists() -> None:
         pkgutil.resolve_name(name)
 
 
-def test_no_page_has_a_role_of_sphinx_which_a_repository_would_show_as_text() -> None:
+def test_no_page_has_markup_of_sphinx_which_a_repository_would_show_as_text() -> None:
+    assert [block.place for page in PAGES for block in blocks_of(page) if block.language.startswith("{")] == []
     assert [
         page for page in PAGES if re.search(r"\{(py:\w+|ref|doc|term)\}`|(?m:^:::)", BLOCK.sub("", page.read_text()))
     ] == []
@@ -67,12 +69,21 @@ def test_every_test_that_a_page_names_exists() -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
-def test_every_page_is_listed_in_the_index() -> None:
-    listed = {DOCS / "index.md"}
-    for index in (DOCS / "index.md", DOCS / "reference/index.md"):
-        listed |= {index.parent / f"{word}.md" for word in index.read_text().split()}
-    listed |= {DOCS / "reference" / target for target, _ in LINK.findall((DOCS / "reference/index.md").read_text())}
-    assert {*GUIDES, *DOCS.glob("reference/*.md")} - listed == set()
+def sidebar_from(page):
+    below = [child for group in sidebar.groups_under(page).values() for child in group]
+    return [page, *(descendant for child in below for descendant in sidebar_from(child))]
+
+
+def test_every_page_is_in_the_sidebar_once():
+    assert sorted(DOCS / f"{page}.md" for page in sidebar_from("index")) == sorted(MANUAL)
+
+
+@pytest.mark.parametrize("index", sorted(set(MANUAL) & set(DOCS.rglob("index.md"))), ids=lambda page: page.parent.name)
+def test_the_contents_call_each_page_by_its_title(index):
+    links = re.findall(r"(?m)(?:^- |^\| |, | \| )\[([^\]]+)\]\(([\w./-]+\.md)\)", index.read_text())
+    titles = [(text, (index.parent / target).read_text().partition("\n")[0]) for text, target in links]
+    assert titles
+    assert [(text, title) for text, title in titles if not title.startswith(f"# {text}")] == []
 
 
 def test_every_page_that_the_source_names_exists() -> None:
