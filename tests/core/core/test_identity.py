@@ -500,7 +500,7 @@ def step(*_):
         os.kill(os.getpid(), signal.SIGKILL)
 
 def traced(frame, event, argument):
-    if frame.f_code.co_filename.endswith("key_file.py"):
+    if frame.f_code.co_filename.endswith("key_file.py") and frame.f_code.co_name != "<module>":
         step()
         return traced
 sys.settrace(traced)

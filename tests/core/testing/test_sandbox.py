@@ -296,14 +296,23 @@ def test_correct_code_survives_a_crash_at_each_step_sleep_and_subtask(converge_s
 
 @pytest.mark.soak
 def test_compensation_survives_each_crash(converge_sandbox):
+    reasons = []
+
     async def scenario():
         ledger.clear()
         async with app:
-            with pytest.raises(TaskFailed, match="melted"):
+            with pytest.raises(TaskFailed, match="refund ran after a failure") as failed:
                 await order.submit("ice")
         assert [*ledger.values()] == [5, -5]
+        reasons.append(failed.value.reason)
 
-    assert "order crashed after the step 'refund', before its record" in converge_sandbox.crash_at_every_step(scenario)
+    crashes = converge_sandbox.crash_at_every_step(scenario)
+    assert "order crashed after the step 'refund', before its record" in crashes
+    # After this crash, the next attempt finds the possible refund in the journal, and stops before it meets the error.
+    runs = zip(["no crash", *crashes], reasons, strict=True)
+    assert [crash for crash, reason in runs if "melted" not in reason] == [
+        "order crashed before its failure was stored"
+    ]
 
 
 @pytest.mark.soak
