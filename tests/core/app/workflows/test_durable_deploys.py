@@ -331,3 +331,39 @@ async def test_a_retry_goes_on_if_a_branch_had_begun_only_because_the_failure_fr
     shop.retry()
     await shop.finish()
     assert shop.world.effects == "pay ship pay mail"
+
+
+TWO_STEPS_UNDER_A_LOCK = """
+    async def first(lock):
+        async with lock:
+            await pay()
+            await mail()
+    async def second(lock):
+        async with lock:
+            await (ship() if world.flag else pay.options(key="other")())
+    ---
+    lock = asyncio.Lock()
+    jobs = [asyncio.create_task(first(lock)), asyncio.create_task(second(lock))]
+    await asyncio.sleep(1)
+    await gather(*jobs)"""
+
+
+@virtual
+async def test_a_retry_lets_a_branch_finish_its_steps_under_the_lock_that_its_failure_had_freed(shop):
+    shop.world.failures["pay"] = 1
+    shop.start(TWO_STEPS_UNDER_A_LOCK)
+    await shop.fail("pay")
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == "pay ship pay mail"
+
+
+@virtual
+async def test_the_branch_that_had_got_the_lock_may_not_make_another_call_in_the_retry(shop):
+    shop.world.failures["pay"] = 1
+    shop.start(TWO_STEPS_UNDER_A_LOCK)
+    await shop.fail("pay")
+    shop.world.flag = False
+    shop.retry()
+    await shop.fail(ADVICE)
+    assert shop.world.effects == "pay ship pay mail"

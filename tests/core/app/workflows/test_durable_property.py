@@ -164,6 +164,21 @@ def test_a_failed_subtask_is_retried_before_the_call_to_which_it_had_left_its_se
     check(program, 1, samples=3, plan=plan)
 
 
+@pytest.mark.parametrize("kind", ["sequence", "gather", "as_completed"])
+def test_the_branch_of_a_retried_call_ends_before_the_call_to_which_it_had_left_its_semaphore(program, kind):
+    holder = [kind, "p0", [["flaky subtask", "p00", []], ["sleep", "p01", []], ["late step", "p02", []]]]
+    check(program, 1, samples=3, plan=["semaphore", "p", [holder, ["subtask", "p1", []]]])
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=() if seed == 54 else pytest.mark.soak) for seed in range(60)]
+)
+def test_nor_under_a_semaphore(program, seed):
+    random = Random(seed)
+    parts = [program.generate(random, 2, f"p{number}") for number in range(random.randint(2, 3))]
+    check(program, seed, samples=1, plan=["semaphore", "p", parts])
+
+
 @pytest.mark.guarantee("A workflow runs no step")
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(30)])
 def test_nor_in_a_session_with_restarts_and_refused_calls(program, seed):

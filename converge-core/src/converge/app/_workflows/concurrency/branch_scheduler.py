@@ -22,6 +22,7 @@ import time
 from typing import TYPE_CHECKING
 
 from converge.app._current_replay import outside_replay
+from converge.app._workflows.concurrency.branches import is_within
 from converge.app._workflows.concurrency.facts import MADE, SEEN
 from converge.app._workflows.concurrency.wait_queues import Waiter, WaitQueues, finish
 
@@ -77,7 +78,7 @@ class BranchScheduler:
         self._mismatch: Callable[[Fact], Exception] | None = mismatch
         self.is_dry = False
         """Whether this replay only finds out if the code fits: no call takes effect, and no sleep takes time."""
-        self._retried: set[str] = set()  # the failed calls that run again before the recorded facts have ended
+        self._retried: set[str] = set()  # the calls that `_retry_failed` lets run before the recorded facts have ended
         self._loop = asyncio.get_running_loop()
         self._began_at = self._loop.time()
         self._opened_at = time.time()
@@ -122,7 +123,7 @@ class BranchScheduler:
         else:
             comes_first = is_optional or entry.get(SEEN)
             due = _SEEN_BEFORE if comes_first else (entry.get("due") or entry["ended_at"])
-            self._queues.add_outcome(due, entry_key, entry["kind"], waiter)
+            self._queues.add_outcome(due, entry_key, entry["kind"], entry.get("branch", ""), waiter)
         return self._dispatch_soon(waiter)
 
     def waiter_for_end(self, entry_key: str, branch: Branch, mark: Mark) -> Waiter:
@@ -157,7 +158,7 @@ class BranchScheduler:
             waiter = self._loop.create_future()
             waiter.add_done_callback(lambda _: self._fire(timer), context=outside_replay())
             kind = "step" if timer.timeout.is_sleep else "timeout"  # like a step, a sleep does not wait for other waits
-            self._queues.add_outcome(time.time(), timer.timeout.entry_key, kind, waiter)
+            self._queues.add_outcome(time.time(), timer.timeout.entry_key, kind, timer.timeout.branch.name, waiter)
         elif head.age is None:  # facts without an age include no timers
             self._fire(timer)
         else:
@@ -450,7 +451,53 @@ class BranchScheduler:
         if queues.give(lambda new_outcomes: new_outcomes.entry_key in self._retried):
             return True
         self._is_resting = any(call.entry_key in self._retried for call in self._body.awaiting.values())
-        return False if self._is_resting else None
+        if self._is_resting:
+            return False
+        # The failure had freed the lock at once. After a success, its holder first has to do the rest of its work.
+        return any(self._advance_branch(holder) for holder in self._possible_lock_holders(head)) or None
+
+    def _possible_lock_holders(self, head: Fact) -> list[str]:
+        """Return the names of the running branches that have retried a call, and whose sibling leads to the head."""
+        head_branch = head.entry.get("branch", "")
+        running = [*self._body.branches.values()]
+        parents_on_way = {branch.parent for branch in running if is_within(head_branch, branch.name)}
+        retrying = self._facts.branches_with_reopened_calls()
+        holders = []
+        for branch in running:
+            is_sibling = branch.parent in parents_on_way and not branch.is_in_line_with(head_branch)
+            if is_sibling and any(is_within(name, branch.name) for name in retrying):
+                holders.append(branch.name)
+        return holders
+
+    def _advance_branch(self, name: str) -> bool:
+        """Let one thing go on, ahead of the head, in the branch `name` or below it. Return whether there was one.
+
+        What is recorded goes first, in its order. Then come new outcomes, sleeps that are over, and last new calls.
+        Each is recorded before the head, so that the next replay finds the same order.
+        """
+        queues = self._queues
+        ahead = [fact for fact in self._facts.ahead() if is_within(fact.entry.get("branch", ""), name)]
+        for fact in ahead:
+            if fact.what == SEEN and fact.entry_key in queues.waiters:
+                self._facts.bring_forward(fact.entry_key)
+                return self._deliver_outcomes([fact.entry_key])
+        if queues.give(lambda outcome: is_within(outcome.branch, name)):
+            return True
+        for timer, timeout in self._body.timers.timeouts().items():
+            if timeout.is_sleep and timer.is_due and is_within(timeout.branch.name, name):
+                self._facts.bring_forward(timeout.entry_key)
+                self._fire(timer)
+                return True
+
+        # A new call in the place of a recorded one is a mismatch, so it stays at the gate.
+        owing = [fact.entry.get("branch", "") for fact in ahead if fact.binds]
+        free = set()
+        for call in queues.calls():
+            owes_call = any(is_within(branch, call.branch.name) for branch in owing)
+            if is_within(call.branch.name, name) and not owes_call:
+                free.add(call.entry_key)
+        self._retried |= free
+        return queues.open(lambda call: call.entry_key in free)
 
     def _rename_timeout(self, head: Fact) -> bool:
         """Give the entry key of the head, a recorded timeout, to the innermost timeout of its branch, if there is one.

@@ -63,7 +63,12 @@ def is_named_after(function: str, names: Iterable[str]) -> bool:
 
 def are_in_line(name: str, other: str) -> bool:
     """Return whether two names are of the same branch, or of a branch and its ancestor."""
-    return f"{other}/".startswith(f"{name}/") or name.startswith(f"{other}/")
+    return is_within(name, other) or is_within(other, name)
+
+
+def is_within(name: str, outer: str) -> bool:
+    """Return whether the branch `name` is the branch `outer`, or a descendant of it."""
+    return f"{name}/".startswith(f"{outer}/")
 
 
 def is_call(coro: CoroutineType[Any, Any, Any]) -> bool:

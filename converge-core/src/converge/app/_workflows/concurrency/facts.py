@@ -164,6 +164,10 @@ class Facts:
             return False
         return not self.is_ahead(entry_key, SEEN)
 
+    def branches_with_reopened_calls(self) -> set[str]:
+        """Return the names of the branches with a call that a retry makes again, or has made again."""
+        return {fact.entry.get("branch", "") for fact in self._facts if "again" in fact.entry}
+
     def take_skipped(self, entry_key: str, what: str) -> bool:
         """Return whether a fact that happens now was skipped, and so needs a new place. Then forget that it was."""
         if was_skipped := (entry_key, what) in self._skipped:
@@ -190,6 +194,12 @@ class Facts:
         if head.what == MADE:
             self.passed.add(head.entry_key)
         self._mark_over(self._next)
+
+    def bring_forward(self, entry_key: str) -> None:
+        """Take the end of this call or mark out of the facts ahead, so that it gets a new place before the head."""
+        if self.is_ahead(entry_key, SEEN):
+            self._skipped.add((entry_key, SEEN))
+            self._mark_over(self._index[entry_key, SEEN])
 
     def drop_left_overs(self) -> None:
         """Let the replay end where the latest try was, although an earlier one got further.
@@ -219,11 +229,12 @@ class Facts:
         """Yield the names of the branches that have recorded calls ahead."""
         return (name for name in self._to_make if next(self._unmade_call_indexes(name), None) is not None)
 
+    def ahead(self) -> Iterator[Fact]:
+        """Yield the facts that are still to come, in their order."""
+        return (self._facts[at] for at in range(self._next, len(self._facts)) if not self._is_over[at])
+
     def _calls_ahead(self) -> Iterator[Fact]:
-        for at in range(self._next, len(self._facts)):
-            fact = self._facts[at]
-            if fact.what == MADE and not self._is_over[at]:
-                yield fact
+        return (fact for fact in self.ahead() if fact.what == MADE)
 
     def _unmade_call_indexes(self, branch: str) -> Iterator[int]:
         """Return the indexes of the recorded calls of `branch`, from the first one that is still ahead."""

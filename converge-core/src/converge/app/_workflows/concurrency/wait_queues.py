@@ -26,6 +26,7 @@ class NewOutcome(NamedTuple):
     number: int
     entry_key: str
     kind: str
+    branch: str
     waiter: Waiter
 
 
@@ -46,9 +47,9 @@ class WaitQueues:
     def __bool__(self) -> bool:
         return bool(self.waiters or self.new_outcomes or self.gate or self.ends)
 
-    def add_outcome(self, due: float, entry_key: str, kind: str, waiter: Waiter) -> None:
-        """Hold an outcome until its time."""
-        heapq.heappush(self.new_outcomes, NewOutcome(due, next(self._numbers), entry_key, kind, waiter))
+    def add_outcome(self, due: float, entry_key: str, kind: str, branch: str, waiter: Waiter) -> None:
+        """Hold an outcome until its time. `branch` is the name of the branch that has made the call."""
+        heapq.heappush(self.new_outcomes, NewOutcome(due, next(self._numbers), entry_key, kind, branch, waiter))
 
     def calls(self) -> list[Call]:
         """Return the calls at the gate, and forget those that no longer wait."""
