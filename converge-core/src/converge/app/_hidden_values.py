@@ -3,6 +3,9 @@
 An agent can *hide* inputs, such as a token, from its model. Its tools get those values, and may pass them to subtasks
 under any name. So an attempt collects the hidden values of its own task and of the tasks above it, and Converge's
 loggers replace them. `HiddenInputs` is what this process knows: who hides which inputs, and the values of recent tasks.
+
+The task of a stored schedule is below no agent's task. A hidden value is masked there only if the scheduled function's
+parameter has the same name, and that function runs in the agent's process.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@ function's app are imported with it; `origins` lists the name of each and where 
 
 A slot (`runtime/_work/slots.py`) may have several short jobs. Their calls go to the process together, and wait there
 behind the first. `begin_in` postpones the timeout of a task while its process is being prepared.
+
+The shared processes number one for each CPU that affinity and the cgroup's quota allow. If all stay busy for a second,
+each function that is held up gets a spare process, unless `count` in `[run] task_processes` is set.
+
+A process keeps the globals of its modules between tasks, but context variables last for one task. It ends at a stop,
+after an interrupted task, after an idle minute, or when it is replaced. Its threads then get 2 seconds to end, unless
+the task was interrupted, and its `atexit` handlers are cut off after 5 seconds.
 """
 
 from __future__ import annotations

@@ -65,6 +65,9 @@ class RunConfig:
     `processes` is from 1 to 256, and more than one needs a store that processes share. Agent number n runs in process n
     modulo `processes`. The `count` of `task_processes` is divided among them, with at least one each. Concurrent runs
     need separate `state` folders.
+
+    `until` applies to `converge run`, and to `app.run()` without arguments. A machine that starts after that agent has
+    finished takes part in the next job.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
@@ -134,6 +137,9 @@ class ApprovalsConfig:
 
     An entry of `needed_for` is the name of a decision's class, or `"InvokeTool:NAME"`. The `approvals` of an
     `[[agents]]` entry override these, key by key. See `ApprovalPolicy`.
+
+    A tool in `[approvals]` may belong to any agent on the host, but a tool in one agent's `approvals` must belong to
+    that agent. `optional_tools` lists the tools that may be missing. An entry for a class also covers its subclasses.
     """
 
     needed_for: list[str] = field(factory=list)

@@ -51,6 +51,9 @@ class Limit:
     Each attempt counts as a start. With `per`, the values take turns, and the tasks of each start by priority, then by
     age. An interrupted task gets the next free place out of turn, unless its value has a task of higher priority. Order
     and rates assume that the hosts' clocks agree.
+
+    A task that the limit has let pass counts as running even while it waits for a worker of its pool. A task with a
+    limit cannot be `award_only`.
     """
 
     running: int | None = None

@@ -2,6 +2,8 @@
 
 A workflow that fails notes in the entry of such a step which payment it `may_refund`. A retry would build on that
 payment, so it has to wait for the answer: `--redo` pays anew, and `--same` says that the payment stands.
+
+`--same` also takes a selector, and so answers for many failed workflows.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A model writes *arguments*. Validators and defaults turn them into the *values* that the function gets. A request shows
 the values. They may differ by the time of the answer, as after a deploy, or for a default that is made anew each time.
+
+If a deploy changes the values of an approved call while it runs, the call's error says that it may have taken effect.
 """
 
 from __future__ import annotations

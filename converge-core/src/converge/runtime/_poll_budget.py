@@ -1,4 +1,8 @@
-"""How often a process reads task changes that turn out to be for others. No I/O; times are given."""
+"""How often a process reads task changes that turn out to be for others. No I/O; times are given.
+
+With this budget, a process still sees a new task or a cancel within 50 ms if it is idle (0.25 s behind a pooler), and
+within 0.5 s if it is busy.
+"""
 
 import math
 

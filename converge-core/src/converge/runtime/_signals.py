@@ -1,6 +1,9 @@
 """SIGTERM and SIGINT as one request to stop.
 
 This module imports little, so that a command can handle signals before it has imported the rest.
+
+A signal also stops a run during its startup. If an event loop is blocked, its process dumps its stacks, and exits 14 s
+after the grace period, or 20 s with `processes = 1`.
 """
 
 from __future__ import annotations

@@ -407,6 +407,10 @@ class HandlersContract(PluginContract):
     """Tests the handlers of custom decisions. Override the fixture `plugin`, and set `examples`.
 
     The decisions in `refused` must be refused with a reason.
+
+    A `handlers` plugin is a mapping from decision classes to handlers, or a class or function that returns one. That is
+    called once for each agent, with its options, and may declare the parameters `agent`, `agent_id`, `store`,
+    `task_manager`, `pool_manager` and `discovery_service`. Two plugins cannot handle the same class.
     """
 
     kind = "handlers"

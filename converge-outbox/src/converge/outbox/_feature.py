@@ -29,7 +29,12 @@ def _reveal(url: str | Secret | dict[str, str]) -> str:
 
 @frozen
 class OutboxOptions:
-    """The table `[outbox]`."""
+    """The table `[outbox]`.
+
+    Workers refuse to start if `url` names a database other than PostgreSQL or SQLite, or the store's own SQLite file. A
+    PostgreSQL URL takes libpq's parameters. The variable that `url` names has to be set even in a test with a store in
+    memory.
+    """
 
     url: str | Secret | dict[str, str] = field(
         repr=False, validator=lambda _options, _field, url: check_url(_reveal(url))

@@ -56,6 +56,9 @@ def submit_in(
     Inputs travel as JSON, and the function's type hints restore decimals, UUIDs, dates, times, paths, enums, sets,
     dataclasses, and models of attrs, msgspec and pydantic. Without a hint, a decimal, UUID or date arrives as text. A
     time zone arrives as its offset. Any other object, such as a model of an ORM or a `SecretStr`, raises `TypeError`.
+
+    Retries, timeouts and limits come from the task's function. To name the task of a `key` in `converge submit --key`
+    or over HTTP, write `NAME:KEY`. There is no `expires`, so a grant lasts as long as its task.
     """
     insert, is_async = _find_insert(connection)
     task_id, request = encode_request(name, inputs, options)

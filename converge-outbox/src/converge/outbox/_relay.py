@@ -2,6 +2,8 @@
 
 Relays take no lock, so one that hangs holds up no other. Each stores a task only after those of all earlier rows that
 it has read, so together they keep the order too.
+
+A row whose `error` is cleared queues behind the rows that went ahead. A corrected `key` changes the id of its task.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Scheduled functions: one task for each period, however many processes run."""
+"""Scheduled functions: one task for each period, however many processes run.
+
+If this machine's clock is over 5 s off that of a PostgreSQL store, it warns and uses the store's clock. If the clock
+goes back by over 15 minutes, `@app.every` repeats those times, but a stored schedule does not.
+"""
 
 from __future__ import annotations
 

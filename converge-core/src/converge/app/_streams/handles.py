@@ -120,7 +120,10 @@ def _way_to_store(handle: Handle[Any], key: str | None) -> Callable[[TaskManager
 
 
 def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awaitable[None]:
-    """Send an event once its task is stored: now or, in an event loop, when the result is awaited."""
+    """Send an event once its task is stored: now or, in an event loop, when the result is awaited.
+
+    While the store is down or full, an event that a task's coroutine sends waits to be stored.
+    """
     from converge.coordination._streams.events import check_event  # as above
 
     what = f"the event {name!r}"

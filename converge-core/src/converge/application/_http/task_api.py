@@ -1,4 +1,14 @@
-"""The HTTP API for tasks."""
+"""The HTTP API for tasks.
+
+A repeat with the same `Idempotency-Key` stores no second task or event. It returns the stored task, even if the workers
+would now reject its inputs. A key that another user has used gets a 409.
+
+A new task is rejected with a 400 only if all running workers of its function reject the inputs. A 400 also answers a
+question for a task function, an empty `user`, `may=null`, a Unix time as `expires`, and a repeated parameter. Clients
+of A2A and MCP, and guests, cannot give a grant as a client of this API can.
+
+Each item of a stream has its position as `id`. A stream lasts for its `?wait=`, by default the longest allowed.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 Both are attachments of the root task, so that an answer outlasts the subtask that has asked: a deploy may make its
 caller start over, and submit it anew.
+
+An answer also holds for an equal call in later runs.
+
+A thread cannot be ended. If a task runs an agent of the OpenAI Agents SDK in one, its model is told of the stop, but no
+further tool runs.
 """
 
 from __future__ import annotations

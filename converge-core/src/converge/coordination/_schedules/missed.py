@@ -2,6 +2,9 @@
 
 Those are all such times of an hourly or rarer schedule, and the times that were skipped for a parked workflow. Each
 deploy makes a more frequent schedule miss times, so `late` reports that one only while it stands still.
+
+Workers log the other skipped times at most hourly. `converge submit --at`, which also takes `now`, runs missed times.
+It reads the schedule from the store, so a worker must have run that schedule once.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Any number of processes may do so. Each submits the task, whose id follows from its time, and then moves the schedule to
 its next time with a compare-and-set. After a crash in between, the next process finds that task already there.
+
+If one schedule cannot be read or submitted, the others still run. Listings mark it, and it can be deleted.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 A *draft* is the next page of a stream, as far as it is filled. Each draft replaces the one before, so a lost one does
 no harm. The gains are the delay of a token and the durable writes in benchmarks/chat_race.py.
+
+Drafted text is stored within 2 s, and before any other item. Readers that get no drafts see it in such steps: a web
+server behind PgBouncer without `listen_url` whose worker can listen, and a second tab on another web server while the
+first tab's server runs the task itself.
+
+If a new message stops the answer, the thread has all of its text, but the model's history may lack the last words.
 """
 
 from __future__ import annotations

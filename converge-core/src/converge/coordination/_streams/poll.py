@@ -2,6 +2,8 @@
 
 A reader backs off while its stream is silent. A few readers also get *hints* that a page or a task was written: from
 the store's notices, or else from the writers in their own process. A hint only brings the next read forward.
+
+If a notice is lost, the item still comes within 0.5 s.
 """
 
 from __future__ import annotations

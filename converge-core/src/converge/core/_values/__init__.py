@@ -20,4 +20,6 @@ A stored value arrives as it was sent, or is refused. Its class supplies only wh
 Rules 1 to 4 need an exact form. A value without one is validated, and then refused if its classes may have been
 mistaken (`stamp`), a validator repeats (`validation`) or a field was lost (`plain_only`).
 `fields` tells the other parts what a class declares, whichever library it is from.
+
+A new validator, or a reordered union, named tuple or enum, does not refuse a value that can still arrive unchanged.
 """

@@ -2,6 +2,9 @@
 
 Reading the plain form runs the validators of its classes, which may ask the clock or the disk. It also chooses among
 the members of a union, which a deploy may change.
+
+A value of over `MAX_SPARE_BYTES`, or with private attributes, may have no spare. It is then refused if a validator that
+accepted it rejects it today, as when a file that it names is gone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""At-least-once messaging through a shared store, across processes and without a server."""
+"""At-least-once messaging through a shared store, across processes and without a server.
+
+If a message cannot be stored for about 30 seconds, its sender is told of the failure, but the message may still arrive.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 It has no TLS, so it listens on loopback unless the network is declared trusted.
 Requests are parsed by h11 (RFC 9112). A connection is closed after its answer.
+
+A client has a few seconds each for its headers, its body and the response. Every 1,000 bytes add a second, of which at
+most 30 can be saved up (`pace`). When too many waiting requests or streams are open, the server finds the client
+address with the most, and closes its oldest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Grants, approvals and the allow-list of tools, in front of an executor that may not enforce them."""
+"""Grants, approvals and the allow-list of tools, in front of an executor that may not enforce them.
+
+A tool call or new task that exceeds its grant is refused, even if the executor would have reduced it to fit. A call
+whose custom handler raises `Refused` or `ToolParameterError` does not count towards the grant's total.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Decisions that need approval: they wait in the store, and are executed once they are approved."""
+"""Decisions that need approval: they wait in the store, and are executed once they are approved.
+
+Each request is logged at INFO, without its arguments. If logging is not configured, the line is printed, except for a
+request that a chat's user answers.
+
+The request of an agent that is neither a workflow nor an LLM agent is tied to its attempt at the task. If that attempt
+fails, is cancelled or is released, the request expires, even if it was approved. If the attempt completes, the request
+stays open.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ is empty. Its runtime cancels a call with SIGINT, which raises `KeyboardInterrup
 
 A request on the channel brings one call, or several of the same tool. If no permit is left for a further call, the
 runtime has taken that call back. `frames.py` has the protocol.
+
+The process ignores SIGTERM, but that signal still ends the programs and forks that a call starts. If the imported
+module sets up logging, its log file is not truncated again.
 """
 
 from __future__ import annotations

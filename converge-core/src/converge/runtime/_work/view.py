@@ -43,6 +43,8 @@ class TaskView:
       hide the rest.
     - An agent that answers its own tasks with more tasks is not called for them again, and one that answers the tasks
       of others that way is called less and less often.
+
+    An agent whose claim has exceeded a rate limit is called again when the limit allows.
     """
 
     def __init__(self, agent_id: str, clock: Callable[[], float] = loop_time) -> None:

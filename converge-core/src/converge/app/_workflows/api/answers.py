@@ -2,6 +2,9 @@
 
 An *answer function* is the function that the body has given to `answer` (`queries`). It may await steps, so it can
 still run when another branch calls `restart`. A restart drops the journal, and no later attempt could finish it.
+
+So `restart` waits for the answer functions that run, and leaves further questions to the restarted workflow. A function
+that itself calls `restart`, or waits for the rest of the workflow, is cut off, and its asker gets `AnswerFailed`.
 """
 
 from __future__ import annotations

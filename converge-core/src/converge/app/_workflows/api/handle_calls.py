@@ -6,6 +6,9 @@ not bound to.
 
 A dealing that suspends the body is an *exchange*. Its beginning and its end each have a place in the recorded order of
 `facts`.
+
+The dealings after the workflow's last call happen again in a retry, also after `raise Retry`. So a retry can see the
+other task's new status, or send an event that was refused.
 """
 
 from __future__ import annotations

@@ -100,6 +100,12 @@ class Journal:
 
     A call is identified when its method is called, not when it is awaited: by its name, its arguments or `key`, and
     how often those have occurred.
+
+    Calls are steps, subtasks, `sleep`, `receive`, `answer`, `ask`, votes, auctions and `publish`. Two asyncio tasks may
+    not make an equal call without a `key`, except `sleep`.
+
+    Several waits finish in the order of their events, even if no worker was running then. A batch or `gather` of
+    subtasks does not wake the workflow for each one. In a retry, the `task` that a `Worker` gets has the retry's id.
     """
 
     def __init__(self, replay: Replay) -> None:

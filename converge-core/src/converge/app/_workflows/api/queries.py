@@ -42,6 +42,9 @@ def set_state(value: object) -> Awaitable[None]:
 
     The value is stored before the workflow's next step, wait or reply, and before its end. A deploy may add or remove
     this call anywhere. Raises `TypeError` for a value that cannot be stored, and `ValueError` for one over 256 KiB.
+
+    The state outlasts `restart`, a failure and a cancel. After a deploy, a waiting workflow shows its new state when it
+    next wakes. `Handle.state` reads the state of the task's latest retry.
     """
     replay = current_journal()._replay
     replay._check_caller(is_new_call=True)
@@ -62,6 +65,9 @@ def answer(
     Returns True, or False if the question was refused or had invalid arguments. Raises any other error of the function,
     and `TimeoutError` if nobody asks within `timeout` (seconds or a timedelta). If the workflow cancels the function
     halfway, or restarts without a change that the function has made, its caller gets `AnswerFailed`.
+
+    Each call waits for its own full `timeout`. A question arrives as an event, so the same limits apply. A state that
+    is set in the function, or right after this call, is stored before the reply.
     """
     journal = current_journal()
     typed = TypedFunction(function)

@@ -83,6 +83,8 @@ async def check_workflows(
     Raises `ConfigError` for a name that the program does not have, and for a store that no other process can see.
 
     `converge check --json` prints the items that do not fit as `misfits`, and the number of workflows as `checked`.
+
+    Each `Worker` is built but not started, so its `work` must not depend on `on_start`.
     """
     with closing(_Checker(program, store, only)) as checker, ExitStack() as stack:
         view = StoreView(checker.store)

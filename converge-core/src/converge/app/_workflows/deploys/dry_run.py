@@ -4,6 +4,9 @@ A worker does that before it resumes a workflow that other code has run, and `co
 
 If not all recorded facts recur, a `JournalMismatch` says what differs. A *change* is a name that the body passes to
 `changed` (`change_markers`).
+
+A dry run does run hooks and `finally` blocks. If the body returns, restarts or raises before the recorded calls, no
+step in `except` or `finally` runs either.
 """
 
 from __future__ import annotations

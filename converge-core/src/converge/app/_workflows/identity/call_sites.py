@@ -3,6 +3,9 @@
 A *site* is the stack of the project's frames that has led to a call of a durable task. It tells whether the call
 depends on a condition, or is in a `finally` block. A frame has no line number, but a position in the syntax tree of its
 function (`syntax`), so that comments and formatting do not count.
+
+A package outside the environment's `site-packages`, as from `pip install --user`, counts as the user's own code. A
+worker detects changes to its files by their size and modification time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What the earlier runs of a callee have called, and the key and the doubt that this gives a new call. No I/O."""
+"""What the earlier runs of a callee have called, and the key and the doubt that this gives a new call. No I/O.
+
+Equal calls of two runs pair up in order. Keys last while retention keeps their runs. After `raise Retry`, a call with
+other arguments is other work, and is not in doubt.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Each call that a later one has to know gets an attachment of the task: any call of a callee, a call that has failed, and
 its repeat. The journal cannot take them, because it is written on the event loop, which a tool may block.
+
+So a first run records each tool call of a LangGraph graph that is not `read_only`, and each payment of an agent that a
+task runs itself.
 """
 
 from __future__ import annotations

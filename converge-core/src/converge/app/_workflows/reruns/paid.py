@@ -1,4 +1,7 @@
-"""Noting in the journal which steps have read their keys. It costs no commit: the next write takes the fields along."""
+"""Noting in the journal which steps have read their keys. It costs no commit: the next write takes the fields along.
+
+So that a stop can show the earlier payments, the entry also keeps the step's arguments, without hidden inputs.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A model that is asked again may reword or swap its payments, and a person would have to say which are the same. So a
 request with the digest of an earlier one gets that reply. The digest covers the whole request: if an instruction or the
 result of a tool has changed, the model is asked.
+
+The model is also asked anew after `raise Retry`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 The history is an attachment, which all runs share through their `once_key`. The first rerun makes it, by searching the
 tree of tasks. A run is added once it is *settled*: it has ended, its cleanup too, and no worker can still hold it.
 Until then, a rerun reads that run's journal before each choice.
+
+A compensated key is never used again, so a rerun first waits for the compensations of earlier runs. If an earlier run
+has overlapped the rerun, and may still refund its payment, the rerun fails instead of completing. After a refund, a
+retry of the caller pays anew. Thanks to the history, a rerun's cost does not grow with the number of reruns.
+
+A callee that was submitted with a `key` has no reruns: other arguments are an error, and a failed task stays failed
+until it is retried. `converge retry` of the caller causes none either: it keeps completed subtasks, and resumes failed
+ones.
 """
 
 from __future__ import annotations

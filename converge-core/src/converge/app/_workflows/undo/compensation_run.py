@@ -2,6 +2,9 @@
 
 Each is a step of the cleanup, so it has its own retries, approval and `once_key`, and runs until it has ended once.
 `compensations` reads them from the journal. The store submits the cleanup when the task has failed or was cancelled.
+
+A failed cleanup is tried again as often as the workflow's `retries` allow. A subtask is compensated only after it and
+its own cleanup have ended. If it was running, the wait is one lease longer.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ Before a call with a compensation begins, its entry gets `"compensation": [name 
 Under a grant, that happens only when the grant has allowed the call. `unbegun` finds the subtasks that owe nothing.
 Once that step has run, the entry gets `"compensated": True`. A restart may carry those that are owed into the next
 journal, where marks take the place of their entries.
+
+A call that began, and was then refused in a retry, still owes its compensation. A compensation that a deploy adds to a
+step also covers the earlier calls, once their workflow has replayed.
 """
 
 from __future__ import annotations

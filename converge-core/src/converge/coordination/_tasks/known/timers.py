@@ -2,6 +2,12 @@
 
 The store lists each of the three in lanes, whose heads this process keeps (`lane_heads`). `TaskTimers._over_at` turns
 the sighting of an entry (`write_times`) and the stamp of its record into a time on our clock.
+
+A starting process does not trust what looks expired. It gives another host half a lease to renew. It does not start a
+task whose deadline looks passed, and fails that task within five minutes. Only what expired over two days ago ends at
+once.
+
+Time in which the machine is suspended counts for `delay` and `sleep`, but not for leases or timeouts.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 The turns of a session run one at a time. An entry is a small record that names its task. A worker that
 claims a task before its turn has come parks the task.
+
+A task keeps its turn through `restart`. The task that `converge retry` submits queues last and ignores `if_busy`, as
+does the retry of a failed cleanup. Tasks from `converge submit --session` and from HTTP always wait for their turn. If
+a deploy adds `session` to a call, the subtasks that are already stored stay outside the session.
+
+The same name on two functions makes two sessions, but `converge forget --session` erases both.
 """
 
 from __future__ import annotations

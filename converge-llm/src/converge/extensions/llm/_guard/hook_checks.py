@@ -2,6 +2,9 @@
 
 To replace a method succeeds even if a new release no longer calls it, and so does overriding one that is gone. A trial
 call would show up in the program's traces and caches. So this reads the framework's source instead.
+
+If a hook does not fit, tasks with a budget or a grant fail without a retry, and other tasks go on. If a module of the
+user's has a framework's name, such as `agents/run.py`, there is a warning, but no task fails.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Integrity checks and online backups of a database."""
+"""Integrity checks and online backups of a database.
+
+Another process can add tables to the file. `converge store copy` leaves those out, and `converge store check` reports
+them as damage.
+"""
 
 from __future__ import annotations
 
