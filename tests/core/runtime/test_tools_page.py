@@ -27,7 +27,7 @@ def test_every_place_where_a_tool_runs_is_on_the_page() -> None:
 
 
 def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() -> None:
-    table = CONFIGURATION.partition('Options of the executors `"standard"` and `"process"`')[2].partition("No other")[0]
+    table = CONFIGURATION.partition('Options of the executors `"standard"` and `"process"`')[2].partition("No table")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == {
         field.name for field in attrs.fields(StandardExecutorOptions)
     }

@@ -3,9 +3,9 @@
 The blocks `async with app:` and `async with app.workers():` may nest or overlap, as the requests of a web server do. So
 the blocks of one loop share an `_AppRun`: the first block starts its agents, and the last one stops them.
 
-Blocks may overlap and nest. The agents of one event loop stop when its last block ends. Code that began to await a task
-inside a block then gets `NotOpen`, but the task stays stored. With a store in memory, `stored()` and `await handle`
-raise `NotOpen` outside a block. Messages between event loops need `App(transport="store")`.
+Code that began to await a task inside a block then gets `NotOpen`, but the task stays stored. With a store in memory,
+`stored()` and `await handle` raise `NotOpen` outside a block. Messages between event loops need
+`App(transport="store")`.
 """
 
 from __future__ import annotations
