@@ -23,7 +23,7 @@ RUNTIME = (DOCS / "runtime.md").read_text("utf-8")
 
 
 def test_every_place_where_a_tool_runs_is_on_the_page() -> None:
-    assert set(re.findall(r'^\|`"(\w+)"`', PAGE, re.MULTILINE)) == set(_ISOLATIONS)
+    assert set(re.findall(r'^\| `"(\w+)"`', PAGE, re.MULTILINE)) == set(_ISOLATIONS)
 
 
 def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() -> None:

@@ -3,6 +3,9 @@
 The event has one field: `json` or `text` for a result, `error` for the page's own words on a failure, or `too_large`.
 Its value is never parsed here. The agent knows the type, and has the check for a user's words.
 If the answer has come with a new message, the event also has `stops`: the agent records it, and waits for its stop.
+
+A result for an unknown call is ignored, and a request of the AI SDK that has only such results gets a 409. If no worker
+records an answer that has come with a new message within 10 seconds, it is dropped with a warning.
 """
 
 from __future__ import annotations

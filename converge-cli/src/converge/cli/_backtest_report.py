@@ -1,4 +1,8 @@
-"""The report of `converge backtest`."""
+"""The report of `converge backtest`.
+
+The report groups tasks with equal findings, shows three of each group, and puts the worst last. Ctrl-C prints the
+verdicts so far, and exits with 130.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@ A turn's history may still be stored: in a snapshot, or at the start of the pres
 turns are replayed with their recorded replies, from the latest one whose history is stored, and each saves its history
 again: into a cache here. A turn that was stopped or has failed saved nothing, and needs no replay: its journal has all
 that later turns were told of it.
+
+Edited or dropped turns, and turns that saw a file over 16 kB, may be skipped once the earlier turns are deleted.
 """
 
 from __future__ import annotations

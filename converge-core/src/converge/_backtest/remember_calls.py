@@ -1,4 +1,7 @@
-"""Calls of `remember` that the past lacks. Their answers are known in advance, so they end no trial. No I/O."""
+"""Calls of `remember` that the past lacks. Their answers are known in advance, so they end no trial. No I/O.
+
+That holds for `LLMAgent`. In Pydantic AI and the Agents SDK, a new call of `remember` stops the trial.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,13 @@
 """The rerun of a finished task. It is the `Interceptor` of the new task, and so decides which calls really take place.
 
 A call is performed only in `_perform_live`, as a model call, or as the bookkeeping of one of Converge's own agents.
+
+A task's `user` and `may` apply as in its original run, and a workflow's body reads its original `once_key`. A call that
+really runs gets a new `once_key`. If the grant of that call has ended, the task is skipped, unless the tool has
+`part_of_prompt=True`. A live function may be called differently than in the past.
+
+A read-only tool of another framework's agent runs if that agent was added with `app.add`, but not under
+`durable(agent)`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Which tasks a backtest tries. It blocks, and only reads."""
+"""Which tasks a backtest tries. It blocks, and only reads.
+
+A backtest replays done, failed and declined tasks, but no cancelled ones. Of a retried task it takes the latest retry,
+and of a workflow the last attempt. A subtask is replayed as a part of its parent. If the parent is not selected, or a
+tool has started the subtask, the subtask is replayed by itself.
+"""
 
 from __future__ import annotations
 

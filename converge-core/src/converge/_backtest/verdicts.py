@@ -41,7 +41,10 @@ class Verdict(TypedDict):
 
 
 class Evaluator:
-    """The function that `--evaluator` names. The agents that it asks spend from `budgets`."""
+    """The function that `--evaluator` names. The agents that it asks spend from `budgets`.
+
+    Those agents can use only read-only tools, and those that `--live` names.
+    """
 
     def __init__(self, reference: str, folder: Path, budgets: dict[str, Plain]) -> None:
         function = import_object(reference, folder)

@@ -1,6 +1,10 @@
 """The agents that a backtest starts: workflows, model agents, and the functions that `--live` names.
 
 No service of a feature starts, and no hook plugin, so no schedule fires and nobody is alerted.
+
+A task's own budget and an agent's rate start from zero. Tasks are skipped if their agent overrides `decide` or
+`on_tick`, or uses a `prompt` or `conversation` that OpenAI stores and `--live` does not name. If `on_process_start`
+fails, the backtest reports an error.
 """
 
 from __future__ import annotations

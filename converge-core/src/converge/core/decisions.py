@@ -225,6 +225,10 @@ class InvokeTool(Decision):
 
     `task_id` is the claimed task that the call belongs to; None means the only one that the agent holds, if there is
     one.
+
+    The call is refused unless the agent holds the task `task_id`. While the agent holds a task with a grant, each call
+    must name its task in this way. So must each `SubmitTask`, by the constraint `"parent": [task.id, task.attempt]`.
+    Both are checked against that grant like a model's calls.
     """
 
     tool_name: str

@@ -1,4 +1,9 @@
-"""The tool calls of an agent, or the steps of a workflow, as a journal records them."""
+"""The tool calls of an agent, or the steps of a workflow, as a journal records them.
+
+A running call has its time so far. A call that a retry of its task repeats counts twice, and has no duration. With
+LangGraph, a call appears when its node has ended. With the Agents SDK, an error that `failure_error_function` turns
+into a result does not count as a failure.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What the pages of sessions show: the latest conversations, and the turns of one."""
+"""What the pages of sessions show: the latest conversations, and the turns of one.
+
+A turn that is a long task shows its latest summary and its last 10 calls.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The timeline of a task: its attempts, steps and subtasks as spans of time, each with what a reader can open."""
+"""The timeline of a task: its attempts, steps and subtasks as spans of time, each with what a reader can open.
+
+Only workflows and LLM agents have steps, waits and votes. A step whose error was caught has no traceback. A retry lists
+the steps that it has inherited, without bars. The text of a step is cut at 2,000 characters.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What the Usage page shows: the model calls of one month, by day and by tenant, user, agent or model."""
+"""What the Usage page shows: the model calls of one month, by day and by tenant, user, agent or model.
+
+A month is read at most every 10 seconds, and only while the page is open.
+"""
 
 from __future__ import annotations
 

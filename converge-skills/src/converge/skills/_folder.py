@@ -1,4 +1,8 @@
-"""Finds the skills in a folder, checks them, and names their tools."""
+"""Finds the skills in a folder, checks them, and names their tools.
+
+The name of a tool is in lower case, and has no accents. If the skill's name is too long, or has letters that are not
+Latin, the tool's name ends with a stable digest.
+"""
 
 import hashlib
 import logging

@@ -2,6 +2,8 @@
 
 A call only looks into what was read at the start. So no path of a model reaches the file system, and a deploy that
 edits the files in place does not change a running worker.
+
+The list of a large skill's files is cut short, but the model can read the unlisted files too.
 """
 
 import asyncio

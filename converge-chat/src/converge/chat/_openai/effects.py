@@ -3,6 +3,8 @@
 The task's stream cannot tell: a worker notices a cancel only after a while, and the items of a tool that begins
 meanwhile are not stored. But `LLMAgent` stores each call in its journal before the call begins. So once the journal is
 *sealed* against further writes, it has every call that will ever begin. Any other agent may act without a record.
+
+So for such an agent, a task counts as having acted once a worker has claimed it.
 """
 
 from __future__ import annotations

@@ -11,4 +11,8 @@ the evaluator, and the calls that a rerun performs. Only the stores are closed t
 - `direct_calls` refuses tools, steps and task functions that a body calls as plain functions, with `entry_check`.
 - `stores` gives every app the scratch store, and refuses writes to any other.
 - `logs` keeps log records from the program's handlers.
+
+Work that outlives a body is refused too. If that happens within 2 seconds of the body's end, the task is skipped. The
+stores that a program opens itself, and the `sqlite3` files that a body opens, can only be read: a task that writes to
+them is skipped, and set-up code gets an error.
 """

@@ -1,4 +1,12 @@
-"""`recall` and `remember`. Models read their docstrings, so the rules are in docs/reference/memory.md."""
+"""`recall` and `remember`. Models read their docstrings, so the rules are in docs/reference/memory.md.
+
+The rarer rules:
+
+- In a workflow, each call is a step. A resumed turn sees the facts that it began with, and facts enter no history.
+- A model's `remember` returns the fact that it has replaced or deleted, unless the grant's `may` lacks `recall`. It
+  also says if a label to delete is unknown. The program's own code always gets "stored" or "deleted".
+- A backtest skips a turn whose `recall` was not recorded, or is called by a tool that the backtest runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Where notices go: a webhook, and the functions of `App.on_need`."""
+"""Where notices go: a webhook, and the functions of `App.on_need`.
+
+A webhook's `Retry-After` is obeyed, and its redirects are not followed.
+"""
 
 from __future__ import annotations
 

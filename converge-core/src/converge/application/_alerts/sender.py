@@ -1,4 +1,8 @@
-"""Sending one receiver its notices. A notice is stored before it is sent, so a crash may repeat it, and loses none."""
+"""Sending one receiver its notices. A notice is stored before it is sent, so a crash may repeat it, and loses none.
+
+Notices of approvals are sent after the others. A need that comes and goes between two looks is not reported. If this
+process ends, another takes the lease after three intervals.
+"""
 
 from __future__ import annotations
 

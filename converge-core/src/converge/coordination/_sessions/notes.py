@@ -144,6 +144,8 @@ class SessionNotes(Notes):
 
     Retention keeps a note for as long as that history, and for `sessions_sec` after its last change. `converge forget`
     erases it with its session or its `user`. All methods block, and are thread-safe.
+
+    A value may have up to 32 MiB. Names that begin with `$` are reserved.
     """
 
     def __init__(self, tasks: TaskManager, agent: str, session: str, user: str | None = None) -> None:

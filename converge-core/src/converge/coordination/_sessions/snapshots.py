@@ -10,6 +10,8 @@ the latest snapshot before it; the turn that has this snapshot is the *base*. A 
 
 Each turn also marks a `Fingerprint` of what it has found. While a history only grows, a backtest finds that at the
 start of the present one, and needs no snapshot.
+
+An edit or a replaced history deletes the snapshots that have a dropped message, except those of a handoff's target.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ So they are erased with their user's sessions. The note has no `used_at`, since 
 
 A call that is repeated after a crash has to tell its model what the first one has done. So the field `losses` has a
 `_Loss` for each of the latest calls of models that have replaced a fact, or have found none to delete.
+
+A loss, with its old text, goes when its label is deleted, or when a read renews the facts. Labels ignore case and
+surrounding spaces.
 """
 
 from __future__ import annotations

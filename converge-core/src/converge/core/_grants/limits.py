@@ -1,4 +1,9 @@
-"""The limits that `may` puts on the arguments of a call."""
+"""The limits that `may` puts on the arguments of a call.
+
+Numbers and enums are compared by value, and totals are exact decimals. The arguments of an MCP tool are checked as the
+server gets them. A total with `per`, in seconds or as a `timedelta`, needs a user. It is shared by all of that user's
+grants with the same function, argument and period.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Decisions that need approval: they wait in the store, and are executed once they are approved."""
+"""Decisions that need approval: they wait in the store, and are executed once they are approved.
+
+The arguments of a call are validated before a person is asked, except for:
+
+- an MCP tool, or an object with `parameters`, in an agent with its own `decide`;
+- a hand-built `FunctionTool` of the Agents SDK, or a LangChain tool outside a tool node;
+- a tool behind a custom handler, or behind an executor that is no `StandardExecutor`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The supervisor (`guard.py` or `reaper.py`) writes two lines to the lifeline: the worker's process id, and its exit code
 once its descendants are gone too. When the lifeline is closed, as when this process dies, the supervisor kills them
 all.
+
+The fresh interpreter is `backend = "spawn"`, the default on macOS. It starts more slowly, and cannot kill descendants
+that leave their process group. It is tested only on Linux.
 """
 
 from __future__ import annotations

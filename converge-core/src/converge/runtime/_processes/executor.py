@@ -1,4 +1,7 @@
-"""The executor named "process": every tool runs in a process that can be killed."""
+"""The executor named "process": every tool runs in a process that can be killed.
+
+That includes async tools. A tool that cannot run in a process is refused.
+"""
 
 from __future__ import annotations
 

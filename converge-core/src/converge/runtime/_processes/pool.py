@@ -2,6 +2,8 @@
 
 A backend (`backends.py`) starts each worker process (`worker.py`). The process is reserved while a caller uses it, then
 idle until the next call, and at last ending.
+
+A broken process is replaced. If it has died while idle, no call fails.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Whether tools can run in other processes, and how these import them: by name, never by pickled state."""
+"""Whether tools can run in other processes, and how these import them: by name, never by pickled state.
+
+A process can import a module-level `@tool` function, a module-level object in its class's module, or a stateless
+instance of a module-level class without arguments. It inherits the environment, the working folder and `sys.path`, but
+no context variables, open files, keys or stores.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Which calls of a chat's earlier turns a prompt shows. No I/O."""
+"""Which calls of a chat's earlier turns a prompt shows. No I/O.
+
+The calls of one turn lose the middle of their longest results if they exceed `memory.bytes` or half of a prompt. When
+room is short, the oldest calls are left out:
+
+- of the session, if the history outgrows `memory.bytes`;
+- of this request, if the prompt is too large, or with `long_tasks` over a quarter of its limit;
+- of this request, if they would cost over a quarter of the remaining budget;
+- of a second request, if the vendor rejects the first, and then of the session if the second succeeds.
+
+A turn whose calls would not fit into the prompt even alone has none. With `long_tasks`, they are shortened instead.
+"""
 
 from __future__ import annotations
 

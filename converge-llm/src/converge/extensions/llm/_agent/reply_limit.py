@@ -24,6 +24,9 @@ class ReplyLimit:
 
     A limit that the user has set on the agent or on its provider stays. The default is *raised* for all talks of an
     agent with `long_tasks`, and for any other talk once the default has cut off one of its replies.
+
+    There is no raise if a budget has too little left, or if a custom or scripted provider has a model without a known
+    price.
     """
 
     def __init__(self, agent: Host, given: int | None) -> None:

@@ -1,4 +1,8 @@
-"""How many bytes the prompts of a talk have, and cutting the latest results until they fit."""
+"""How many bytes the prompts of a talk have, and cutting the latest results until they fit.
+
+If the vendor says that the context is full, later prompts keep to the size that it states, or else to three quarters of
+the rejected prompt.
+"""
 
 from __future__ import annotations
 

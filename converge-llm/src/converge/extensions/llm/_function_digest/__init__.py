@@ -8,4 +8,7 @@ The digest is made of a *description*: nested lists that say what the function d
 
 Journals store these digests. Any change of a description makes a backtest skip all tasks that were recorded before, so
 such a change needs a new field in the journal.
+
+A description includes the prompt and the model of any agent that the function asks. It ignores comments, docstrings and
+type hints.
 """

@@ -5,6 +5,9 @@ the results of tools, but do not say which message each is of. Each message leav
 exchanges before the last `dropped` ones are of turns that stay. Only those are used again.
 
 The *reminder* is an exchange of the server's own, which tells the model of the calls of dropped messages. No I/O.
+
+`check_question` runs again on the turns that stay. Of a turn that it now blocks, only the calls stay. A summary stays
+if it covers no dropped message.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Turns that were stopped or have failed, as exchanges. Core collects them, from what each turn has marked."""
+"""Turns that were stopped or have failed, as exchanges. Core collects them, from what each turn has marked.
+
+The model gets the results of such a turn's calls, unless they exceed 64 KiB or `tool_calls` is False. A handoff that
+the turn has made is undone. If retention deletes the turn's task before the next message, only its request and its
+calls stay.
+"""
 
 from __future__ import annotations
 

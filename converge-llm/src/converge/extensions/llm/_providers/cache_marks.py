@@ -1,4 +1,8 @@
-"""Marks in a request where the part ends that all tasks of an agent share, so that the vendor caches it."""
+"""Marks in a request where the part ends that all tasks of an agent share, so that the vendor caches it.
+
+Tasks with different result types may share only the tools. If `extra_body` has `cache_control`, OpenRouter gets that in
+place of the marks. A server that rejects the marks is asked again without them.
+"""
 
 from __future__ import annotations
 

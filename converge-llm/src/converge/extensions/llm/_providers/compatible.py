@@ -1,6 +1,8 @@
 """The vendors that speak OpenAI's Chat Completions, each with its own address and key.
 
 Users reach these classes by name, as in `model="groq:llama-3.3-70b-versatile"`.
+
+An installed plugin with one of these names takes the place of the class here.
 """
 
 from __future__ import annotations
@@ -57,7 +59,10 @@ class _CompatibleProvider(OpenAIProvider):
 
 
 class GeminiProvider(_CompatibleProvider):
-    """Calls a model of Google's Gemini API. The key is `api_key`, `GEMINI_API_KEY` or `GOOGLE_API_KEY`."""
+    """Calls a model of Google's Gemini API. The key is `api_key`, `GEMINI_API_KEY` or `GOOGLE_API_KEY`.
+
+    A PDF is sent as a data URL, which is not tested against the real service.
+    """
 
     vendor = "gcp.gemini"
     _key_variable = "GEMINI_API_KEY"

@@ -1,4 +1,8 @@
-"""Finds the prompts that an Ollama server has cut. It answers them like any other, from their end alone."""
+"""Finds the prompts that an Ollama server has cut. It answers them like any other, from their end alone.
+
+The size of the context comes from Ollama's `/api/ps`. If it is not listed there, the provider's `context_tokens`
+counts, or else 4,096.
+"""
 
 from __future__ import annotations
 

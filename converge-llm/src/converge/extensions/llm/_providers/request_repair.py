@@ -1,4 +1,8 @@
-"""Changes a request until its server accepts it: simpler schemas, and no old attachments or unreadable reasoning."""
+"""Changes a request until its server accepts it: simpler schemas, and no old attachments or unreadable reasoning.
+
+A tool's schema that the server rejects is sent as text, with a warning; the agent still checks arguments against the
+original. Reasoning is sent back only to the server that has produced it, and to OpenAI only with the same API key.
+"""
 
 from __future__ import annotations
 

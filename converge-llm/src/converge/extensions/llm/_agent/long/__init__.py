@@ -11,4 +11,11 @@ The journal has each result whole. The *room* is the number of bytes that a prom
 - `repeats` says when a failed call may be made again, `together` which calls run at the same time, and `loops` when a
   model gets no further.
 - `choices` is the record of all that with each reply. `limits` has the defaults of `long_tasks=True`.
+
+All of this applies to tasks, and not to the answer to a message, or to a subclass that overrides `decide`. With
+`long_tasks`, the room is shared out as follows:
+
+- A prompt may fill the context, less the reply, at three bytes for a token, and never exceeds `max_prompt_bytes`.
+- The earlier turns of a session may take a quarter of the prompt.
+- After a summary, the latest rounds stay verbatim in up to a fifth of the remaining room.
 """

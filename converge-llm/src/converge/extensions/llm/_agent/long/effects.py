@@ -1,4 +1,7 @@
-"""The list that tells a model which calls it has made in the rounds that its prompt no longer has."""
+"""The list that tells a model which calls it has made in the rounds that its prompt no longer has.
+
+The lines may take a sixth of the prompt, and long values lose their middle.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Keeping the results of tools with `part_of_prompt=True`, such as skills, in a prompt that has lost their rounds."""
+"""Keeping the results of tools with `part_of_prompt=True`, such as skills, in a prompt that has lost their rounds.
+
+A result with files is not kept.
+"""
 
 from __future__ import annotations
 

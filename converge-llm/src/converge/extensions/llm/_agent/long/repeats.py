@@ -2,6 +2,9 @@
 
 The same call in the same world fails in the same way, so a repeat needs a success in between, which *unlocks* it. A
 failed call may have acted before it failed, so its repeat gets its `once_key`.
+
+A repeat counts once towards the total of a grant. Once a repeat has succeeded, an equal call gets a new key. An effect
+that has timed out is never repeated, and any error with `Timeout` in the name of its class counts as a timeout.
 """
 
 from __future__ import annotations

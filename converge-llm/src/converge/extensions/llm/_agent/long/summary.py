@@ -3,6 +3,9 @@
 If the old rounds do not fit into one request, as after a change of the model, the oldest are summarized first. A prompt
 that turns out too long within a round is summarized at once. That round is charged, and `converge task` does not list
 the summary.
+
+A summary is not streamed. One that is too long is cut, and the model is told. If the model writes none, the previous
+summary stays.
 """
 
 from __future__ import annotations
