@@ -1,4 +1,7 @@
-"""Tells whether a task waits for the budget of an agent. That may take hours, so its user gets a word."""
+"""Tells whether a task waits for the budget of an agent. That may take hours, so its user gets a word.
+
+A wait for a rate limit or for the vendor is silent.
+"""
 
 from __future__ import annotations
 

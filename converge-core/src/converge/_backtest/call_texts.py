@@ -1,4 +1,7 @@
-"""How a report words a call. No I/O."""
+"""How a report words a call. No I/O.
+
+The old arguments of a step cannot be shown, since a journal finds its calls by a digest.
+"""
 
 from __future__ import annotations
 

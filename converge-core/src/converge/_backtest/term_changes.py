@@ -2,6 +2,9 @@
 
 A body may compute a duration from the clock, to sleep until a date, or from chance. Such a duration differs in each run
 of the same code. Its microseconds give it away, as no constant has any.
+
+A random whole number of seconds has none, and so counts as a change. It is also a finding if `check_question` now
+rewrites a question differently.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Which trial the running code belongs to, and which line of the program has led to it."""
+"""Which trial the running code belongs to, and which line of the program has led to it.
+
+The code of `around_task`, and a framework's dependencies, instructions and hooks, are guarded like a body.
+"""
 
 from __future__ import annotations
 

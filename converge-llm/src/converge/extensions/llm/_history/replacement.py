@@ -1,4 +1,7 @@
-"""The history that replaces that of a session: a client's messages, or what stays of a chat after a rewind."""
+"""The history that replaces that of a session: a client's messages, or what stays of a chat after a rewind.
+
+A retry of the task replaces the history again.
+"""
 
 from __future__ import annotations
 
