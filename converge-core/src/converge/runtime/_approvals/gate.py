@@ -6,6 +6,12 @@ request that a chat's user answers.
 The request of an agent that is neither a workflow nor an LLM agent is tied to its attempt at the task. If that attempt
 fails, is cancelled or is released, the request expires, even if it was approved. If the attempt completes, the request
 stays open.
+
+The arguments of a call are validated before a person is asked, except for:
+
+- an MCP tool, or an object with `parameters`, in an agent with its own `decide`;
+- a hand-built `FunctionTool` of the Agents SDK, or a LangChain tool outside a tool node;
+- a tool behind a custom handler, or behind an executor that is no `StandardExecutor`.
 """
 
 from __future__ import annotations
