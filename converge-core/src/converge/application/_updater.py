@@ -1,4 +1,9 @@
-"""Applying what a program changes while its workers run: new agents, members and pools, and new definitions."""
+"""Applying what a program changes while its workers run: new agents, members and pools, and new definitions.
+
+A start that fails is logged, and the other additions go on. A running agent joins a pool without a restart, unless the
+pool has `limits`; `keep_identity` restarts it. A plain function runs in threads, unless other processes can import it.
+An addition only gets a warning if `[run] only` leaves it out, or if it changes an agent of another process.
+"""
 
 from __future__ import annotations
 

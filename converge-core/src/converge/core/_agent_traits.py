@@ -18,6 +18,8 @@ class AgentTraits:
     agent is built.
     A durable `Worker` whose class sets it is the loop of an agent: a deploy may add or remove its hooks.
     An instance adds what depends on its options: `self.converge_traits = attrs.evolve(self.converge_traits, …)`.
+
+    Unlike a workflow, the task of such a worker never waits for code that fits its journal; it fails.
     """
 
     backtests: bool = False

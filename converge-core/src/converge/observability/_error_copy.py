@@ -3,6 +3,8 @@
 The exception itself will not do. It may have been raised in another process, its text may quote a hidden input, and
 a tracker sends the local variables of its frames, which hold the inputs. So a copy is plain data, and the exception
 that is rebuilt from it has frames without variables.
+
+If the class of the exception cannot be rebuilt, the copy has a stand-in class of the same name.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The program's handlers and levels hold, unless the config asks for something else. The *fallback* is the handler of
 the run on the root logger. It writes to standard error those records for which the program has no handler.
+
+A handler that only the parent process has gets copies of its children's records. Its filters see only those context
+variables that have plain values.
 """
 
 from __future__ import annotations

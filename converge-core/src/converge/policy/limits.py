@@ -91,6 +91,8 @@ class Limits:
     `ReportTask`, `FailTask`, `ReleaseTask` and incoming messages are never limited or counted. An allowed decision
     counts even if it fails later. A decision that waits for approval counts once, when it is held back. The outcome of
     a refused decision gives the seconds until one more is allowed.
+
+    The counts of a pool are in the store's record `limits:pool <id>`. Delete that record to reset them.
     """
 
     decisions: Limit | None = None

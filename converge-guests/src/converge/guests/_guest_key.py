@@ -1,4 +1,7 @@
-"""A guest's key from the environment, for a container without a volume."""
+"""A guest's key from the environment, for a container without a volume.
+
+The variable overrides the file in `.converge/guests`. It may hold only the middle line of the PEM text.
+"""
 
 from __future__ import annotations
 

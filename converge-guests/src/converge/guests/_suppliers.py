@@ -1,4 +1,8 @@
-"""Comparing a guest with the other workers of a function: whether it rests, and who gets a task that has failed."""
+"""Comparing a guest with the other workers of a function: whether it rests, and who gets a task that has failed.
+
+A retry does not go to a worker that keeps failing too. The worker with the fewest failures in a row never rests, and a
+failure does not count if another worker has already failed that task.
+"""
 
 from __future__ import annotations
 

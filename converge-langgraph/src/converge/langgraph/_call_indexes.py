@@ -4,6 +4,8 @@ LangGraph numbers the `@task` calls of a node, and the subgraphs that it invokes
 finds the checkpoints of a call by that index. Under `asyncio.gather`, the order differs when the node runs
 again. So a task records a digest of each call's arguments, and gives an equal call its earlier index.
 A second digest tells calls apart whose arguments are objects.
+
+A node that invokes just one subgraph always resumes it, whatever its arguments.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""An MCP server that has the tools of a registry."""
+"""An MCP server that has the tools of a registry.
+
+The usual isolation and limits of tools apply. Bytes are returned as `{"$bytes": "base64"}`, and secrets in URLs are
+masked in errors.
+"""
 
 from __future__ import annotations
 

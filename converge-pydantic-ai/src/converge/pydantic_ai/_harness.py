@@ -6,6 +6,11 @@ only by name.
 
 A capability that loses its state at each approval is refused. One that may do no harm gets a warning: its state is lost
 only in a crash, or the code that it repeats may have no effect.
+
+A capability that a function creates for each run cannot be checked at the start.
+
+The harness itself refuses `Timers`, `Peers`, `IPythonCodeMode`, `PlaywrightBrowser`, `CDPBrowser`, `ReportStaleFiles`
+and `StreamGuardrail` in a task. A schedule can replace a timer, and an MCP server a browser.
 """
 
 from __future__ import annotations

@@ -74,6 +74,10 @@ async def negotiate[T](
       No party sees a limit, or another's move that was beyond one.
     - `rounds`: how many turns each party has at most.
     - `timeout`: the seconds for the whole negotiation.
+
+    A limit may be async. An offer without terms is refused, and so is an acceptance without an offer or with other
+    terms. The final confirmation of a guest does not count towards `rounds`. With several guests, a deal is proved by
+    the receipts of all; agents of your own deployment do not sign.
     """
     if not isinstance(about, str):
         raise TypeError(f"negotiate: the matter must be a text, not {about!r:.80}")

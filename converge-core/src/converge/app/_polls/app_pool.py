@@ -73,7 +73,10 @@ class BiddingReport:
 
 
 class AppPool:
-    """A pool made by `App.pool`. Its auctions and votes reach the members in every process. A name has one seat."""
+    """A pool made by `App.pool`. Its auctions and votes reach the members in every process. A name has one seat.
+
+    If the options of its governance name an unknown member, the program does not start.
+    """
 
     def __init__(self, program: Program, client: Client, name: str) -> None:
         self.name = name

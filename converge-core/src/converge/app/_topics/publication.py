@@ -2,6 +2,11 @@
 
 Tasks and messages share no commit. So the message is checked first, then the tasks are stored, and then the message is
 sent. From the moment that a subscriber may have the event, errors are logged, as a retry would publish a second event.
+
+An error of a hook is only logged. A workflow repeats a call that was killed. If the event has no tasks and that second
+send fails, the step fails, even if the first message has arrived.
+
+An event's tasks are detached subtasks of its publisher. Retention deletes them on their own.
 """
 
 from __future__ import annotations

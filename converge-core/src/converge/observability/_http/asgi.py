@@ -62,6 +62,9 @@ class AsgiGuard:
 
     `tokens` maps client names to tokens; `app` finds the name in `scope["state"]["client"]`. Without tokens, anyone may
     connect, under the name "". A GET of one of `open_paths` needs no token. Use it from one event loop.
+
+    The limits are split equally among the clients, and each may use half of its share for event streams. If a client
+    has too many streams or waiting requests, its oldest is closed.
     """
 
     def __init__(

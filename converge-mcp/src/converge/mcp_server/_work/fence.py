@@ -1,4 +1,8 @@
-"""Running a command only while a claim is held."""
+"""Running a command only while a claim is held.
+
+The command is also killed if the claim cannot be checked for 5 seconds. It gets SIGTERM half a second before SIGKILL,
+and never outlives the fence. The fence needs write access to the store, and does not check who holds the claim.
+"""
 
 from __future__ import annotations
 

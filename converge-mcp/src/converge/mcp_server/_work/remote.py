@@ -71,6 +71,9 @@ class TeamServer(Server[dict[str, Any]]):
 
     It keeps the sessions itself, because the SDK does not say when a client closes its event stream. A client that has
     done so has `reconnect_sec` to come back.
+
+    The claims of a client are renewed until its session ends, or that time is over. For a client that opens no event
+    stream, renewal stops after `--idle`.
     """
 
     def __init__(self, team: Team, stop: asyncio.Event, *, reconnect_sec: float = 30.0) -> None:

@@ -1,4 +1,9 @@
-"""Which configuration `converge work` uses, and what it cannot apply of it."""
+"""Which configuration `converge work` uses, and what it cannot apply of it.
+
+It ignores `processes`, `[http]`, `[[agents]]` and the rules for tools, and uses the store in place of the transport
+`local`. `[limits]` counts for each agent, and a pool's limits for all together. No rule applies when `converge work`
+itself gives a task back, because the client is idle or paths overlap.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The agent that represents one MCP client, and the tools that the client's model calls."""
+"""The agent that represents one MCP client, and the tools that the client's model calls.
+
+The result of each tool also tells of the team, new messages, ballots, and tasks that the agent no longer holds. The
+signing key of the agent's name is in `.converge/work`, beside the config file or the SQLite file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`OfferedTools`: the tools of one request, and what `Guard.call` does with them."""
+"""`OfferedTools`: the tools of one request, and what `Guard.call` does with them.
+
+Under `may`, structured output and tool search need no listing. For an agent that is added to an app, hosted tools that
+`may` omits are left out of the request. Hosted tools in `extra_body` count too.
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,11 @@ _current: ContextVar[ModelReplacement | None] = ContextVar("converge_model_repla
 
 
 class ModelReplacement:
-    """Holds the provider that a test has given to one worker. `adapter` is any name for the worker's adapter."""
+    """Holds the provider that a test has given to one worker. `adapter` is any name for the worker's adapter.
+
+    Call `set` from the trait `replace_model`, and enclose the worker's `work` in `applying()`. Before each request,
+    read `ModelReplacement.current(adapter)`. If that is not None, await its `ask` in place of the vendor.
+    """
 
     def __init__(self, adapter: str) -> None:
         self._adapter_name = adapter

@@ -32,6 +32,9 @@ class SharedState:
     """Keeps users apart in the `deps` or `context` that a program has `given`; `option` is what errors call it.
 
     Make one for each worker, and enclose each run in `turn`. `given` may be a function that makes the state.
+
+    `turn` yields the run's `changes`. Enclose each model call in `changes.awaiting_model()` and each tool's body in
+    `changes.recording`, and pass the tool's stored result to `changes.restore`.
     """
 
     def __init__(self, given: object, option: str) -> None:

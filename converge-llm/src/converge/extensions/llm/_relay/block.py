@@ -40,6 +40,12 @@ def relay(base_url: str, *, prices: Budget | None = None, ignore: str | None = _
     The server listens on 127.0.0.1 under a secret path, forwards only to `base_url`, and follows no redirect. If you
     set `HTTP_PROXY`, add 127.0.0.1 to `NO_PROXY`. It cannot serve a client that signs its requests for AWS. It
     passes on whatever key the client sends, so give a framework's client the key that is meant for `base_url`.
+
+    The relay stores each whole reply, but only a hash of its request, and no header or API key. The replies and the
+    results of `once` tools are deleted with their task. `converge retry` reuses them, unless you give `--fresh`. If the
+    block raises, the last reply is dropped, unless the vendor has failed with a status other than 400 and 422. If a
+    stored reply calls a tool without `once`, the log names that tool. Under `may`, each `once` tool must be listed
+    without limits.
     """
     parts = urlsplit(str(base_url))
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
