@@ -23,7 +23,7 @@ def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:
 
 def test_the_page_names_each_kind_with_its_group() -> None:
     for kind in KINDS:
-        assert f"|`{kind}`|`{GROUPS[kind]}`|" in TEXT
+        assert f"| `{kind}` | `{GROUPS[kind]}` |" in TEXT
 
 
 def test_the_error_shown_on_the_page_is_what_one_gets() -> None:

@@ -26,7 +26,7 @@ def test_the_code_on_the_page_runs_from_top_to_bottom(capsys: pytest.CaptureFixt
 
 def test_each_type_state_and_rule_is_documented() -> None:
     for auction_type in AuctionType:
-        assert f"|`{auction_type.name}`|" in TEXT
+        assert f"| `{auction_type.name}` |" in TEXT
     for state in NegotiationState:
         assert state.name in TEXT
     for rule in {name for known in auction_record.RULES.values() for name in known} - {"type"}:
