@@ -341,7 +341,7 @@ def test_a_graph_is_skipped(shop):
 # -- tools of vendors and of MCP servers
 
 
-@pytest.mark.guarantee("A backtest runs no step")
+@pytest.mark.guarantee("A backtest runs a step")
 @pytest.mark.parametrize(("job", "name"), [*((job, "web_search") for job in HOSTED), ("stored-prompt", "prompt")])
 def test_a_tool_that_the_vendor_runs_skips_the_task_before_any_request(changed, job, name):
     verdict, notes = changed.verdict(job)

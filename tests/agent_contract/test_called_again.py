@@ -77,7 +77,7 @@ async def ask_in_each_attempt(app, agent, model, *scripts):
 
 
 @pytest.mark.soak_except("async-pydantic-ai")
-@pytest.mark.guarantee("In a rerun, an equal")
+@pytest.mark.guarantee("In a rerun, a call")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 async def test_an_agent_that_is_asked_again_gives_equal_calls_their_keys(app, model, framework, is_async):
@@ -97,7 +97,7 @@ def repeating_agent(framework, model, function):
 
 
 @pytest.mark.soak_cases("async-pydantic-ai", "plain-pydantic-ai")
-@pytest.mark.guarantee("The repeat of a failed")
+@pytest.mark.guarantee("If a model repeats a")
 @any_framework
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
 async def test_the_repeat_of_a_failed_call_has_its_key_and_counts_once(app, model, framework, is_async):

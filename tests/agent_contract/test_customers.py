@@ -91,7 +91,7 @@ async def test_a_request_over_a_minutes_limit_fails_at_once(kind):
 
 
 @pytest.mark.soak_except("TestLangGraph", "TestOpenAIAgents", "relay")
-@pytest.mark.guarantee("A request that the vendor")
+@pytest.mark.guarantee("If a model's vendor keeps")
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "relay"])
 async def test_an_outage_with_mixed_errors_is_a_need_although_the_tasks_have_retries_left(kind, monkeypatch):
     hurry_heartbeats(monkeypatch)

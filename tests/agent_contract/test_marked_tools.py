@@ -80,7 +80,7 @@ async def approve_per_call(model, function):
     await approve_with_langchain(model, function, {"type": "approve"}, interrupt_mode="per_call")
 
 
-@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.guarantee("However a model calls a")
 @pytest.mark.parametrize("function", [refund, once(refund)], ids=["plain", "once"])
 @pytest.mark.parametrize(
     "approve", [approve_with_pydantic_ai, approve_with_the_sdk, approve_with_langchain, approve_per_call]
@@ -195,7 +195,7 @@ OWN_RUNS = [f"{name} {place}" for name in (*FRAMEWORKS, "such a node") for place
 OWN_RUNS += ["pydantic-ai in_workflow", "InnerCall in a task", "the relay", "the relay without once"]
 
 
-@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.guarantee("However a model calls a")
 @pytest.mark.parametrize("way", OWN_RUNS)
 async def test_a_tool_that_only_the_config_names_is_refused_in_an_agent_that_a_task_runs(way, model, app_with, caplog):
     await run_way(app_with(rules_for("other")), ways.WAYS[way].build, unmarked_refund, model)
@@ -251,7 +251,7 @@ OUTPUT_WAYS = {
 }
 
 
-@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.guarantee("However a model calls a")
 @pytest.mark.parametrize("build", OUTPUT_WAYS.values(), ids=OUTPUT_WAYS)
 async def test_an_output_function_that_needs_approval_is_refused(build, model, app_with):
     for function, rules in ((logged(refund), "other"), (logged(unmarked_refund), "refund")):
@@ -327,7 +327,7 @@ if __name__ == "__main__":
 '''
 
 
-@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.guarantee("However a model calls a")
 @pytest.mark.parametrize(
     ("run", "isolation"), [("with_pydantic_ai", "process"), ("with_the_sdk", "thread"), ("with_langgraph", "thread")]
 )

@@ -102,7 +102,7 @@ class Shop:
             assert await self.agent.ask(outer.prompt) == outer.answer
 
 
-@pytest.mark.guarantee("Each call of an agent")
+@pytest.mark.guarantee("If a tool runs a")
 @pytest.mark.parametrize(("outer", "inner"), [*UNRECORDED, ("langgraph", "langgraph")])
 async def test_no_two_calls_share_a_key(model, outer, inner):
     shop = Shop(model, outer, inner)
@@ -120,7 +120,7 @@ async def test_a_call_keeps_its_key_in_another_round_of_the_next_attempt(model, 
 
 
 @pytest.mark.soak_cases("pydantic-ai-pydantic-ai", "pydantic-ai-openai-agents", "langgraph-pydantic-ai")
-@pytest.mark.guarantee("Each call of an agent")
+@pytest.mark.guarantee("If a tool runs a")
 @pytest.mark.parametrize(("outer", "inner"), UNRECORDED)
 async def test_a_call_in_other_words_stops_the_task_until_a_person_gives_it_the_earlier_key(model, outer, inner):
     shop = Shop(model, outer, inner)
@@ -184,7 +184,7 @@ async def test_a_tool_that_is_marked_for_approval_is_refused(model, caplog, oute
     assert_refused(shop, caplog)
 
 
-@pytest.mark.guarantee("Each call of an agent")
+@pytest.mark.guarantee("If a tool runs a")
 @pytest.mark.parametrize("inner", FRAMEWORKS)
 @pytest.mark.parametrize("outer", ["pydantic-ai", "openai-agents", "llm"])  # a graph takes no such rule
 async def test_a_tool_that_a_rule_names_is_refused(model, caplog, outer, inner):

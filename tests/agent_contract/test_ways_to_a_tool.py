@@ -389,8 +389,8 @@ async def finish(app, handle, paid):
         return failed.reason
 
 
-@pytest.mark.guarantee("Grants, approvals and tool_allowlist hold")
-@pytest.mark.guarantee("Each way from a model")
+@pytest.mark.guarantee("No executor or handler skips")
+@pytest.mark.guarantee("However a model calls a")
 @pytest.mark.parametrize("rule", ["none", "approval", "approval by a rule", "grant", "total"])
 @pytest.mark.parametrize("way", WAYS)
 async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, caplog):

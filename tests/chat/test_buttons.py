@@ -132,7 +132,7 @@ def stop_unnoticed(page, monkeypatch, request):
     return stop
 
 
-@pytest.mark.guarantee("A thread shows every call")
+@pytest.mark.guarantee("A chat thread shows every")
 def test_no_tool_begins_after_a_stop_that_the_worker_has_not_noticed(page, stop_unnoticed, monkeypatch):
     is_shut_out = threading.Event()
 
@@ -347,7 +347,7 @@ def test_ag_ui_abandons_an_interrupt_that_has_ended_elsewhere(page, shop, elsewh
 # -- a message that runs is in its thread
 
 
-@pytest.mark.guarantee("A thread shows every call")
+@pytest.mark.guarantee("A chat thread shows every")
 def test_a_message_that_loses_a_race_and_then_its_process_is_in_its_thread(page, shop, monkeypatch):
     page.say("Before")
 
@@ -412,7 +412,7 @@ def stop_before_approval(page, shop, text):
     return task_id
 
 
-@pytest.mark.guarantee("A thread shows every call")
+@pytest.mark.guarantee("A chat thread shows every")
 @pytest.mark.parametrize("goes_on_by", ["a message", "an edit"])
 def test_a_turn_that_its_thread_has_gone_on_from_is_not_retried(page, shop, goes_on_by):
     task_id = page.say("GIVE UP")["id"]
@@ -502,7 +502,7 @@ def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(
     assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]
 
 
-@pytest.mark.guarantee("An edit that names its")
+@pytest.mark.guarantee("Editing a chat message by")
 @pytest.mark.parametrize("names", ["question", "answer"])
 def test_a_request_that_names_what_it_replaces_spares_the_earlier_messages_of_another_tab(page, shop, names):
     page.say("From the phone")

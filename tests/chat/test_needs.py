@@ -43,7 +43,7 @@ def leave_before_the_buttons(page, shop, start=""):
     return waiting_request(shop.app, "cancel")
 
 
-@pytest.mark.guarantee("A chat's clients get only")
+@pytest.mark.guarantee("A chat that waits for")
 @pytest.mark.parametrize("start", ["", "BILLING "], ids=["first agent", "behind a handoff"])
 def test_a_request_that_the_user_sees_is_no_need(page, shop, start):
     asking = page.say(f"{start}CALL cancel:A")

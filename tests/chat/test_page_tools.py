@@ -148,7 +148,7 @@ def nested(depth):
     return json.loads('{"a":' * depth + "1" + "}" * depth)
 
 
-@pytest.mark.guarantee("An edit that names its")
+@pytest.mark.guarantee("A browser can supply a")
 @pytest.mark.parametrize(
     ("tool", "output", "result"),
     [
@@ -198,7 +198,7 @@ def test_after_again_the_model_is_not_kept_from_asking_the_page_anew(page, shop)
     assert ('"track"' in prompt, '"pick"' in prompt) == (True, False)
 
 
-@pytest.mark.guarantee("An edit that names its")
+@pytest.mark.guarantee("A browser can supply a")
 def test_the_first_answer_counts_and_every_tab_is_shown_that_one(page, shop):
     asking = say(page, "CALL pick:A")
     assert page.as_user("bob").post(with_output(asking, output="S")).status_code == 409
@@ -215,7 +215,7 @@ def test_several_calls_of_one_reply_are_handed_out_in_turn_beside_an_approval(pa
     assert shop.effects() == ["cancel A"]
 
 
-@pytest.mark.guarantee("An edit that names its")
+@pytest.mark.guarantee("A browser can supply a")
 def test_a_page_cannot_answer_for_a_tool_of_the_server(mount, shop, caplog):
     page = mount(page_tools=["cancel", "pikc"])
     asking = say(page, "CALL cancel:A", tools=["cancel"])

@@ -278,7 +278,7 @@ class Customer:
 
 
 @pytest.mark.soak_except("0", "1", "2")
-@pytest.mark.guarantee("A thread shows every call")
+@pytest.mark.guarantee("A chat thread shows every")
 @pytest.mark.parametrize("seed", range(100 if THOROUGH else 4))
 async def test_a_thread_shows_each_call_the_model_knows_of_it_and_none_runs_unasked(tmp_path, seed):
     shop = Shop(tmp_path, random.Random(seed))

@@ -50,7 +50,7 @@ def counts(desk, *parts):
     return [str(desk.prompt).count(part) for part in parts]
 
 
-@pytest.mark.guarantee("A thread shows every call")
+@pytest.mark.guarantee("A chat thread shows every")
 @every_agent
 def test_the_model_sees_the_messages_that_stay_and_only_the_calls_of_the_others(page_of, desk, kind):
     page = page_of(kind)

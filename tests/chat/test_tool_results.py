@@ -28,7 +28,7 @@ def test_a_result_is_sent_only_for_true_or_the_name_of_its_tool(mount, tool_resu
     assert outputs(answer) == {"track": TRACKED if is_shown else "done"}
 
 
-@pytest.mark.guarantee("A chat's clients get only")
+@pytest.mark.guarantee("A chat's clients see a")
 @pytest.mark.parametrize("start", ["", "BILLING "], ids=["first agent", "behind a handoff"])
 def test_only_listed_results_are_in_a_stream_a_resume_and_the_history(mount, shop, start):
     page = mount(tool_results=["cancel"])
@@ -67,7 +67,7 @@ def test_a_chat_completion_has_no_results(mount, stream):
     assert SECRET not in response.text
 
 
-@pytest.mark.guarantee("A chat's clients get only")
+@pytest.mark.guarantee("A chat's clients see a")
 def test_a_stored_thread_is_filtered_when_it_is_read(mount):
     page = mount(tool_results=True)
     asked = question("CALL track:A CALL cancel:A")

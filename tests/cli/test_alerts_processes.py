@@ -84,7 +84,7 @@ def write_project(folder, more=""):
     (folder / "converge.toml").write_text(f"[alerts]\n{table}{more}")
 
 
-@pytest.mark.guarantee("A notice outlasts a receiver")
+@pytest.mark.guarantee("An alert's notification is not")
 def test_no_need_is_missed_through_an_outage_and_a_kill(converge, receiver, tmp_path):
     def start(name):
         write_project(tmp_path / name, f'dashboard = "http://{name}"')  # so that a notice names who has made it

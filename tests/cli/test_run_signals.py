@@ -294,7 +294,7 @@ def test_printing_does_not_fail_when_nobody_reads_the_output(
     assert gone == "parent" or run.errors.count("dropping output of process 0") == 1
 
 
-@pytest.mark.guarantee("is_healthy() reports a dead loop")
+@pytest.mark.guarantee("is_healthy() turns false within a")
 @pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_the_death_of_a_runtime_ends_its_process_and_a_supervised_one_is_started_again(
     project: Path, runs: list[Run], processes: int

@@ -81,7 +81,7 @@ def test_a_process_that_is_killed_is_started_again_and_nothing_is_lost(audit: Au
 
 
 @pytest.mark.guarantee("A reported result is durable")
-@pytest.mark.guarantee("A killed run keeps its")
+@pytest.mark.guarantee("If converge run is killed")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_that_is_killed_goes_on_where_it_was(audit: Audit, seed: int) -> None:
     process = audit.start()

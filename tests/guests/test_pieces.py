@@ -170,7 +170,7 @@ async def test_progress_that_takes_a_minute_to_arrive_is_not_too_old(host, app, 
     assert (await lab.post("progress", progress))[0] == 408
 
 
-@pytest.mark.guarantee("Only a guest with an")
+@pytest.mark.guarantee("A guest (a worker outside")
 async def test_only_the_guest_with_the_open_ask_moves_pieces_and_only_so_many(host, app):
     lab = await host.by_hand("lab", max_bytes=MB)
     other = await host.by_hand("other", max_bytes=MB)

@@ -51,7 +51,7 @@ def subscriber(seen, each):
     return define
 
 
-@pytest.mark.guarantee("So does the NATS transport")
+@pytest.mark.guarantee("The NATS transport keeps a")
 @pytest.mark.parametrize("each", ["machine", "deployment"])
 async def test_a_subscriber_on_a_new_disk_gets_what_its_name_has_missed(app_on, each, caplog):
     seen = []

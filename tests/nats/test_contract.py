@@ -19,7 +19,7 @@ from tests.nats.connecting import connect
 
 
 @pytest.mark.guarantee(
-    "So does the NATS transport", tests=["test_what_was_not_acknowledged_comes_again_and_the_rest_does_not"]
+    "The NATS transport keeps a", tests=["test_what_was_not_acknowledged_comes_again_and_the_rest_does_not"]
 )
 class TestNatsTransport(TransportContract):
     delivery = "at least once"

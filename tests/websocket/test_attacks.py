@@ -253,7 +253,7 @@ async def test_one_who_asks_and_never_reads_the_answers_is_closed() -> None:
         assert hub.counters["closed_too_slow"] == 1
 
 
-@pytest.mark.guarantee("A hub accepts an agent's")
+@pytest.mark.guarantee("On the WebSocket hub, nobody")
 async def test_forged_messages_are_dropped_and_good_ones_in_between_arrive(hub: WebSocketHub, agents: Agents) -> None:
     bob = await agents(hub, BOB)
     async with by_hand(hub, ALICE) as alice:

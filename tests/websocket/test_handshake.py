@@ -137,7 +137,7 @@ MUTATIONS: dict[str, Mutation] = {
 }
 
 
-@pytest.mark.guarantee("A hub accepts an agent's")
+@pytest.mark.guarantee("On the WebSocket hub, nobody")
 @pytest.mark.parametrize("name", MUTATIONS)
 async def test_a_mutated_handshake_is_refused_and_what_follows_it_is_not_processed(name: str) -> None:
     limits = HubLimits(handshake_timeout_sec=0.3 if name == "late" else 5)

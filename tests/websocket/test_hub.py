@@ -203,7 +203,7 @@ async def test_contexts_do_as_well_as_files(files: tuple[Path, Path], agents: Ag
         await agents(hub, ALICE, ssl_context=asking)
 
 
-@pytest.mark.guarantee("A hub accepts an agent's")
+@pytest.mark.guarantee("On the WebSocket hub, nobody")
 async def test_a_man_in_the_middle_with_another_certificate_cannot_pass_the_handshake_on(
     files: tuple[Path, Path], tmp_path: Path
 ) -> None:

@@ -101,7 +101,7 @@ async def cancel_once_begun(jobs, batched, tasks):
                 tasks.remove(task)
 
 
-@pytest.mark.guarantee("A task in a batch")
+@pytest.mark.guarantee("Batching does not change a")
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_each_task_of_a_mix_ends_as_it_would_alone(jobs, batched, caplog, seed):
     rng, manager = random.Random(seed), jobs.app.tasks
@@ -208,7 +208,7 @@ class Witness:
         self.spans.append(span)
 
 
-@pytest.mark.guarantee("A task in a batch")
+@pytest.mark.guarantee("Batching does not change a")
 @pytest.mark.parametrize("name", [pytest.param("spoil_in_process", marks=soak), "spoil_on_loop"])
 async def test_a_listener_or_exporter_that_joins_a_running_worker_sees_every_later_task(jobs, name):
     function = getattr(jobs, name)

@@ -117,7 +117,7 @@ def fields_of(payout):
     return fields | {"set": getattr(payout, "model_fields_set", None)}
 
 
-@pytest.mark.guarantee("A stored value arrives as")
+@pytest.mark.guarantee("If you change a class")
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_value_arrives_right_or_is_refused_by_class_and_field(change, caplog):
     chance, tried = random.Random(change), 0

@@ -86,7 +86,7 @@ def warnings_in(caplog):
 # -- governance
 
 
-@pytest.mark.guarantee("A name has one seat")
+@pytest.mark.guarantee("An agent has one vote")
 @pytest.mark.parametrize(
     ("governance", "answers", "option", "reason"),
     [
@@ -262,7 +262,7 @@ async def test_bad_answers_name_their_member_and_a_bad_timeout_says_what_to_give
 
 
 @pytest.mark.quick
-@pytest.mark.guarantee("A name has one seat")
+@pytest.mark.guarantee("An agent has one vote")
 @on_machines
 async def test_one_replica_answers_and_a_dead_one_is_replaced_within_30_seconds(cluster):
     asked = []

@@ -140,7 +140,7 @@ def wrong_verdicts(verdicts, changed, label_of):
     return [f"{label_of(verdict['id'])}: {verdict}" for verdict in wrong]
 
 
-@pytest.mark.guarantee("A backtest runs no step")
+@pytest.mark.guarantee("A backtest runs a step")
 @batches(examples(400), size=20)
 def test_a_workflow_is_the_same_unless_a_call_is_changed_and_no_step_runs(deploy, seeds):
     deployment = deploy("generated_flows.py")
@@ -165,7 +165,7 @@ def test_a_workflow_is_the_same_unless_a_call_is_changed_and_no_step_runs(deploy
     assert take_notes(folder, "effects") == []
 
 
-@pytest.mark.guarantee("A backtest runs no step")
+@pytest.mark.guarantee("A backtest runs a step")
 @batches(examples(200) // 2, size=5)
 def test_a_turn_is_the_same_unless_a_call_is_changed_and_sees_its_history_and_no_tool_runs(deploy, seeds):
     deployment = deploy("generated_chats.py")
@@ -197,7 +197,7 @@ def test_a_turn_is_the_same_unless_a_call_is_changed_and_sees_its_history_and_no
 
 
 @pytest.mark.soak_except("1")
-@pytest.mark.guarantee("A backtest runs no step")
+@pytest.mark.guarantee("A backtest runs a step")
 @pytest.mark.parametrize("seed", range(examples(100) // 5))
 def test_no_changed_hook_wait_or_default_is_the_same_and_each_refactoring_is(tmp_path, seed):
     parts = generated_edits.generate(seed)

@@ -97,7 +97,7 @@ def all_ways(shop):
     return found, shop.effects, shop.connections, shop.logged, shop.done.stderr
 
 
-@pytest.mark.guarantee("A backtest runs no step")
+@pytest.mark.guarantee("A backtest runs a step")
 def test_only_a_read_only_tool_acts(all_ways):
     _, effects, connections, _, _ = all_ways
     assert (effects, connections) == (["mail search Hello"], 1)  # what a live function calls runs too

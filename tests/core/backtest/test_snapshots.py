@@ -190,7 +190,7 @@ def test_a_large_file_in_the_window_is_copied_to_no_further_snapshot(shop):
     shop.assert_same(task_ids[-1:])
 
 
-@pytest.mark.guarantee("A backtest runs no step")
+@pytest.mark.guarantee("A backtest runs a step")
 @pytest.mark.parametrize("seed", range(20 if THOROUGH else 1))
 def test_after_random_deletions_a_turn_is_tried_with_its_real_history_or_skipped(shop, seed):
     chance = random.Random(seed)

@@ -44,7 +44,7 @@ class Hosts:
         return task.state
 
 
-@pytest.mark.guarantee("An agent that renews its")
+@pytest.mark.guarantee("A live worker keeps its")
 @wrong_clocks
 @pytest.mark.parametrize("worker_is_wrong", [True, False])
 def test_a_wrong_clock_takes_no_claim_from_an_agent_that_renews_it(
@@ -126,7 +126,7 @@ def test_a_host_that_has_just_started_with_a_fast_clock_fails_no_task_at_once(
     assert hosts.here.claim("a", "t")
 
 
-@pytest.mark.guarantee("An agent that renews its")
+@pytest.mark.guarantee("A live worker keeps its")
 @pytest.mark.parametrize("both", [True, False])
 def test_a_suspended_host_loses_no_work(
     open_manager: Callable[[], TaskManager], clock: ManualClock, both: bool

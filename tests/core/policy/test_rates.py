@@ -112,7 +112,7 @@ def test_a_refusal_says_which_limit_whose_and_when_it_is_over() -> None:
     assert str(exceeded) == "over the limit messages of a: 2 per second, 1 at once; possible again in 0.4 s"
 
 
-@pytest.mark.guarantee("Decisions stay within their limits")
+@pytest.mark.guarantee("Agents keep to their rate")
 def test_a_total_is_used_up_for_good_and_one_in_a_window_until_the_next() -> None:
     clock = Clock()
     for_good, in_window = messages(clock, total=2), messages(clock, total=2, window_sec=10)
@@ -125,7 +125,7 @@ def test_a_total_is_used_up_for_good_and_one_in_a_window_until_the_next() -> Non
     assert str(take([for_good], ["messages"])).endswith("2 in all; never again in this process")
 
 
-@pytest.mark.guarantee("Decisions stay within their limits")
+@pytest.mark.guarantee("Agents keep to their rate")
 def test_what_one_limit_refuses_costs_nothing_at_the_others() -> None:
     clock = Clock()
     own, pool = messages(clock, total=5), messages(clock, total=2)
@@ -173,7 +173,7 @@ def test_a_clock_that_gives_no_time_is_an_error_and_nothing_is_counted(now: floa
 STEPS = st.lists(st.floats(-3, 3, allow_nan=False), max_size=60)
 
 
-@pytest.mark.guarantee("Decisions stay within their limits")
+@pytest.mark.guarantee("Agents keep to their rate")
 @given(st.floats(0.1, 20), st.integers(1, 5), STEPS)
 def test_no_span_of_time_sees_more_than_burst_and_rate_allow(rate: float, burst: int, steps: list[float]) -> None:
     clock = Clock()

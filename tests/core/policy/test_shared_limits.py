@@ -79,7 +79,7 @@ def test_what_a_batch_has_left_is_for_the_next_one(clock: Clock) -> None:
     assert [store.get(key) for key in store.list("limits:")] == [record]
 
 
-@pytest.mark.guarantee("Changing a pool's limits does")
+@pytest.mark.guarantee("Changing a pool's quota does")
 def test_a_limit_that_is_changed_keeps_what_is_used_up(clock: Clock) -> None:
     store = MemoryStore()
     one = SharedLimiter(Limits(messages=Limit(total=2), claims=Limit(total=2)), "pool p", store, clock=clock)
@@ -99,7 +99,7 @@ TENS = [
 ]
 
 
-@pytest.mark.guarantee("Changing a pool's limits does")
+@pytest.mark.guarantee("Changing a pool's quota does")
 @given(st.lists(st.tuples(st.sampled_from(TENS), st.integers(1, 12)), max_size=20))
 @settings(max_examples=examples(150))
 def test_different_configurations_together_get_no_more_than_the_most_generous(steps: list[tuple[Limit, int]]) -> None:
@@ -183,7 +183,7 @@ def spent_together(path: Path, kind: type[SharedLimiter]) -> int:
     return int(total)
 
 
-@pytest.mark.guarantee("Decisions stay within their limits")
+@pytest.mark.guarantee("Agents keep to their rate")
 def test_four_processes_spend_a_budget_exactly(tmp_path: Path) -> None:
     assert spent_together(tmp_path / "store.db", SharedLimiter) == 300
 

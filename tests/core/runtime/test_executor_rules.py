@@ -143,7 +143,7 @@ def plugin(request):
     return request.param
 
 
-@pytest.mark.guarantee("Grants, approvals and tool_allowlist hold")
+@pytest.mark.guarantee("No executor or handler skips")
 async def test_calls_that_are_passed_on_count_once_and_keep_their_keys(plugin):
     calls = [refund(900), refund(50, note="unknown order"), refund(30), refund(30), refund(30), refund(20)]
     plain = Desk()
@@ -388,7 +388,7 @@ def doing_all_calls(base):
     return DoingAllCalls
 
 
-@pytest.mark.guarantee("Grants, approvals and tool_allowlist hold")
+@pytest.mark.guarantee("No executor or handler skips")
 @pytest.mark.parametrize("base", [StandardExecutor, object])
 async def test_the_allowlist_of_a_config_holds_for_an_executor_that_ignores_it(base):
     with default_manager().override("executor", "own", doing_all_calls(base)):

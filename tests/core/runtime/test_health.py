@@ -62,7 +62,7 @@ class Hanging(Scripted):
         self.is_gone = True
 
 
-@pytest.mark.guarantee("is_healthy() reports a dead loop")
+@pytest.mark.guarantee("is_healthy() turns false within a")
 @pytest.mark.parametrize(
     "error", [ValueError("lost"), SystemExit(3), GeneratorExit("odd"), asyncio.CancelledError("odd")]
 )
@@ -220,7 +220,7 @@ async def test_a_transport_that_receives_garbage_shows_and_a_message_mends_it(
     assert agent.payloads == [[], [1]]
 
 
-@pytest.mark.guarantee("is_healthy() reports a dead loop")
+@pytest.mark.guarantee("is_healthy() turns false within a")
 @pytest.mark.parametrize("kind", [LocalTransport, pytest.param(Listened, marks=pytest.mark.soak)])
 async def test_a_transport_that_somebody_else_stopped_is_unhealthy_until_it_is_started_again(
     world: World, kind: type[LocalTransport]

@@ -43,7 +43,7 @@ def as_subgraph(calls):
     return invoke
 
 
-@pytest.mark.guarantee("A replay of an added")
+@pytest.mark.guarantee("When an agent of another")
 @pytest.mark.parametrize("kind", [as_task, as_subgraph])
 async def test_calls_in_another_order_get_their_own_results(app, store, kind):
     calls = []

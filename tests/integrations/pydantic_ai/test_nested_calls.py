@@ -86,7 +86,7 @@ async def in_another_order(call, run_number):
     return dict(await asyncio.gather(*map(look_up, reversed(NAMES) if run_number else NAMES)))
 
 
-@pytest.mark.guarantee("A replay of an added")
+@pytest.mark.guarantee("When an agent of another")
 async def test_nested_calls_get_their_own_results_in_any_order():
     bank = Bank(in_another_order)
     await bank.finish()
@@ -136,7 +136,7 @@ async def test_the_calls_inside_a_finished_step_hold_up_no_later_call():
     assert len({key for _, key in bank.calls}) == 2
 
 
-@pytest.mark.guarantee("A replay of an added")
+@pytest.mark.guarantee("When an agent of another")
 async def test_a_call_of_the_model_whose_arguments_a_hook_varies_fails():
     times = count()
 

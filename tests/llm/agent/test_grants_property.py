@@ -201,7 +201,7 @@ class World:
         return sum(used > total / 2 for used, total in totals)
 
 
-@pytest.mark.guarantee("No effect is beyond a")
+@pytest.mark.guarantee("A model cannot exceed its")
 def test_no_effect_is_beyond_a_grant_above_it(converge_sandbox):
     names, crashes, well_used_totals = set(), 0, 0
     for seed in range(60 if THOROUGH else 6):

@@ -181,7 +181,7 @@ def test_a_message_that_keeps_failing_holds_up_only_the_later_ones_of_its_sender
     assert [vendor.count(word) for word in ("odd", "second", "third")] == [2, 0, 1]
 
 
-@pytest.mark.guarantee("A request that the vendor")
+@pytest.mark.guarantee("If a model's vendor keeps")
 @pytest.mark.parametrize("concurrency", [pytest.param(1, marks=pytest.mark.soak), 20])
 def test_the_load_in_an_outage_does_not_grow_with_the_backlog(concurrency):
     vendor = Vendor()
@@ -265,7 +265,7 @@ def test_a_request_that_only_times_out_fails_after_five_tries():
 
 
 @pytest.mark.soak_except("0")
-@pytest.mark.guarantee("A request that the vendor")
+@pytest.mark.guarantee("If a model's vendor keeps")
 @pytest.mark.parametrize("seed", range(100 if THOROUGH else 4))
 def test_customers_are_served_beside_doomed_requests_and_through_outages(seed):
     chance = random.Random(seed)

@@ -53,7 +53,7 @@ def block_answer(answer, question):
         raise Blocked("No.")
 
 
-@pytest.mark.guarantee("A thread shows every call")
+@pytest.mark.guarantee("A chat thread shows every")
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_the_replacement_holds_however_its_turn_ends(ending):
     shop = Shop(check_question=screen, check_answer=block_answer, memory={"files": 1_000})

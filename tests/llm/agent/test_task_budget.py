@@ -49,7 +49,7 @@ async def done(model: Model, budget: Plain, store: MemoryStore | None = None, **
         return await tasks.wait_async("t", PATIENCE_SEC)
 
 
-@pytest.mark.guarantee("A task's budget covers its")
+@pytest.mark.guarantee("A task's budget covers all")
 @pytest.mark.parametrize(
     ("budget", "made", "limit"),
     [
@@ -70,7 +70,7 @@ async def test_agents_that_submit_tasks_to_each_other_share_one_budget(budget: P
     assert models["a"].calls + models["b"].calls == made
 
 
-@pytest.mark.guarantee("A task's budget covers its")
+@pytest.mark.guarantee("A task's budget covers all")
 async def test_all_attempts_spend_from_it_and_it_limits_the_length_of_replies() -> None:
     model = Model()  # its replies are useless, and take 110 tokens each
     task = await done(model, {"tokens": 250})
@@ -238,7 +238,7 @@ def test_a_renewed_reservation_does_not_count_as_spent(clock: FakeClock) -> None
         reserved(store, clock, tokens=1_000)
 
 
-@pytest.mark.guarantee("A task's budget covers its")
+@pytest.mark.guarantee("A task's budget covers all")
 def test_the_reservation_of_a_killed_process_counts_as_spent(clock: FakeClock) -> None:
     store = MemoryStore()
     reserved(store, clock, tokens=1_000)

@@ -171,7 +171,7 @@ async def run_job(seed, folder):
     return job.seen + Counter(crashes=crashes.count, repeats=repeats)
 
 
-@pytest.mark.guarantee("In a task, the prompt")
+@pytest.mark.guarantee("Within a task, the model")
 @pytest.mark.timeout(1_800)
 async def test_no_request_exceeds_the_context_each_effect_has_one_key_and_the_prompt_tells_of_each(
     tmp_path, monkeypatch

@@ -47,7 +47,7 @@ class Bank:
         self.tools = [pay, log_in, look]
 
 
-@pytest.mark.guarantee("The repeat of a failed")
+@pytest.mark.guarantee("If a model repeats a")
 def test_a_tool_that_pays_and_then_raises_is_repeated_under_one_key():
     bank = Bank(ConnectionError(), ConnectionError())
     model = Model(PAY, LOG_IN, PAY, LOG_IN, PAY)
@@ -109,7 +109,7 @@ def test_a_call_that_may_still_be_running_is_not_repeated(error, runs):
     assert len(bank.keys) == runs
 
 
-@pytest.mark.guarantee("The repeat of a failed")
+@pytest.mark.guarantee("If a model repeats a")
 def test_a_repeat_counts_once_in_a_total():
     bank = Bank(ConnectionError())
     model = Model(PAY, LOG_IN, PAY, call("pay", euros=20), call("pay", euros=1))

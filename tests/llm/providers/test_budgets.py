@@ -25,7 +25,7 @@ from tests.llm.providers.loopback import Raw
 from tests.llm.providers.raw_replies import chunk, sse
 
 
-@pytest.mark.guarantee("A task's budget covers its")
+@pytest.mark.guarantee("A task's budget covers all")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("place", ["task", "step"])
 async def test_a_call_through_all_wrappers_is_charged_once(way, place, tmp_path):

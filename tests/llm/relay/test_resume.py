@@ -46,7 +46,7 @@ def is_first_attempt():
 
 
 @pytest.mark.quick_cases("True-openai")
-@pytest.mark.guarantee("Behind a relay, a task's")
+@pytest.mark.guarantee("With the relay, a crash")
 @pytest.mark.parametrize("vendor", ["openai", "anthropic"])
 @pytest.mark.parametrize("stream", [False, True])
 async def test_any_series_of_interruptions_repeats_only_the_call_in_flight(vendor, stream, order, ordered, caplog):

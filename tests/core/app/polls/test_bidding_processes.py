@@ -63,7 +63,7 @@ def answers(path: Path, kind: str) -> list[list[Any]]:
         return race("answer", path, kind)
 
 
-@pytest.mark.guarantee("Auctions, negotiations, delegations and contract")
+@pytest.mark.guarantee("All processes see the same")
 def test_bids_and_ends_at_one_instant_have_one_winner_that_all_see(tmp_path: Path) -> None:
     rounds = auctions(tmp_path / "s.db", "store")
     with SQLiteStore(tmp_path / "s.db") as store:
@@ -77,7 +77,7 @@ def test_bids_and_ends_at_one_instant_have_one_winner_that_all_see(tmp_path: Pat
                 assert len(told) == 1
 
 
-@pytest.mark.guarantee("Auctions, negotiations, delegations and contract")
+@pytest.mark.guarantee("All processes see the same")
 def test_one_answer_of_many_at_one_instant_is_the_one_that_counts(tmp_path: Path) -> None:
     rounds = answers(tmp_path / "s.db", "store")
     with SQLiteStore(tmp_path / "s.db") as store:

@@ -149,7 +149,7 @@ def test_nobody_bids_closes_and_fails(both: tuple[ContractNet, TaskManager], clo
     assert net.get("t").state is ContractState.CLOSED
 
 
-@pytest.mark.guarantee("Auctions, negotiations, delegations and contract")
+@pytest.mark.guarantee("All processes see the same")
 def test_every_actor_is_checked(both: tuple[ContractNet, TaskManager], clock: ManualClock) -> None:
     net, tasks = both
     net.announce("boss", Task(id="t"), closes_in_sec=10, max_amount=5, bidders=["a", "b", "boss"])
@@ -211,7 +211,7 @@ def test_announcing_again_is_safe_and_on_other_terms_refused(both: tuple[Contrac
             net.announce("boss", Task(id="v"), **terms)  # type: ignore[arg-type]  # numbers
 
 
-@pytest.mark.guarantee("Auctions, negotiations, delegations and contract")
+@pytest.mark.guarantee("All processes see the same")
 @pytest.mark.parametrize("nth", range(1, 12))
 def test_whoever_dies_before_any_write_the_next_one_goes_on_and_each_attempt_has_one_award(
     nth: int, clock: ManualClock

@@ -47,7 +47,7 @@ def state(app, handle):
     return app.tasks.get_task(handle.id).state
 
 
-@pytest.mark.guarantee("A durable task repeats no")
+@pytest.mark.guarantee("A workflow repeats no finished")
 @virtual
 async def test_deploys_repeat_no_finished_call_start_no_cleanup_and_use_up_no_attempt(app, pay, paid):
     @app.task
@@ -404,7 +404,7 @@ async def test_retention_keeps_what_an_open_parent_needs_and_then_deletes_everyt
     assert [key for key in app.tasks.store.list() if key.startswith(("task", "journal", "event", "child"))] == []
 
 
-@pytest.mark.guarantee("A durable task repeats no")
+@pytest.mark.guarantee("A workflow repeats no finished")
 def test_a_replaced_attempt_cannot_record_a_step():
     store = MemoryStore()
     old, new = JournalLog(store, "t"), JournalLog(store, "t")

@@ -68,7 +68,7 @@ LEARNED = {
 }
 
 
-@pytest.mark.guarantee("Retention cannot change a replay")
+@pytest.mark.guarantee("Deleting old tasks cannot change")
 @cases(("body", "learned"), LEARNED)
 @virtual
 async def test_what_was_learned_outlasts_the_other_task(shop, body, learned):

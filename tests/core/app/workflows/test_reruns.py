@@ -67,7 +67,7 @@ def add_cashier(app, bank, *scripts):
 
 
 @pytest.mark.quick
-@pytest.mark.guarantee("In a rerun, an equal")
+@pytest.mark.guarantee("In a rerun, a call")
 @pytest.mark.parametrize(
     ("scripts", "keys"),
     [
@@ -87,7 +87,7 @@ def test_an_equal_call_gets_its_earlier_key_wherever_it_stands(app, bank, script
     assert "".join(letters[key] for key in bank.keys) == keys
 
 
-@pytest.mark.guarantee("In a rerun, any other")
+@pytest.mark.guarantee("Until a rerun has repeated")
 @pytest.mark.parametrize("scripts", [["A", "B"], ["A", "?B"], ["A", "-B"], ["AC", "AB"]])
 @pytest.mark.parametrize(("answer", "paid"), [(SAME, 0), (NEW, 10)])
 def test_another_payment_stops_until_the_earlier_ones_are_repeated(app, bank, scripts, answer, paid):
@@ -223,7 +223,7 @@ def test_the_next_try_of_a_step_without_a_journal_is_a_rerun(app, bank):
 
 
 @pytest.mark.soak_cases("7", "11", "14", "17", "23")
-@pytest.mark.guarantee("In a rerun, an equal")
+@pytest.mark.guarantee("In a rerun, a call")
 @pytest.mark.parametrize("seed", range(25))
 def test_whatever_a_model_does_in_its_runs_the_bank_is_right_once_the_stops_are_answered(app, bank, seed):
     chance = random.Random(seed)
@@ -286,7 +286,7 @@ def failed_cleanups(app):
 
 
 @pytest.mark.quick
-@pytest.mark.guarantee("In a rerun, an equal")
+@pytest.mark.guarantee("In a rerun, a call")
 def test_a_compensated_key_is_never_used_again_and_the_one_that_stands_is_kept(app, bank):
     shop = Shop(app, bank, failures=3)
 

@@ -137,7 +137,7 @@ PLACES = [
 ]
 
 
-@pytest.mark.guarantee("In a rerun, any other")
+@pytest.mark.guarantee("Until a rerun has repeated")
 @ANSWERS
 @pytest.mark.parametrize("place", PLACES)
 def test_a_payment_in_other_words_stops_and_the_answer_gives_it_its_key(shop, place, answer, paid):
@@ -242,7 +242,7 @@ def test_a_key_that_a_bare_thread_reads_counts_as_read_and_stops(shop, converge_
 # -- the stop
 
 
-@pytest.mark.guarantee("In a rerun, any other")
+@pytest.mark.guarantee("Until a rerun has repeated")
 def test_no_except_block_goes_on_from_a_stop_and_the_callers_wait(shop):
     seen = []
 

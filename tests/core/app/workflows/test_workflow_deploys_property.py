@@ -565,7 +565,7 @@ def test_no_deploy_causes_a_wrong_effect(folder):
     assert met["redone calls"]
 
 
-@pytest.mark.guarantee("Retention cannot change a replay")
+@pytest.mark.guarantee("Deleting old tasks cannot change")
 def test_nor_in_workflows_that_talk(folder):
     met = judge(folder, range(2_000, 2_000 + len(EDITS)), talks=True)
     assert {"deleted partners", "states", "replies", "misfits", "crashes", "requeues"} <= met.keys()

@@ -83,7 +83,7 @@ UNFIT = {name: (way, IN_CENTS) for name, way in WAYS.items()} | {
 }
 
 
-@pytest.mark.guarantee("A stored value arrives as")
+@pytest.mark.guarantee("If you change a class")
 @cases(("way", "amount"), UNFIT)
 @virtual
 async def test_a_workflow_waits_for_a_class_that_fits_and_catches_nothing(shop, way, amount):

@@ -63,7 +63,7 @@ def test_a_host_with_copied_keys_is_refused_when_the_first_renews_its_lease(host
         second.acquire()
 
 
-@pytest.mark.guarantee("A run does not start")
+@pytest.mark.guarantee("converge run does not start")
 def test_one_of_the_hosts_that_wait_takes_over_from_a_silent_one_which_then_stops(hosts: Hosts) -> None:
     silent, second, third = hosts.running("a"), hosts.lease("b", keys="a"), hosts.lease("c", keys="a")
     assert not second.acquire()
@@ -158,7 +158,7 @@ async def test_a_run_ends_when_its_store_is_deleted(hosts: Hosts) -> None:
         await run(config, on_progress=lambda _: (config.folder / "shared.db").unlink(missing_ok=True))
 
 
-@pytest.mark.guarantee("A run does not start")
+@pytest.mark.guarantee("converge run does not start")
 async def test_a_second_run_with_the_same_keys_starts_no_agent(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_runs, "_RENEW_SEC", 0.0)
     monkeypatch.setattr(_runs, "_POLL_SEC", 0.05)

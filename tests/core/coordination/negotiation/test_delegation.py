@@ -63,7 +63,7 @@ def test_a_delegation_is_seen_by_everybody_until_its_delegator_revokes_it(
     assert not one.allows("bob", "write", on_behalf_of="alice")
 
 
-@pytest.mark.guarantee("Auctions, negotiations, delegations and contract")
+@pytest.mark.guarantee("All processes see the same")
 @pytest.mark.parametrize("stranger", ["eve", "bob", "carol", ""])
 def test_nobody_revokes_what_is_not_theirs(grants: DelegationProtocol, stranger: str) -> None:
     first, second = chain_of(grants, "abc")

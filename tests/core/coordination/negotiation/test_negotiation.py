@@ -66,7 +66,7 @@ def test_the_values_of_the_states_are_lower_case_words() -> None:
     assert [state.value for state in NegotiationState] == ["proposed", "accepted", "rejected", "expired"]
 
 
-@pytest.mark.guarantee("Auctions, negotiations, delegations and contract")
+@pytest.mark.guarantee("All processes see the same")
 @pytest.mark.parametrize("stranger", ["c", "A", "a "])
 def test_only_participants_move(talks: NegotiationProtocol, stranger: str) -> None:
     session_id = talks.create_session("a", ["b"], 1)
