@@ -62,7 +62,10 @@ def ask(task_id: str, name: str, arguments: str, key: str | None, wait: float, s
 
 
 def _read_as_submit_does(given: dict[str, Plain], manager: TaskManager, task_id: str, name: str) -> dict[str, Plain]:
-    """Return the arguments from a file, with numbers and dates in the form that their parameters take."""
+    """Return the arguments from a file, with numbers and dates in the form that their parameters take.
+
+    The parameters are known only once the workflow waits for the question `name`.
+    """
     from converge.cli._row_cleaner import ReadOptions, RowCleaner  # the other commands do not need it
 
     submitter = TaskSubmitter(manager)

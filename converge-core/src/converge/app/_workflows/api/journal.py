@@ -525,7 +525,12 @@ class Journal:
             replay.record_compensation(call)
 
     async def _store_beginning(self, call: Call) -> None:
-        """Have the entry of a step stored, and return when the step may run. That may be before the write ends."""
+        """Have the entry of a step stored, and return when the step may run. That may be before the write ends.
+
+        So if the worker is killed in a step's first milliseconds, the journal may lack that step. If a deploy then
+        renames the step or changes its arguments, the replay takes it for a new step, with a new `once_key`. This
+        cannot happen to a step with a compensation, whose entry is always stored first.
+        """
         replay = self._replay
         writer = replay.writer
         if not _may_overlap(replay, call):
