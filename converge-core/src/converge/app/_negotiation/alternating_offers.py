@@ -75,6 +75,9 @@ async def negotiate[T](
     - `rounds`: how many turns each party has at most.
     - `timeout`: the seconds for the whole negotiation.
 
+    If one workflow runs two negotiations at the same time, give them a different `about` or different parties, so that
+    Converge can tell their turns apart.
+
     A limit may be async. An offer without terms is refused, and so is an acceptance without an offer or with other
     terms. The final confirmation of a guest does not count towards `rounds`. With several guests, a deal is proved by
     the receipts of all; agents of your own deployment do not sign.
