@@ -179,6 +179,9 @@ class AgentConfig:
     your own class declares its options as `converge_options`. Each agent joins the `pools` with these ids. `limits`
     replaces `[limits]`, and `limits = {}` removes them. `approvals` overrides keys of `[approvals]`.
 
+    With a `count` above 1, the copies of `van` are named `van-1`, `van-2` and so on. If another agent's `handoffs` name
+    this entry, and it lists `capabilities`, its `name` must be one of them.
+
     `capabilities` are added to those that the agent declares. The default is its `name`, unless it is a `function` or
     another entry lists that name. In a pool, an entry with its name among them also takes the tasks for its numbered
     agents, such as `van-2`.

@@ -44,7 +44,9 @@ class TaskView:
     - An agent that answers its own tasks with more tasks is not called for them again, and one that answers the tasks
       of others that way is called less and less often.
 
-    An agent whose claim has exceeded a rate limit is called again when the limit allows.
+    An agent whose claim has exceeded a rate limit is called again when the limit allows. If it tries to claim a task
+    that it may not have, that task is hidden from it for a second. The pause grows with each refusal, up to an hour, so
+    that the agent does not spin.
     """
 
     def __init__(self, agent_id: str, clock: Callable[[], float] = loop_time) -> None:

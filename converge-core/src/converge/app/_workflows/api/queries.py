@@ -68,6 +68,9 @@ def answer(
 
     Each call waits for its own full `timeout`. A question arrives as an event, so the same limits apply. A state that
     is set in the function, or right after this call, is stored before the reply.
+
+    A resumed workflow replays its past questions with the current code. So a deploy must keep the `answer` calls that
+    were already made, and their functions must accept and refuse the same questions as before.
     """
     journal = current_journal()
     typed = TypedFunction(function)

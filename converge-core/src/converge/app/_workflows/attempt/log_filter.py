@@ -1,4 +1,4 @@
-"""Keeping a replay from logging again what its body has logged before."""
+"""Keeping a replay from logging again what its body has logged before. Its `print` calls do print again."""
 
 from __future__ import annotations
 
