@@ -4,7 +4,8 @@ The program's handlers and levels hold, unless the config asks for something els
 the run on the root logger. It writes to standard error those records for which the program has no handler.
 
 A handler that only the parent process has gets copies of its children's records. Its filters see only those context
-variables that have plain values.
+variables that have plain values. pytest's `caplog` is one such handler.
+In a copy, objects are replaced by their `repr`.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ An answer also holds for an equal call in later runs.
 
 A thread cannot be ended. If a task runs an agent of the OpenAI Agents SDK in one, its model is told of the stop, but no
 further tool runs.
+
+If a rerun has many new subtasks that pay, all of them may stop, because each might repeat an earlier payment. If none
+does, one `converge retry ID --new` lets them all go on. `ID` may name a stopped task or its caller.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ Each turn also marks a `Fingerprint` of what it has found. While a history only 
 start of the present one, and needs no snapshot.
 
 An edit or a replaced history deletes the snapshots that have a dropped message, except those of a handoff's target.
+
+No command shows a snapshot. It can keep a message that was cut from the history, or has expired, until retention
+deletes the last task that saw that message.
 """
 
 from __future__ import annotations

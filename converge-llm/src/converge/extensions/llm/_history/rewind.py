@@ -8,6 +8,8 @@ The *reminder* is an exchange of the server's own, which tells the model of the 
 
 `check_question` runs again on the turns that stay. Of a turn that it now blocks, only the calls stay. A summary stays
 if it covers no dropped message.
+
+No check sees the reminder, which has the arguments of those calls.
 """
 
 from __future__ import annotations

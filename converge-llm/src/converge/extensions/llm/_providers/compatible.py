@@ -3,6 +3,8 @@
 Users reach these classes by name, as in `model="groq:llama-3.3-70b-versatile"`.
 
 An installed plugin with one of these names takes the place of the class here.
+
+These vendors use OpenAI's library, but never get OpenAI's key.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""`relay`: the `with` block in which a task has a base URL of its own."""
+"""`relay`: the `with` block in which a task has a base URL of its own.
+
+A block that raises drops its last reply, which may be the cause. It keeps the reply if the reason is unrelated: a
+cancellation, `Retry`, a used-up budget, a vendor's outage or a lack of credit.
+"""
 
 from __future__ import annotations
 
