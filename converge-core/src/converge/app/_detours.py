@@ -1,4 +1,9 @@
-"""Refusing a task or a message by which a model would get round an approval, an allow-list or a hidden input."""
+"""Refusing a task or a message by which a model would get round an approval, an allow-list or a hidden input.
+
+A task without `required_capabilities` could go to any worker, so it is refused if its inputs fit a function that needs
+approval. If a person approves each `SubmitTask` or `SendMessage` anyway, only what `tool_allowlist` excludes is refused
+on that account. The check never applies to the program's own code.
+"""
 
 from __future__ import annotations
 

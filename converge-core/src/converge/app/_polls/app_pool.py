@@ -76,6 +76,8 @@ class AppPool:
     """A pool made by `App.pool`. Its auctions and votes reach the members in every process. A name has one seat.
 
     If the options of its governance name an unknown member, the program does not start.
+
+    If a cancelled task is retried, its vote goes on with its earlier answers, and under its earlier rules.
     """
 
     def __init__(self, program: Program, client: Client, name: str) -> None:

@@ -57,6 +57,9 @@ class BiddingProtocol:
 
     Amounts are finite floats or 64-bit ints, and not negative. With `reverse`, the second price is the lowest of the
     other bids and the reserve price, or else the winner's own bid.
+
+    Methods such as `submit_bid` do not verify the `agent_id` that you pass, and nor do those of negotiations and
+    delegations. An agent that returns `SubmitBid` from `decide` always bids under its own id.
     """
 
     def __init__(

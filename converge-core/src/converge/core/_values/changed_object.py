@@ -1,4 +1,7 @@
-"""Deciding, for each field of one object, between the value that was sent and the one that validation has made."""
+"""Deciding, for each field of one object, between the value that was sent and the one that validation has made.
+
+A new field's `default_factory` gives the same value in each replay of a workflow.
+"""
 
 from __future__ import annotations
 

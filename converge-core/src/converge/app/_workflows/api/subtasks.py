@@ -408,7 +408,10 @@ def _is_hidden_from_chat(subtask: Task, replay: Replay) -> bool:
 
 
 def _earlier_requests(task: Task, typed: TypedFunction | None) -> Iterator[Plain]:
-    """Yield the requests that a call may have been before a deploy added defaults to it, a user or a session."""
+    """Yield the requests that a call may have been before a deploy added defaults to it, a user or a session.
+
+    So if a deploy adds `user` to a workflow's call, a subtask that has already begun goes on without a grant.
+    """
     forms = [task]
     addable = [GRANTS] if typed is None else [GRANTS, "session"]  # an agent's answer depends on its session
     for added in addable:

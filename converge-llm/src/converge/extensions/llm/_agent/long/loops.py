@@ -1,4 +1,7 @@
-"""Noticing that a model goes round in circles, long before its calls in a row are used up."""
+"""Noticing that a model goes round in circles, long before its calls in a row are used up.
+
+If a task fails because its model loops, `converge retry` resumes it.
+"""
 
 from __future__ import annotations
 
