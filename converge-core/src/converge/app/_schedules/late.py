@@ -3,8 +3,9 @@
 A store may have a stored schedule for each of many users. So only those are read that may be late: those that are
 overdue, and those that an open task may hold up.
 
-With `if_busy="replace"`, a time counts as missed if one and the same task still holds the schedule's session. If that
-task is of no schedule, only the first page of the function's schedules, 200 of them, is checked.
+With `if_busy="replace"`, a time counts as missed if one and the same task still holds the schedule's session. If a task
+of no schedule holds the session of one with "join" or "replace", only the first 200 of the function's schedules are
+checked.
 """
 
 from __future__ import annotations
