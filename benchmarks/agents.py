@@ -187,7 +187,7 @@ def main() -> int:
     races = {race.__name__: race for race in (streams, far, turn, crowd, leases)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", help=f"some of {','.join(races)}")
-    parser.add_argument("--full", action="store_true", help="all parts, at the sizes of the performance page")
+    parser.add_argument("--full", action="store_true", help="all parts, at the large sizes of README.md")
     options = parser.parse_args()
     races["turn"] = partial(turn, rounds=5 if options.full else 2)
     races["crowd"] = partial(crowd, count=2_000 if options.full else 500)

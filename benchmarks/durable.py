@@ -226,7 +226,7 @@ def main() -> int:
     parser.add_argument("--only", default=",".join(parts))
     parser.add_argument("--rounds", type=int, default=1)
     sizes = parser.add_mutually_exclusive_group()
-    sizes.add_argument("--full", action="store_true", help="the sizes of the performance page")
+    sizes.add_argument("--full", action="store_true", help="the large sizes of README.md")
     sizes.add_argument("--small", action="store_true", help="small sizes, to try the script")
     options = parser.parse_args()
     if unknown := {*options.only.split(",")} - {*parts}:
