@@ -112,7 +112,9 @@ def give_budgets(built: dict[str, float], shared: Mapping[str, float], daily: di
     desk.options(budget={"requests": 5, "per": timedelta(days=1)})
     for budget in (built, shared, daily, None):
         desk.options(budget=budget)
-    desk.options(budget={"money": "5"})  # type: ignore[dict-item]  # the mistake
+    # `options` has to allow texts in a dict, such as "month", so only a decorator can catch the first mistake.
+    app.task(budget={"money": "5"})  # type: ignore[dict-item]  # the mistake
+    desk.options(budget={"money": [5]})  # type: ignore[dict-item]  # the mistake
 
 
 def main(folder: Path) -> None:
