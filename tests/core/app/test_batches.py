@@ -166,7 +166,8 @@ async def test_a_stop_amid_batches_loses_no_result_and_repeats_no_finished_task(
         await warm_up(jobs, batched)
         await asyncio.to_thread(manager.submit_many, tasks)
         wanted = random.Random(seed).randrange(1, 100)
-        await until(lambda: len(batched & ids) >= wanted or not manager.open_among(ids))
+        # Reading all tasks in each look would starve the worker, which shares this loop.
+        await until(lambda: len(batched & ids) >= wanted or not manager.open_among([tasks[-1].id]))
     finished = [task_id for task_id, _, _ in jobs.noted("ended") if task_id in ids]
     states = {task.id: task.state for task in manager.get_tasks(ids)}
     assert len(finished) == len(set(finished))

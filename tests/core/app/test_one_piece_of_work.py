@@ -11,8 +11,8 @@ from converge.coordination.errors import InvalidTransition
 from converge.core._lineage import journal_id
 from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.task import TaskState
-from converge.core.tools import current_call
 from converge.extensions.storage.memory import MemoryStore
+from converge.runtime._work.job import current_job
 from tests.core.app.workflows.durable_programs import virtual
 from tests.thorough import examples
 
@@ -76,7 +76,8 @@ class Tree:
         if self.failures[path]:
             self.failures[path] -= 1
             raise GiveUp(f"no luck with {secret}")
-        self.effects.append((path, current_call().task_id))
+        # In a workflow's retry, `current_call().task_id` would be the id of the first task, which may be cancelled.
+        self.effects.append((path, current_job.get().task.id))
         return path + secret
 
     def ids(self, *states):

@@ -172,8 +172,7 @@ def test_a_package_without_an_init_file_runs_all_that_was_registered(project):
 @pytest.mark.soak
 def test_a_script_runs_a_wrapped_function_of_another_module_in_a_process(project):
     done = subprocess.run([sys.executable, "-m", "shop.tasks"], capture_output=True, text=True, check=False, timeout=60)
-    (notice,) = done.stderr.splitlines()
-    assert (done.stdout, notice.partition(" of ")[0]) == ("True\n", "tasks.py uses the sqlite store")
+    assert (done.stdout, done.stderr) == ("True\n", "")
     assert (project / "s.db").exists()
 
 
