@@ -350,7 +350,7 @@ async def test_bad_arguments_of_a_restart_are_refused_at_once(shop):
             except TypeError as error: a.append(str(error))""")
     wrong_type, too_many, unknown = (await shop.finish())["a"]
     assert ("turn" in wrong_type, "too many" in too_many, "trun" in unknown) == (True, True, True)
-    with pytest.raises(RuntimeError, match="needs the body of a durable task"):
+    with pytest.raises(RuntimeError, match="needs the body of a workflow"):
         shop.module.restart(1)
 
 

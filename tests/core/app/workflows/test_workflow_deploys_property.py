@@ -523,7 +523,7 @@ class Scenario(Shop):
 def is_at_rest(reason):
     """Return whether a task with this reason stays as it is, until an event is sent or other code is deployed."""
     waits_without_end = reason.code == "parked" and " until " not in reason.text(0)
-    return waits_without_end or reason.code in ("misfit", "nobody", "subtask")
+    return waits_without_end or reason.code in ("misfit", "held", "nobody", "subtask")
 
 
 def play(folder, seed, run=run_in_virtual_time, **options):

@@ -596,14 +596,14 @@ def current_journal() -> Journal:
     # `called_directly` names a workflow that was called like a plain function, instead of being submitted.
     if replay is None and (name := called_directly.get()) is not None:
         raise RuntimeError(
-            f"this needs the body of a durable task, and {name} was called directly; write `await {name}.submit(…)`, "
+            f"this needs the body of a workflow, and {name} was called directly; write `await {name}.submit(…)`, "
             f"or in a test with the fixture converge_sandbox, `app.run({name}.submit(…))`. For an agent's tool, give "
             f"the workflow itself, as tools=[{name}]"
         )
     if replay is None:
         raise RuntimeError(
-            "this needs the body of a durable task, outside of its steps; write @app.workflow, or set "
-            "`durable = True` on the Worker, and submit the task. In a step, move the call into its workflow. "
+            "this needs the body of a workflow, outside of its steps; write @app.workflow, and submit the task. "
+            "In a step, move the call into its workflow. "
             "In an agent's tool, write @app.workflow on the tool, and give it to the agent as tools=[…]"
         )
     if not isinstance(replay.journal, Journal):
