@@ -85,6 +85,17 @@ def test_a_test_does_not_get_the_store_of_the_project_unasked(python, tmp_path, 
     assert (tmp_path / "shop.db").exists() == bool(variables)
 
 
+@pytest.mark.parametrize(("folder", "code"), [("tests", 1), ("scripts", 0)])
+def test_nor_does_a_script_among_the_tests(python, tmp_path, folder, code):
+    (tmp_path / "converge.toml").write_text(CONFIG)
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / "try_it.py").write_text("from converge.app import App\n\nApp().tasks\n")
+    ran = python(f"{folder}/try_it.py")
+    assert ran.returncode == code, ran.stderr
+    assert ("set CONVERGE_STORE=memory" in ran.stderr) == bool(code)
+    assert (tmp_path / "shop.db").exists() != bool(code)
+
+
 @pytest.mark.parametrize(
     "arguments", [("-c", "from jobs import *; add.submit(1, 2)"), ("-m", "converge.cli", "run", "../jobs.py")]
 )

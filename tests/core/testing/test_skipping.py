@@ -196,3 +196,22 @@ def test_heartbeats_never_keep_the_polls_from_being_skipped(start):
         return len(timers)
 
     assert run_in_virtual_time(main()) < 4_000
+
+
+def test_polls_are_skipped_in_an_app_that_names_no_store(monkeypatch):
+    monkeypatch.delenv("CONVERGE_TESTED_FOLDER", raising=False)  # as in a script
+    monkeypatch.delenv("CONVERGE_STORE", raising=False)
+    app, polls = App(), []
+
+    @app.workflow
+    async def wait() -> None:
+        await sleep("an hour", 3_600)
+
+    async def main():
+        poll = app.tasks.poll
+        monkeypatch.setattr(app.tasks, "poll", lambda: polls.append(1) or poll())
+        async with app:
+            await wait.submit()
+
+    run_in_virtual_time(main())
+    assert 0 < len(polls) < 720, "without skipping, there are two in each second"

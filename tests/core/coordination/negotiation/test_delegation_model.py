@@ -217,9 +217,15 @@ MUTANTS: dict[str, tuple[str, Any]] = {
         "converge.coordination._negotiation.delegation_record.DelegationRecord.revoked",
         anybody_revokes,
     ),
-    "a revocation does not cascade": ("converge.coordination.delegation.inactive_reason", the_last_link_alone),
+    "a revocation does not cascade": (
+        "converge.coordination._negotiation.delegations.inactive_reason",
+        the_last_link_alone,
+    ),
     "a scope may widen": ("converge.coordination._negotiation.delegation_record.excess", lambda outer, inner: None),
-    "limits of others are allowed": ("converge.coordination.delegation.permits", lambda scope, action, amount: True),
+    "limits of others are allowed": (
+        "converge.coordination._negotiation.delegations.permits",
+        lambda scope, action, amount: True,
+    ),
 }
 
 
