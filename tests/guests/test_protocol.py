@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
-from jwt.utils import base64url_decode
+from jwt.utils import base64url_decode, base64url_encode
 
 from converge.app import App
 from converge.coordination.bidding import AuctionType, BiddingProtocol
@@ -195,3 +195,11 @@ def test_the_page_has_the_limits_of_the_code():
         "deaths of a guest during one ask": _stand_in.MAX_DEATHS,
     }
     assert _tokens.MAX_REQUEST_BYTES == server.MAX_BODY_BYTES
+
+
+@pytest.mark.parametrize("key", ["A/" + "A" * 41, "A+" + "A" * 41, "", 7])
+def test_a_key_that_is_not_base64url_is_refused_without_a_warning(key):
+    header = json.dumps({"alg": "EdDSA", "typ": "converge-ask", "jwk": {"kty": "OKP", "crv": "Ed25519", "x": key}})
+    token = f"{base64url_encode(header.encode()).decode()}.e30.{'A' * 86}"
+    with pytest.raises(GuestError, match="no usable Ed25519 key"):
+        open_token(token, "ask", dict)

@@ -29,6 +29,7 @@ _NEWER_NAME = "Ed25519"  # of the same algorithm, by RFC 9864. It is accepted, b
 _JWS = jwt.PyJWS(algorithms=[_ALGORITHM])
 _JWS.register_algorithm(_NEWER_NAME, _JWS.get_algorithm_by_name(_ALGORITHM))
 # The last character of a signature has four spare bits. They must be 0, or one signature would have 16 spellings.
+_BASE64URL = re.compile(r"[\w-]+", re.ASCII)
 _COMPACT = re.compile(r"([\w-]{1,400})\.[\w-]+\.[\w-]{85}[AQgw]", re.ASCII)
 
 
@@ -123,7 +124,10 @@ def _key_in_header(header: str, kind: str) -> tuple[str, jwt.Key]:
     """A header has these three fields and no other, so no option of JOSE can change how it is checked."""
     try:
         fields: Any = parse_json(base64url_decode(header).decode())
-        check_public_key(public_key := base64url_decode(fields["jwk"]["x"]))
+        encoded_key = fields["jwk"]["x"]
+        # The decoder only warns of "+" and "/", and a stranger must not be able to cause warnings.
+        public_key = base64url_decode(encoded_key) if _BASE64URL.fullmatch(encoded_key) else b""
+        check_public_key(public_key)
     except ValueError, TypeError, KeyError, ConvergeError:
         raise GuestError(f"the header of the {kind} has no usable Ed25519 key as its jwk") from None
     algorithm = _NEWER_NAME if fields.get("alg") == _NEWER_NAME else _ALGORITHM
