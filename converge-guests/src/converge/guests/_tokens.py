@@ -28,8 +28,8 @@ _ALGORITHM = "EdDSA"
 _NEWER_NAME = "Ed25519"  # of the same algorithm, by RFC 9864. It is accepted, but not sent
 _JWS = jwt.PyJWS(algorithms=[_ALGORITHM])
 _JWS.register_algorithm(_NEWER_NAME, _JWS.get_algorithm_by_name(_ALGORITHM))
-# The last character of a signature has four spare bits. They must be 0, or one signature would have 16 spellings.
 _BASE64URL = re.compile(r"[\w-]+", re.ASCII)
+# The last character of a signature has four spare bits. They must be 0, or one signature would have 16 spellings.
 _COMPACT = re.compile(r"([\w-]{1,400})\.[\w-]+\.[\w-]{85}[AQgw]", re.ASCII)
 
 
