@@ -119,6 +119,19 @@ def pytest_runtest_teardown() -> None:
 
 
 @pytest.fixture
+def many_open_files():
+    """Make each new descriptor too high for `select()`, as in a server with a thousand connections."""
+    resource = pytest.importorskip("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 4096), hard))
+    descriptors = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
+    yield
+    for descriptor in descriptors:
+        os.close(descriptor)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.fixture
 def no_earlier_garbage() -> None:
     """Collect what earlier tests have dropped, while no event loop runs. For tests that count a loop's tasks.
 

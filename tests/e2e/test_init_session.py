@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
 import termios
 import time
 from contextlib import ExitStack, closing, suppress
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -83,7 +83,7 @@ class Terminal:
         """Read until the screen shows exactly this, or else to the end."""
         deadline = time.monotonic() + PATIENCE_SEC
         with suppress(OSError):  # the command has ended
-            while self.text != until and select.select([self._screen], [], [], max(deadline - time.monotonic(), 0))[0]:
+            while self.text != until and wait([self._screen], max(deadline - time.monotonic(), 0)):
                 if not (data := os.read(self._screen, 65_536)):
                     break
                 self.output += data

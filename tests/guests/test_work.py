@@ -36,6 +36,11 @@ async def test_an_unchanged_app_works_as_a_guest_and_streams_its_progress(host):
         assert await handle == 900
 
 
+async def test_a_gateway_with_many_open_files_sees_new_tasks(many_open_files, host):
+    async with lab_at(host) as (app, _), asyncio.timeout(30):
+        assert await guest("lab", app).submit("ocr", pages=3) == 900
+
+
 async def test_the_records_of_a_guest_keep_the_fields_of_a_later_release(host):
     def keys_of_lab():
         return [key for kind in ("guest", "presence", "ask") for key in host.store.list(f"guests.{kind}:lab")]

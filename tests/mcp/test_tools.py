@@ -37,6 +37,12 @@ async def test_every_tool_of_the_server_is_a_tool(fake: Fake) -> None:
         assert await echo.run({"text": "héllo"}) == "héllo"
 
 
+@pytest.mark.usefixtures("many_open_files")
+async def test_a_process_with_many_open_files_starts_a_server(fake: Fake) -> None:
+    async with fake() as tools:
+        assert await by_name(tools)["echo"].run({"text": "hi"}) == "hi"
+
+
 @pytest.mark.parametrize("value", ["${TOKEN}", "hunter2 ${TOKEN}", "${env:TOKEN}", "${TOKEN:-hunter2}"])
 async def test_a_placeholder_in_env_is_taken_literally_with_a_warning(fake: Fake, caplog, value) -> None:
     async with fake(env={"KEY": value, "PRICE": "$5 {net}"}):

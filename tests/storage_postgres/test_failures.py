@@ -6,7 +6,7 @@ import random
 import subprocess
 import threading
 from contextlib import closing
-from select import select
+from multiprocessing.connection import wait
 
 import psycopg
 import pytest
@@ -130,7 +130,7 @@ def test_a_crash_keeps_what_was_accepted_and_reuses_no_version(server: LocalPost
         server.crash()
         notices.clear()
         server.start()
-        assert select([notices], [], [], 30)[0], "the listener has reconnected"
+        assert wait([notices], 30), "the listener has reconnected"
         assert store.changes(0) == (cursor, changes)
         assert store.compare_and_set("next", 1, 0) > cursor
         with pytest.raises(CursorExpired):

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import threading
 from contextlib import AsyncExitStack, ExitStack, closing
-from select import select
+from multiprocessing.connection import wait
 
 import pytest
 
@@ -146,7 +146,7 @@ def useless_url(request, server, closed_port):
 
 def is_signalled_again(notices):
     notices.clear()
-    return bool(select([notices], [], [], LONGEST_WAIT_SEC)[0])
+    return bool(wait([notices], LONGEST_WAIT_SEC))
 
 
 def test_a_listener_that_has_never_heard_a_write_keeps_signalling(url, useless_url, monkeypatch):
@@ -162,7 +162,7 @@ def test_a_listener_trusts_its_connection_only_for_a_while_after_a_write(url, mo
 
     def is_silent():
         notices.clear()
-        return not select([notices], [], [], 0.2)[0]
+        return not wait([notices], 0.2)
 
     with PostgresStore(url) as store, closing(store.notices()) as notices:
         wait_for(lambda: store.put("k", 1) or is_silent(), "the signals to end")

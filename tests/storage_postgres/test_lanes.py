@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from select import select
+from multiprocessing.connection import wait
 
 import psycopg
 import pytest
@@ -32,9 +32,9 @@ def test_tasks_and_mail_do_not_wake_each_others_readers(url, no_false_alarms, wr
         with closing(store.notices_under(other)) as quiet, closing(store.notices_under(written)) as woken:
             assert store.lanes(other).take(["ready"], 1, 1)
             store.put(f"{written}1", 1)
-            assert select([quiet, woken], [], [], 30)[0] == [woken]
+            assert wait([quiet, woken], 30) == [woken]
             store.put_many(dict.fromkeys([other, *map(str, range(2000))]))  # too many to name
-            assert select([quiet], [], [], 30)[0]
+            assert wait([quiet], 30)
 
 
 @pytest.mark.parametrize("rows", [20_000, pytest.param(1_000_000, marks=pytest.mark.soak)])

@@ -1,7 +1,7 @@
 """A process reads its own mail, and is woken by no other."""
 
 from contextlib import closing
-from select import select
+from multiprocessing.connection import wait
 
 from converge.core.message import Message
 from converge.core.topic import Topic
@@ -32,6 +32,6 @@ def test_narrowed_notices_tell_only_of_their_mailboxes(url, no_false_alarms):
             quiet.narrow(["mail:carol:"])
             woken.narrow(["mail:alice:", "mail:bob:"])
             store.put_many({"mail:bob:1": 1, "mailbox:dave": 1})
-            assert select([quiet, woken], [], [], 30)[0] == [woken]
+            assert wait([quiet, woken], 30) == [woken]
             store.put_many({f"mail:{number}:1": 1 for number in range(1_000)} | {"mail:carol:1": 1})  # too many to name
-            assert select([quiet], [], [], 30)[0]
+            assert wait([quiet], 30)

@@ -5,7 +5,7 @@ import socket
 import subprocess
 from contextlib import closing
 from functools import partial
-from select import select
+from multiprocessing.connection import wait
 
 import psycopg
 import pytest
@@ -79,7 +79,7 @@ def test_notices_come_through_the_direct_url(server, pooler, schema):
         closing(store.notices()) as notices,
     ):
         store.put("k", 1)
-        assert select([notices], [], [], 30)[0]
+        assert wait([notices], 30)
 
 
 def test_a_write_that_times_out_leaves_no_lock_on_the_backend(server, pooler, schema):

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from select import select
+from multiprocessing.connection import wait
 from uuid import uuid4
 
 import psycopg
@@ -125,7 +125,7 @@ def test_the_listener_polls_on_a_full_server_and_gives_its_place_to_calls(server
     with PostgresStore(url.replace("postgres@", f"{role}@")) as store, closing(store.notices()) as notices:
         store.put("k", 1)
         notices.clear()
-        assert select([notices], [], [], 30)[0]
+        assert wait([notices], 30)
         execute(server, f"SELECT pg_terminate_backend(pid) {ours}")
         wait_for(lambda: execute(server, f"SELECT 1 {ours} AND query LIKE 'LISTEN%'"), "the listener")
         assert store.get("k") == 1

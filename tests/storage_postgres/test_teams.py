@@ -3,7 +3,7 @@
 import subprocess
 import sys
 from contextlib import ExitStack, closing
-from select import select
+from multiprocessing.connection import wait
 
 import pytest
 
@@ -74,7 +74,7 @@ class Members:
 
 
 def is_signalled(notices, timeout_sec=30):
-    return bool(select([notices], [], [], timeout_sec)[0])
+    return bool(wait([notices], timeout_sec))
 
 
 def resting(server, schema):

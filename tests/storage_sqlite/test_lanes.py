@@ -5,7 +5,7 @@ import sys
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from select import select
+from multiprocessing.connection import wait
 
 import apsw
 import pytest
@@ -57,7 +57,7 @@ def test_holds_reach_other_objects_and_send_no_notice(store, path):
         assert store.list() == other.list()  # a connection's first read opens the log, which may be a false alarm
         notices.clear()
         assert [[*each.lanes("").take(["ready"], 2, 60)] for each in (store, other, store)] == [["a", "b"], ["c"], []]
-        assert not select([notices], [], [], 0)[0]
+        assert not wait([notices], 0)
 
 
 def test_the_work_of_a_query_does_not_grow_with_a_lane(store):

@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import closing
-from select import select
+from multiprocessing.connection import wait
 
 import pytest
 
@@ -130,7 +130,7 @@ async def test_a_reader_of_mail_sleeps_through_the_writes_of_tasks(open_store, t
         notices, woken = store.notices_under("mail"), asyncio.Event()
         with closing(Pace(asyncio.get_running_loop(), notices, woken.set)) as pace:
             store.put("task:1", 1)
-            assert not select([notices], [], [], 0)[0]
+            assert not wait([notices], 0)
             assert pace.pause(changed=False, others_changed=True) == NOTIFIED_INTERVAL_SEC
             store.put("mail:1", 1)
             await woken.wait()

@@ -9,7 +9,7 @@ import sys
 import threading
 from contextlib import closing
 from itertools import accumulate
-from select import select
+from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -33,7 +33,7 @@ needs_inotify = pytest.mark.skipif(sys.platform != "linux", reason="only Linux h
 
 
 def is_told(notices: Notices) -> bool:
-    return bool(select([notices], [], [], 0)[0])
+    return bool(wait([notices], 0))
 
 
 @pytest.fixture

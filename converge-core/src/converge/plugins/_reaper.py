@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-import select
+import selectors
 import signal
 import subprocess
 import sys
@@ -80,10 +80,13 @@ def main(lifeline: int, grace_sec: float, command: list[str], handed: Sequence[i
 def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int, *, adopts: bool) -> bool:
     """Wait until the command exits or the lifeline is closed; False when a heartbeat is late."""
     deadline: float | None = None
-    with suppress(ConnectionError):  # the holder was killed before it had read our report
+    # The connection fails if the holder was killed before it had read our report.
+    with suppress(ConnectionError), selectors.DefaultSelector() as selector:
+        selector.register(lifeline, selectors.EVENT_READ)
+        selector.register(signals, selectors.EVENT_READ)
         while process.poll() is None:
             timeout = None if deadline is None else max(0, deadline - time.monotonic())
-            ready, _, _ = select.select([lifeline, signals], [], [], timeout)
+            ready = [key.fd for key, _ in selector.select(timeout)]
             if lifeline in ready:
                 if not (heartbeats := os.read(lifeline, 4096)):
                     break

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import select
+import selectors
 import threading
 import time
 from collections import defaultdict
@@ -123,13 +123,15 @@ class Watch:
     def _wait_for_notice(self, notices: Notices) -> None:
         """Return after a notice, or when the store is to be read in case one was lost. It blocks."""
         pause = _NOTIFIED_PAUSE_SEC if self.records.store.networked and notices.is_after_commit else _QUIET_SEC
-        for _ in range(round(pause / _QUIET_SEC)):  # in short waits, so that it sees a stop
-            if select.select([notices], [], [], _QUIET_SEC)[0]:
-                notices.clear()
-                time.sleep(0 if notices.is_after_commit else _PAUSE_SEC / 4)
-                return
-            if self._is_stopping.is_set():
-                return
+        with selectors.DefaultSelector() as selector:
+            selector.register(notices, selectors.EVENT_READ)
+            for _ in range(round(pause / _QUIET_SEC)):  # in short waits, so that it sees a stop
+                if selector.select(_QUIET_SEC):
+                    notices.clear()
+                    time.sleep(0 if notices.is_after_commit else _PAUSE_SEC / 4)
+                    return
+                if self._is_stopping.is_set():
+                    return
 
     def _replace_all(self, changes: list[Change]) -> None:
         """Start anew. After a failover, the store may have gone back to earlier versions."""
