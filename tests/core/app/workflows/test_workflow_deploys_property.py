@@ -33,7 +33,6 @@ import pytest
 
 from converge.app import check_workflows
 from converge.app._workflows.concurrency.facts import Fact
-from converge.coordination._journal import read_calls
 from converge.coordination.errors import InvalidTransition
 from converge.core._store.task_layout import wake_up
 from converge.core.task import Task
@@ -80,13 +79,11 @@ class Effect:
     value: str | None  # the argument of a call, or the result that a compensation got
     key: str
     task_id: str
-    slot: str  # in the journal of that task
     copy: int  # how often its order had been requeued
     process: int
     receipt: str = ""
     is_running: bool = True
     has_overtaken: bool = False  # it began while its call was still running
-    is_unrecorded: bool = False  # a crash has lost the write that said it had begun
 
     def __str__(self):
         verb = "undo" if self.is_compensation else "do"
@@ -129,8 +126,7 @@ class World:
         if self.has_crashed:
             raise ConnectionAbortedError("this process is dead, and nothing that it stores is kept")
         call, copy = current_call(), len(self.orders[what[0]].task_ids) - 1
-        slot = ":".join(call._call_id.split(":")[-2:])
-        effect = Effect(what, is_compensation, value, call.once_key, call.task_id, slot, copy, self.process)
+        effect = Effect(what, is_compensation, value, call.once_key, call.task_id, copy, self.process)
         running = (other.what for other in self.effects if other.is_running and other.process == self.process)
         effect.has_overtaken = is_compensation and what in running
         self.effects.append(effect)
@@ -355,18 +351,8 @@ class Scenario(Shop):
         self.deploy(self.file.read_text())
         for agent_id in [*self.tasks.holders()]:  # as the next process of the same agent does
             self.tasks.release_orphans(agent_id)
-        self.note_unrecorded_steps()
         self.world.process, self.world.has_crashed = self.world.process + 1, False
         self.met["crashes"] += 1
-
-    def note_unrecorded_steps(self):
-        """A step without a compensation may begin while its record is written, so a crash can leave no trace of it."""
-        latest = {effect.what[0]: effect for effect in self.world.effects if effect.process == self.world.process}
-        for number, effect in latest.items():
-            statement = self.statements[effect.what[1]]
-            if statement.function.kind == "step" and statement.compensation is None:
-                effect.is_unrecorded = effect.slot not in read_calls(self.store, self.orders[number].task_ids[0])
-                self.met["unrecorded steps"] += effect.is_unrecorded
 
     async def work_until_rest(self):
         """Work until each open task waits for an event or for other code. Return the ids of the latter."""
@@ -433,8 +419,6 @@ class Scenario(Shop):
             if redos[effect.what[1]] > 0 and earlier.copy < effect.copy and not effect.is_compensation:
                 redos[effect.what[1]] -= 1
                 self.met["redone calls"] += 1
-            elif earlier.is_unrecorded:  # the documented gap
-                self.met["unrecorded steps repeated"] += 1
             else:
                 self.faults.append(f"1: two keys: {earlier}; {effect}")
 
@@ -461,7 +445,7 @@ class Scenario(Shop):
             task_id = order.task_ids[0]
             if not order.events.issuperset(edit.behind) and any(each.startswith(task_id) for each in named):
                 self.faults.append(f"6: an edit ahead of order {order.number} does not fit it")
-            begun = {each.what[1:] for each in self.effects_of(order) if not each.is_unrecorded}
+            begun = {each.what[1:] for each in self.effects_of(order)}
             has_passed = any(label == edit.breaks and at[0] == str(self.old.restarts) for label, at in begun)
             is_bound = has_passed and not order.may_fail  # a retry is free to leave out what followed a failure
             if is_bound and self.task(task_id).is_open and task_id not in named:
@@ -545,7 +529,7 @@ def judge(folder, seeds, **options):
         met += scenario.met
         if scenario.faults:
             reports[seed] = scenario.report()
-    print(f"seeds {seeds} have met {dict(met)}")  # noqa: T201  # `pytest -rP` shows how often the known gap was met
+    print(f"seeds {seeds} have met {dict(met)}")  # noqa: T201  # `pytest -rP` shows it
     if reports:
         pytest.fail(f"seeds {[*reports]} break a rule\n{reports[min(reports)]}", pytrace=False)
     return met

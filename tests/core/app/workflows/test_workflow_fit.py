@@ -6,7 +6,7 @@ from textwrap import indent
 
 import pytest
 
-from converge.app import App
+from converge.app import App, check_workflows
 from converge.coordination.approvals import Approvals
 from converge.core._lineage import can_resume
 from converge.inspection import Selector
@@ -354,3 +354,68 @@ async def test_any_true_value_of_durable_makes_a_workflow(shop, durable):
     await shop.work()
     assert shop.why().startswith("Waits for code that fits it")
     assert shop.world.effects == "pay ship"
+
+
+@pytest.mark.parametrize("paid_before", [0, 2], ids=["first call", "later call"])
+@virtual
+async def test_a_crash_as_a_step_pays_and_a_deploy_give_it_no_second_key(shop, paid_before):
+    text = f"""
+      @app.step
+      async def quick(): pass
+      ---
+      for number in range({paid_before}): await pay(number)
+      await quick()
+    - await pay("old")
+    + await pay("new")
+    """
+    shop.start(text)
+    do, records_at_payment = shop.world.do, []
+
+    async def do_and_copy_the_store(*arguments):
+        records_at_payment.append(shop.records())
+        return await do(*arguments)
+
+    shop.world.do = do_and_copy_the_store
+    await shop.work()
+    shop.restart_from(records_at_payment[-1], program(text, is_new=True))
+    await shop.work(100)
+    assert "pay:new" not in shop.world.labels
+    assert "calls pay with other arguments than the task had" in shop.why()
+
+
+@virtual
+async def test_a_cleanup_fits_after_a_deploy_though_the_cancelled_call_had_not_begun(shop):
+    text = """
+      try:
+          await pay()
+          await ship()
+          await receive("paid")
+      except asyncio.CancelledError:
+          await sleep("before the refund", 60)
+          await refund()
+          raise
+    + await mail()
+    """
+    shop.start(text)
+    after_pay = [records for records in await shop.states_after_each_write() if "'pay'" in repr(records)]
+    assert any("'ship'" not in repr(records) for records in after_pay)
+    for records in after_pay:
+        shop.restart_from(records, program(text))
+        shop.world.labels.clear()
+        shop.cancel()
+        await shop.work(30)
+        shop.edit(text)
+        await shop.work(100)
+        assert shop.world.effects == "refund", shop.why("~cleanup")
+
+
+@virtual
+async def test_check_names_a_compensation_that_a_restart_has_carried_and_the_code_has_lost(shop):
+    text = booking("if turn == 0:\n    await book('a')\n    await restart(1)")
+    shop.start(text, options="on_restart='carry'")
+    states = await shop.states_after_each_write()
+    just_restarted = [records for records in states if "'round'" in repr(records) and "'go'" not in repr(records)][-1]
+    shop.restart_from(just_restarted, program(text.replace("back", "undo"), options="on_restart='carry'"))
+    shop.store.shared = True
+    (verdict,) = [each async for each in check_workflows(str(shop.file))]
+    assert verdict["misfit"] == "this code has no step back, which the task keeps as a compensation"

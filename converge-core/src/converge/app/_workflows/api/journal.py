@@ -490,6 +490,7 @@ class Journal:
             # If the worker's shutdown has failed a tool inside the step, a framework may have turned that error into
             # this result.
             replay.attempt.raise_failure_in_stop()
+            replay.writer.uses_key.setdefault(call.name, False)
             return cast("Plain", _copy_as_stored(result))
 
     def _tool_call_for(self, call: Call) -> ToolCall:
@@ -527,9 +528,8 @@ class Journal:
     async def _store_beginning(self, call: Call) -> None:
         """Have the entry of a step stored, and return when the step may run. That may be before the write ends.
 
-        So if the worker is killed in a step's first milliseconds, the journal may lack that step. If a deploy then
-        renames the step or changes its arguments, the replay takes it for a new step, with a new `once_key`. This
-        cannot happen to a step with a compensation, whose entry is always stored first.
+        So if the worker is killed in a step's first milliseconds, the journal may lack that step. That happens only to
+        a step that this worker has run before, and that has never used its `once_key` there.
         """
         replay = self._replay
         writer = replay.writer
@@ -757,6 +757,9 @@ def _may_overlap(replay: Replay, call: Call) -> bool:
         return _is_start_of_agent(replay)
     # Without its entry, nobody would compensate the step.
     if call.compensation:
+        return False
+    # Without its entry, a deploy that changes the step's arguments would give it a new key, so it would pay twice.
+    if replay.writer.uses_key.get(call.name, True):
         return False
     # After a race, the replay might take another path. And only a write that has just ended shows that the store is
     # up, and that no other attempt has replaced this one.

@@ -79,6 +79,8 @@ class JournalWriter:
         self.attempt = attempt
         self.paying_steps: set[str] = set()
         """The names of the steps that have read their keys. `Runner` shares them among the tasks of its worker."""
+        self.uses_key: dict[str, bool] = {}
+        """Whether any call of a step has used its key, to pay or for a subtask. By name, and shared likewise."""
         self.tasks = attempt.context.tasks
         self._task = attempt.task
         self.id = journal_id(self._task.id, self._task.constraints)

@@ -59,6 +59,7 @@ class Runner:
         self._is_workflow = is_workflow
         self._left_out_runs = LeftOutRuns()
         self._paying_steps: set[str] = set()
+        self._uses_key: dict[str, bool] = {}
 
     def start(self, attempt: Attempt, work: _Work, kind: str | None, require_grant: _Check) -> Awaitable[object]:
         """Return an awaitable that runs `attempt` at the body `work`, or at its cleanup, and gives the result.
@@ -72,6 +73,7 @@ class Runner:
         writer = JournalWriter(attempt, workflow_kind(kind) if self._is_workflow else kind)
         writer.is_agent = not self._is_workflow
         writer.paying_steps = self._paying_steps
+        writer.uses_key = self._uses_key
         if "cleans_up" in attempt.task.constraints:
             return call_user_code(self._clean_up, writer, work)
         return call_user_code(self._run_attempt, writer, work, require_grant)

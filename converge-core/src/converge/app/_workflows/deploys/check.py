@@ -242,7 +242,9 @@ class _Checker:
             ended = self._context.tasks._tasks.read(ended_id)
             is_replayed = needs_replay(log, str(ended_id), ended and ended[0])
         elif not log.calls and isinstance(worker, FunctionWorker):  # a dry run would have nothing to compare
-            return _why_arguments_misfit(worker._function, record, log.restarted.get("inputs"))
+            if misfit := _why_arguments_misfit(worker._function, record, log.restarted.get("inputs")):
+                return misfit
+            is_replayed = False  # the compensations that a restart has carried still have to fit
         attempt = Attempt(worker, self._context, record, cast("Any", None))
         with calling(call_for(worker, record, None)):
             mismatch, _ = await try_code(attempt, log, self._projects[worker.id], worker.work if is_replayed else None)

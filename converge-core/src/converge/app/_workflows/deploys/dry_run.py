@@ -14,12 +14,13 @@ from __future__ import annotations
 import asyncio
 import re
 from functools import partial
-from itertools import combinations, islice
+from itertools import combinations, islice, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from converge.app._workflows.api.client_calls import ClientCalls
 from converge.app._workflows.attempt.body_run import BodyRun, restart_in
 from converge.app._workflows.attempt.journal_writer import JournalWriter
+from converge.app._workflows.concurrency.branch_scheduler import CANCEL
 from converge.app._workflows.concurrency.facts import SEEN
 from converge.app._workflows.deploys.change_markers import CHANGED, change_in
 from converge.app._workflows.deploys.mismatch import JournalMismatch
@@ -166,7 +167,9 @@ class _DryReplay(ClientCalls):
             call.entry_key not in self.entries and call.kind != "approval"
         )  # rules outside the code decide on approvals
         if is_new and self._changes.has_passed(call.branch):
-            required = (fact for fact in self.facts.unreached() if fact.binds)
+            # A cleanup cancels the calls that had not begun, so those replace none that follows the cancel.
+            before_cancel = takewhile(lambda fact: fact.entry_key != CANCEL, self.facts.ahead())
+            required = (fact for fact in before_cancel if fact.binds)
             in_line = (fact for fact in required if call.branch.is_in_line_with(fact.entry.get("branch", "")))
             missed = next(in_line, None)
             if missed is not None:

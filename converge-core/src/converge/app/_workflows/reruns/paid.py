@@ -54,4 +54,5 @@ def note_payments(replay: Replay, call: Call, key: str) -> None:
     if paid_with not in (None, key):
         fields["paid_with"] = str(paid_with)
     if fields:
+        replay.writer.uses_key[call.name] = True
         replay.note(call, **fields)
