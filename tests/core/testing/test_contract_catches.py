@@ -307,7 +307,7 @@ def test_what_is_left_out_shows_with_its_reason_and_what_is_missing_as_an_error(
         "-rs", "--tb=line", "-p", "no:asyncio", "-k", "process or killed or several or declared"
     )
     outcomes, text = ran.parseoutcomes(), ran.stdout.str()
-    of_processes, of_objects = 11, 3  # the parameters of one test counted
+    of_processes, of_objects = 12, 3  # the parameters of one test counted
     assert outcomes["skipped"] == (of_processes + of_objects) + of_processes, text
     for reason in ("the store declares durable = False, and not shared = True", "the class declares processes = 0"):
         assert reason in text

@@ -68,6 +68,8 @@ class Shop:
         async def sell_plainly(order: str) -> str:
             return await sell.submit(order)
 
+        self.charge = charge
+        self.ship = ship
         self.keyed = keyed
         self.unkeyed = unkeyed
         self.sell = sell
@@ -156,6 +158,34 @@ async def test_a_redo_of_another_step_is_no_answer():
         with pytest.raises(InvalidTransition, match="--redo charge"):
             shop.retry(task_id, redo=["ship"])
         assert await shop.retry(task_id, redo=["ship"], same=True) == "receipt 1"
+
+
+async def test_nor_is_a_redo_of_a_payment_that_has_a_compensation():
+    shop = Shop(REFUND)
+
+    @shop.app.step
+    async def release() -> None: ...
+
+    @shop.app.step(compensate=release)
+    async def reserve() -> str:
+        return current_call().once_key
+
+    @shop.app.workflow
+    async def sell_reserved(order: str) -> str:
+        await reserve()
+        try:
+            receipt = await shop.charge(order)
+            await shop.ship(order)
+        except TaskFailed:
+            await shop.keyed(receipt)
+            raise
+        return receipt
+
+    async with shop.app.workers():
+        task_id = await shop.failed(sell_reserved.submit("A-7"))
+        await shop.app.tasks.wait_async(f"{task_id}~cleanup", 30)
+        with pytest.raises(InvalidTransition, match="--redo charge"):
+            shop.retry(task_id, redo=["reserve"])
 
 
 async def test_a_redone_payment_is_refunded_again_if_the_retry_fails_too():

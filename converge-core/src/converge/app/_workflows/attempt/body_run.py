@@ -379,6 +379,7 @@ class BodyRun:
         was_hidden = bool(escaped) and all(entry.get("hidden") for entry in escaped)
         changes = failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error)
 
+        failure = error
         if not isinstance(error, Retry) and failures.is_inherited(error, self._attempt.task.id):
             error = Retry()  # the error is from before this retry, which has not tried the work yet
         elif is_final and not isinstance(error, GiveUp | Retry):
@@ -388,7 +389,7 @@ class BodyRun:
 
         self._record_for_retry(changes)
         if not replay.is_agent and (stop := refund_stop(self._attempt.task, self._writer.log)) is not None:
-            error = _give_up(f"{reason_of(error)}; {stop}", error)
+            error = _give_up(f"{reason_of(failure)}; {stop}", failure)
         raise error
 
     def _end_cleanup(self, cleanup: Cleanup) -> None:
