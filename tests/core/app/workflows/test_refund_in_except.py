@@ -160,6 +160,14 @@ async def test_a_redo_of_another_step_is_no_answer():
         assert await shop.retry(task_id, redo=["ship"], same=True) == "receipt 1"
 
 
+async def test_nor_is_a_redo_of_the_step_in_except():
+    shop = Shop(REFUND)
+    async with shop.app.workers():
+        task_id = await shop.failed(shop.sell.submit("A-7"))
+        with pytest.raises(InvalidTransition, match="--redo charge"):
+            shop.retry(task_id, redo=["keyed"])
+
+
 async def test_nor_is_a_redo_of_a_payment_that_has_a_compensation():
     shop = Shop(REFUND)
 

@@ -5,6 +5,7 @@ are deployed in turn until all orders have ended, amid crashes, cancels, deadlin
 Some retries redo a step. These rules must hold:
 
 1. No effect happens under two once_keys, unless it was compensated in between, or a retry has named it to redo.
+   A retry that redoes a payment says that the steps in `except` were refunds, which then count as named too.
 2. A task that does not fit the code runs nothing but compensations.
 3. A task that has only waited ends, after a rollback, as if there had been no deploy.
 4. `check_workflows` names exactly the tasks that wait for other code once they are woken.
@@ -33,6 +34,7 @@ import pytest
 
 from converge.app import check_workflows
 from converge.app._workflows.concurrency.facts import Fact
+from converge.coordination._journal import read_calls
 from converge.coordination.errors import InvalidTransition
 from converge.core._store.task_layout import wake_up
 from converge.core.task import Task
@@ -304,6 +306,8 @@ class Scenario(Shop):
         label = self.operator.choice(calls)[1]
         count = sum(call[1] == label for call in calls)
         step = f"{self.statements[label].function.name}:{self.operator.randint(1, count)}"
+        recorded = read_calls(self.store, order.task_ids[0]).values()
+        refunds = [call["name"].split("_")[1] for call in recorded if call.get("may_refund")]
         try:
             retry_id = self.tasks.requeue(order.task_ids[-1], redo=[step])
         except InvalidTransition as refusal:
@@ -311,6 +315,8 @@ class Scenario(Shop):
             return None
         self.tell(f"order {order.number} redoes {step}")
         order.redos[label] += 1
+        if self.statements[label].compensation is None and label not in refunds:
+            order.redos.update(refunds)
         order.may_fail = True  # as after a failure, the retry is free to leave out what has followed the call
         return retry_id
 
