@@ -206,7 +206,7 @@ async def test_a_server_that_is_killed_while_idle_is_started_for_the_next_call(f
 @pytest.mark.soak
 async def test_a_server_that_dies_again_and_again_is_left_alone_for_a_while(fake: Fake, tmp_path: Path) -> None:
     made, now = fake(), 100.0
-    made._connection._monotonic = lambda: now
+    made._connection._of_opener._monotonic = lambda: now
     async with made as tools:
         pauses: list[float] = []
         for _ in range(9):
@@ -215,7 +215,7 @@ async def test_a_server_that_dies_again_and_again_is_left_alone_for_a_while(fake
             if pauses:
                 with pytest.raises(MCPServerUnavailable, match=r"times in a row; next attempt in [\d.]+ s"):
                     await by_name(tools)["echo"].run({})
-            pauses.append(made._connection._not_before - now)
+            pauses.append(made._connection._of_opener._not_before - now)
             now += pauses[-1]
         assert pauses == [0, 0.5, 1, 2, 4, 8, 16, 30, 30]
         assert await by_name(tools)["echo"].run({"text": "at last"}) == "at last"

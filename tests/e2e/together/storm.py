@@ -58,7 +58,9 @@ class Storm(ExitStack):
     def open(self):
         self.diary = self.enter_context((self.folder / "storm.log").open("w", buffering=1))
         self.server = self.enter_context(LocalPostgres())
-        self.ledger = self.enter_context(closing(sqlite3.connect(self.folder / "ledger.db", 60, isolation_level=None)))
+        self.ledger = self.enter_context(
+            closing(sqlite3.connect(self.folder / "ledger.db", timeout=60, isolation_level=None))
+        )
         self.ledger.executescript(TABLES)
         self.store = self.enter_context(named_store(self.server.url).open(create=True))
         self.callback(self.save_store)
