@@ -86,21 +86,26 @@ async def test_the_step_that_failed_is_shown_as_failed_also_after_a_retry_has_ru
     assert shop.steps() == [("pay", "done"), ("ship", "failed")]
 
 
-@pytest.mark.parametrize(("seconds", "pages_for_each"), [(0.001, 1), (0.01, 2)])
+KEYLESS = "@app.step\nasync def look(what: int): await world.do('look', what, has_key=False)\n---\n"
+
+
+@pytest.mark.parametrize(
+    ("step", "seconds", "pages_for_each"), [("look", 0.001, 1), ("look", 0.01, 2), ("pay", 0.001, 2)]
+)
 @virtual
-async def test_only_a_step_that_takes_a_while_stores_its_beginning_apart(shop, seconds, pages_for_each):
-    shop.world.seconds = {f"pay:{number}": seconds for number in range(50)}
-    shop.start("for number in range(50): await pay(number)\nawait receive('go')")
+async def test_only_a_step_that_pays_or_takes_a_while_stores_its_beginning_apart(shop, step, seconds, pages_for_each):
+    shop.world.seconds = {f"{step}:{number}": seconds for number in range(50)}
+    shop.start(f"{KEYLESS}for number in range(50): await {step}(number)\nawait receive('go')")
     await shop.work(2)
     assert round(len(page_keys(shop)) / 50) == pages_for_each
 
 
 @virtual
 async def test_a_step_that_a_stop_cancels_in_its_first_moment_is_stored_as_begun(shop):
-    shop.world.seconds["ship"] = 100
-    shop.start("await pay()\nawait ship()\nreturn 1")
+    shop.world.seconds["look:2"] = 100
+    shop.start(f"{KEYLESS}await look(1)\nawait look(2)\nreturn 1")
     async with shop.module.app.workers():
-        while "ship" not in shop.world.labels:  # noqa: ASYNC110  # in virtual time
+        while "look:2" not in shop.world.labels:  # noqa: ASYNC110  # in virtual time
             await asyncio.sleep(0.000_1)
-        assert [name for name, _ in shop.steps()] == ["pay"], "its beginning waits for its result"
-    assert [name for name, _ in shop.steps()] == ["pay", "ship"]
+        assert [name for name, _ in shop.steps()] == ["look"], "its beginning waits for its result"
+    assert [name for name, _ in shop.steps()] == ["look", "look"]
