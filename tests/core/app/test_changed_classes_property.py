@@ -86,6 +86,8 @@ class Example:
             return "Pay"  # validation may prefer its twin
         if self.change_name == "a renamed field" and self.code == "file is gone":
             return "Payout"  # its new name is a new field, which the validator might fill
+        if self.change_name == "a renamed field" and self.kind == "named tuple":
+            return "note"  # as the lost field, or among the stored names of the new one's place
         if change.refuses:
             return f"Payout.{change.refuses}"
         if self.change_name == "a validator that repeats" and self.code != "file is gone":

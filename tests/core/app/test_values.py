@@ -6,6 +6,7 @@ from datetime import date
 from pathlib import Path
 from typing import Any, Literal
 
+import numpy as np
 import pydantic
 import pytest
 
@@ -61,6 +62,15 @@ async def test_a_generated_value_arrives_or_is_refused(seed):
                 assert picture(await handle) == picture(seen.pop()) == picture(value)
     assert all("the argument 'value'" in text for text in refusals)
     assert len(calls) - len(refusals) > 130, refusals
+
+
+@pytest.mark.parametrize(("hint", "number"), [(bool, np.True_), (int, np.int64(3)), (float, np.float32(0.5))])
+@pytest.mark.parametrize("model", [values.guarded(), values.Aliased(read=True, is_sent=True)])
+async def test_a_number_of_numpy_changes_no_model_beside_it(hint, number, model):
+    app = App(MemoryStore())
+    task = echo(app, tuple[hint, type(model)])
+    async with app:
+        assert picture(await task.submit((number, model))) == picture((number, model))
 
 
 async def test_steps_events_topics_and_agents_keep_values_too():

@@ -10,9 +10,9 @@ from functools import lru_cache
 from types import UnionType
 from typing import Any, cast
 
-from converge.core._exact_form import is_numpy_scalar
 from converge.core._plain_form import decode, encode, for_msgspec
 from converge.core._sorted_sets import PLAIN_SETS
+from converge.core._values.hints import is_numpy_scalar
 from converge.core.plain import same
 
 

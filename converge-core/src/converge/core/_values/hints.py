@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import typing
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -68,6 +69,11 @@ def options_of(hint: Hint) -> list[Hint]:
 def is_any(option: Hint) -> bool:
     """Return whether a hint says nothing about the class of a value."""
     return option is Any or option is object or isinstance(option, typing.TypeVar)
+
+
+def is_numpy_scalar(kind: type) -> bool:
+    """Return whether this is a scalar class of numpy, which need not be installed."""
+    return issubclass(kind, getattr(sys.modules.get("numpy"), "generic", ()))
 
 
 def item_options(options: Iterable[Hint], key: object) -> list[Hint]:
@@ -203,6 +209,9 @@ def _is_instance(value: object, kind: Any) -> bool:  # noqa: ANN401  # a class
         return name == ("AwareDatetime" if has_zone else "NaiveDatetime")
     if kind.__module__.startswith("pydantic."):
         kind = _CHECKS_OF_PYDANTIC.get(kind.__name__, kind)
+    # numpy's integers and booleans are no subclasses of Python's, but a sender may pass them as such.
+    if kind in (bool, int, float) and is_numpy_scalar(type(value)):
+        return type(typing.cast("Any", value).item()) is kind
     return isinstance(value, kind)
 
 
