@@ -16,7 +16,7 @@ from tests.matrix.shop.settings import Settings
 from tests.matrix.shop.world import Place, Trap
 
 TIMEOUT_SEC = 40  # all cells of a batch must reach their traps in this time, also on a busy machine
-ONLY_ORDER_A = {"have_paid": {}, "look": {}} | {name: {"order": "A"} for name in ("pay", "pay_task", "approved_step")}
+ONLY_ORDER_A = {"have_paid": {}, "look": {}} | {name: {"order": "A"} for name in ("pay", "pay_order", "approved_step")}
 
 
 def hold_inside(world, cell):

@@ -108,7 +108,7 @@ def question(cell):
 
 
 def add_tasks(app, name, settings):
-    pay_task = app.task(name="pay_task", concurrency=CONCURRENCY)(pay)
+    pay_task = app.task(name="pay_order", concurrency=CONCURRENCY)(pay)
 
     async def pay_both(cell):
         for order in "AB":
