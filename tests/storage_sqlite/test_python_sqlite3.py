@@ -12,6 +12,7 @@ import pytest
 from converge.app import App, TaskFailed
 from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.extensions.storage.sqlite._other_library import _warn_of_reader
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32" or not apsw.using_amalgamation, reason="there is no danger")
 REFUSAL = "Python's sqlite3 .* a file of its own"
@@ -63,6 +64,7 @@ async def test_every_name_of_the_file_is_refused_during_a_run_and_no_other(app, 
 
 @pytest.mark.parametrize("option", ["mode=ro", "immutable=1"])
 async def test_a_reader_is_warned_of_once(app, caplog, option):
+    _warn_of_reader.cache_clear()  # pytest may reuse the folder of an earlier test
     async with app:
         for _ in range(2):
             sqlite3.connect(f"file:s.db?{option}", uri=True).close()

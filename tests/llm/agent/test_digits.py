@@ -45,10 +45,12 @@ def assert_whole(value):
     assert isinstance(value, Invoice) or str(value.prices[1]) == "1.10"  # pydantic's schema does not mark decimals
 
 
-@pytest.mark.soak_except("reply0-Bill", "reply1-Invoice")
+@pytest.mark.soak_except("call-Bill", "text-Invoice")
 @pytest.mark.parametrize("kind", [Bill, Invoice])
 @pytest.mark.parametrize(
-    "reply", [calling("pay", f'{{"bill": {FIELDS}}}'), f'{{"name": "pay", "arguments": {{"bill": {FIELDS}}}}}']
+    "reply",
+    [calling("pay", f'{{"bill": {FIELDS}}}'), f'{{"name": "pay", "arguments": {{"bill": {FIELDS}}}}}'],
+    ids=["call", "text"],
 )
 @virtual
 async def test_in_the_arguments_of_a_tool(app, kind, reply):
