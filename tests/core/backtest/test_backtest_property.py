@@ -165,6 +165,13 @@ def test_a_workflow_is_the_same_unless_a_call_is_changed_and_no_step_runs(deploy
     assert take_notes(folder, "effects") == []
 
 
+def test_the_question_about_a_refund_is_no_part_of_the_error_that_is_compared(deploy):
+    deployment = deploy("generated_flows.py")
+    (task_id,) = record(deployment, record_flows, range(368, 369))
+    assert "it is not resumed" in deployment.tasks.get_task(task_id).error
+    assert deployment.backtest(task_id)[task_id]["verdict"] == "same"
+
+
 @pytest.mark.guarantee("A backtest runs a step")
 @batches(examples(200) // 2, size=5)
 def test_a_turn_is_the_same_unless_a_call_is_changed_and_sees_its_history_and_no_tool_runs(deploy, seeds):

@@ -8,6 +8,7 @@ import os
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from converge.application import import_object
+from converge.coordination._refunds import NOT_RESUMED
 from converge.core._signatures import signature_of
 from converge.core._task_text import call_text
 from converge.core.task import TaskState
@@ -126,4 +127,8 @@ def _is_function_call(task: Task) -> bool:
 
 
 def _ending_of(task: Task) -> dict[str, Plain]:
-    return {"result": task.result} if task.state is TaskState.COMPLETED else {"error": task.error}
+    if task.state is TaskState.COMPLETED:
+        return {"result": task.result}
+    # A rerun pays nothing, so only the past can have the question about a refund.
+    error = task.error and task.error.partition(f"; {NOT_RESUMED}")[0]
+    return {"error": error}

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from converge.coordination._journal import Entry, Fields, JournalLog
     from converge.core.plain import Plain
 
+NOT_RESUMED = "it is not resumed, as"
+"""In the error of a workflow, these words begin the question."""
+
 
 class PossibleRefund(NamedTuple):
     """The entry keys of a step in `except`, and of the payment that it has most likely taken back."""

@@ -36,7 +36,7 @@ from converge.app._workflows.undo.compensations import owed, to_carry
 from converge.app._workflows.undo.slips import is_slip
 from converge.app._workflows.undo.unbegun import has_never_begun
 from converge.coordination._journal import WARNING, drop_facts_since
-from converge.coordination._refunds import is_retry_by_person, possible_refunds, question_about
+from converge.coordination._refunds import NOT_RESUMED, is_retry_by_person, possible_refunds, question_about
 from converge.coordination._streams.questions import store_reply
 from converge.core._digits import DIGITS
 from converge.core._holds import Hold
@@ -496,7 +496,7 @@ def refund_stop(task: Task, log: JournalLog) -> str | None:
     has_earlier_step = any(log.calls[refund.step_key].get("by", task.id) != task.id for refund in refunds)
     is_unasked = has_earlier_step and is_retry_by_person(task.constraints)
     if is_unasked or any(refund.is_likely for refund in refunds):
-        return f"it is not resumed, as {question_about(refunds, log, task.id)}"
+        return f"{NOT_RESUMED} {question_about(refunds, log, task.id)}"
     return None
 
 
