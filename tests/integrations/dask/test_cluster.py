@@ -14,7 +14,8 @@ from functools import partial
 
 import dask
 import pytest
-from distributed import Client, default_client
+from distributed import Client, default_client, rpc
+from distributed.protocol.pickle import dumps
 
 from converge.app import App
 from converge.coordination.approvals import Approvals
@@ -46,8 +47,10 @@ async def ask_scheduler(client, expression):
 
 
 async def until_scheduler_has(cluster, expression):
-    async with cluster.client() as client, asyncio.timeout(PATIENCE_SEC):
-        while not await ask_scheduler(client, expression):  # noqa: ASYNC110  # Dask has no event for it
+    question = dumps(eval(f"lambda dask_scheduler: {expression}", {}))
+    # Not through a `Client`, whose handshake fails if the scheduler announces a cancel in that moment.
+    async with rpc(cluster.address) as scheduler, asyncio.timeout(PATIENCE_SEC):
+        while not (await scheduler.run_function(function=question))["result"]:  # noqa: ASYNC110  # Dask has no event
             await asyncio.sleep(0.02)
 
 
