@@ -745,6 +745,7 @@ def test_a_draft_outlasts_a_reload_and_a_switch_of_chats(browser, open_page, tmp
         browser.click("nav a")
         browser.see("First", ".user")
         assert of_all(browser, "#text", "value") == ["An old\ndraft"]
+    settle(browser)  # a chat that is still loading takes no message
     browser.click("#send")
     browser.see("Reply 2.")
     reload(browser)
