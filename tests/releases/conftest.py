@@ -64,7 +64,9 @@ def stores_for(test, module):
     if hasattr(test, "only"):
         return [store for store in RULE_STORES if version_of(store[0])[:2] == test.only]
     stores = DURABLE_STORES if getattr(module, "READS_DURABLE_WORK", False) else STORES
-    return [store for store in stores if version_of(store[0]) >= getattr(test, "since", ())]
+    oldest = getattr(test, "since", ())
+    newest = getattr(test, "up_to", version_of(PREVIOUS_RELEASE))
+    return [store for store in stores if oldest <= version_of(store[0])[:2] <= newest]
 
 
 def pytest_generate_tests(metafunc):

@@ -57,6 +57,9 @@ class Program:
         self.save(name, (await handle.stored()).id)
         return handle
 
+    async def settle(self):
+        """Wait for what takes long, once all programs have begun."""
+
     async def hang_until_the_upgrade(self):
         if not self.is_upgraded:
             self.is_stuck = True

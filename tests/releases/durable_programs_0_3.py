@@ -9,7 +9,7 @@ from converge.coordination.members import Members
 from converge.coordination.pool_manager import PoolManager
 from converge.ops import Operator
 from tests.releases.durable_programs import Program
-from tests.releases.samples import DAY, until
+from tests.releases.samples import DAY, VERSION, until
 
 SALE = Sale("ann", 8.0, "ann's key")
 REPORTS = [BallotReport(id="1", option="yes", votes={"ann": "yes"}), BiddingReport(id="2", sale=SALE)]
@@ -149,7 +149,7 @@ class Trips(Program):
             self.do(f"book {name}")
             return name
 
-        @self.app.step(**({} if self.is_upgraded else {"undoes": book}))  # `finally` calls it after a success too
+        @self.app.step(**({} if VERSION >= (0, 10) else {"undoes": book}))  # `finally` calls it after a success too
         async def unbook(name: str) -> None:
             await self.hang_until_the_upgrade()
             self.do(f"unbook {name}")

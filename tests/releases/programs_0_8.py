@@ -25,7 +25,7 @@ from tests.releases.durable_programs import Program
 from tests.releases.programs_0_5 import Threads, call_tool, chunks_of
 from tests.releases.programs_0_6 import words_in
 from tests.releases.programs_0_7 import Interrupted
-from tests.releases.samples import DAY, until
+from tests.releases.samples import DAY, VERSION, until
 
 
 class Vendor(LoopbackServer):
@@ -187,7 +187,8 @@ class AgentRepeats(Interrupted):
 class Reruns(Program):
     """A task asks an agent of each kind for the third time. Each of those reruns is closed to 0.7.
 
-    The first two runs have paid the orders A and B. The third pays B first, and is stuck in that call.
+    The first two runs have paid the orders A and B. The third is stuck in its first call. That is for B, unless
+    the release reuses the earlier replies, as 0.10 does.
     """
 
     def define(self):
@@ -448,3 +449,5 @@ PROGRAMS = [
     ObjectCalls,
     StoppingAnswers,
 ]
+if VERSION >= (0, 10):  # a call counts in the period in which it is made, so no task can spend yesterday's budget
+    PROGRAMS.remove(Periods)

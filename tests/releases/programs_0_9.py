@@ -45,7 +45,7 @@ from converge.pydantic_ai import durable
 from tests.releases.agent_kinds import ADD_AGENT, add_llm_agent, add_openai_agent, add_pydantic_ai
 from tests.releases.durable_programs_0_4 import why
 from tests.releases.programs_0_7 import Interrupted, NestedCalls, model_calling
-from tests.releases.samples import DAY, until
+from tests.releases.samples import DAY, VERSION, until
 
 
 class Cases(Interrupted):
@@ -266,7 +266,7 @@ class Callees(Cases):
 
 
 class OwnAgents(Cases):
-    """Tasks run an agent themselves, so its calls have the task's key. Each is in the middle of its first refund.
+    """Tasks run an agent themselves, whose calls have the task's key under 0.9. Each is in its first refund.
 
     The agent of the first task has one order to refund, and that of the second has two.
     """
@@ -727,7 +727,10 @@ class Restarts(Cases):
         async def bill_month(name: str, month: int) -> None:
             self.do(f"{name} bill {month}")
 
-        @self.app.workflow
+        # Since 0.10, only a workflow that says so can restart while it owes a compensation.
+        must_declare = VERSION >= (0, 10) and not self.is_upgraded
+
+        @self.app.workflow(**({"on_restart": "carry"} if must_declare else {}))
         async def subscribe(name: str, month: int = 1) -> int:
             await bill_month(name, month)
             if month == 1:
@@ -852,7 +855,7 @@ class WorkflowTools(Cases):
 
 
 class ToolBesideWorkflow(Cases):
-    """One reply has called a tool and a workflow. The `ToolNode` has run the tool, and the workflow waits."""
+    """One reply has called a tool and a workflow. The workflow waits. Under 0.9, the tool has run already."""
 
     def define(self):
         @langchain_tool
@@ -948,3 +951,5 @@ PROGRAMS = [
     InlineWorkflow,
     InferredCalls,
 ]
+if VERSION >= (0, 10):  # it refuses what these three do before the upgrade
+    PROGRAMS = [kind for kind in PROGRAMS if kind not in (Undos, Detours, InlineWorkflow)]

@@ -23,6 +23,13 @@ def version_of(release):
 
 
 PREVIOUS_RELEASE = max(RELEASES, key=version_of)
+_FORMATS = {(0, 5): 4, (0, 10): 5}
+"""The records format of each version that has raised it."""
+
+
+def format_of(release):
+    """The records format of a release since 0.5."""
+    return max(number for version, number in _FORMATS.items() if version <= version_of(release))
 
 
 def since(*version):
@@ -30,6 +37,16 @@ def since(*version):
 
     def mark(test):
         test.since = version
+        return test
+
+    return mark
+
+
+def up_to(*version):
+    """Run a test only on the stores of this version and earlier ones. Later ones cannot write what it reads."""
+
+    def mark(test):
+        test.up_to = version
         return test
 
     return mark

@@ -2,12 +2,15 @@
 
 import asyncio
 import hashlib
+import importlib.metadata
 import time
 from contextlib import contextmanager
 from unittest.mock import patch
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+VERSION = tuple(int(number) for number in importlib.metadata.version("converge-core").split(".")[:2])
+"""That of the installed release, such as (0, 9)."""
 DAY = 86_400
 WRITTEN_AT = 1_767_225_600  # 1 January 2026
 VALUE = {"text": "Zoë 東京\n", "bytes": b"\0\xff", "list": [1, 2.5, None, True], "big": 2**63 - 1}

@@ -20,12 +20,21 @@ from converge.core.clock import SystemClock
 from converge.extensions.llm import Blocked
 from converge.inspection import StoreView
 from converge.ops import Operator, read_audit
+from converge.testing.simulation import run_in_virtual_time
 from tests.releases import durable_programs as programs
 from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases import durable_programs_0_4 as programs_0_4
-from tests.releases import old_rules, programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_9
+from tests.releases import (
+    old_rules,
+    programs_0_5,
+    programs_0_6,
+    programs_0_7,
+    programs_0_8,
+    programs_0_9,
+    programs_0_10,
+)
 from tests.releases.durable_programs import QUOTE
-from tests.releases.recorded import DURABLE_STORES, RELEASES, RULE_STORES, only, since, version_of
+from tests.releases.recorded import DURABLE_STORES, RELEASES, RULE_STORES, only, since, up_to, version_of
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
 
 READS_DURABLE_WORK = True  # for conftest.py
@@ -215,8 +224,9 @@ async def test_controls_hold_until_they_are_ended_and_stay_in_the_audit_trail(up
 async def test_a_subscriber_handles_each_event_once(upgrade, written, store):
     post = upgrade(programs_0_3.Parcels)
     signups = ["signups"] if version_of(written.release) >= (0, 9) else []  # of programs_0_9.py
+    referrals = ["referrals"] if version_of(written.release) >= (0, 10) else []  # of programs_0_10.py
     topics = sorted(subscription["topic"] for subscription in StoreView(store).describe_subscriptions())
-    assert topics == ["parcels", *signups]
+    assert topics == ["parcels", *referrals, *signups]
     async with post.app.workers():
         handle = post.ship.handle(post.saved("ship"))
         await handle.send("next", 2)
@@ -497,14 +507,16 @@ async def test_the_interrupted_repeat_of_an_added_agent_keeps_the_key_of_the_fai
 
 
 @since(0, 8)
-async def test_each_kind_of_agent_pays_under_the_keys_of_its_earlier_runs(upgrade):
+async def test_each_kind_of_agent_pays_under_the_keys_of_its_earlier_runs(upgrade, written):
     shop = upgrade(programs_0_8.Reruns)
     before = {kind: shop.effects_of(kind) for kind in shop.callers}
     async with shop.app.workers():
         await asyncio.gather(*(caller.handle(shop.saved(kind)) for kind, caller in shop.callers.items()))
     for kind, effects in before.items():
         _, pay_a, pay_b, *_ = effects
-        assert effects == ["ask", pay_a, pay_b, "ask", pay_a, pay_b, "ask", pay_b], kind
+        # Since 0.10, a rerun reuses the replies that have led to a payment, so it keeps their order.
+        interrupted = pay_a if version_of(written.release) >= (0, 10) else pay_b
+        assert effects == ["ask", pay_a, pay_b, "ask", pay_a, pay_b, "ask", interrupted], kind
         assert set(shop.effects_of(kind)[len(effects) :]) == {"ask", pay_a, pay_b}, kind
 
 
@@ -535,6 +547,7 @@ async def test_an_interrupted_task_goes_on_before_those_that_wait(upgrade):
 
 
 @since(0, 8)
+@up_to(0, 9)
 async def test_a_retry_keeps_the_budget_of_the_period_in_which_it_was_made(upgrade):
     office = upgrade(programs_0_8.Periods)
     assert await office.finish() == "All paid."
@@ -593,6 +606,7 @@ async def wait_for_stop(program, task_id):
 
 
 @since(0, 9)
+@up_to(0, 9)
 async def test_each_undo_runs_once_and_a_retry_repeats_the_undone_charge_under_a_new_key(upgrade):
     shop = upgrade(programs_0_9.Undos)
     assert without_keys(shop.effects_of("cancelled")) == ["charge"]
@@ -635,6 +649,7 @@ async def test_a_step_in_except_is_not_repeated_and_a_retry_asks_about_it(upgrad
 
 
 @since(0, 9)
+@up_to(0, 9)
 async def test_a_durable_task_that_has_left_out_a_step_goes_on(upgrade, store):
     house = upgrade(programs_0_9.Detours)
     assert "'omitted'" in repr(store.get_many(store.list("journal:")))
@@ -666,6 +681,7 @@ async def test_a_rerun_pays_under_the_key_of_an_equal_call_and_stops_before_any_
 
 
 @since(0, 9)
+@up_to(0, 9)
 @pytest.mark.parametrize(
     ("same_as", "payments"), [(None, ["refund 1", "refund 2"]), (1, ["refund 1"])], ids=["new", "same"]
 )
@@ -683,7 +699,30 @@ async def test_an_agent_that_a_task_runs_itself_keeps_the_key_of_that_task_for_o
     assert booked(shop.effects_of("two")) == payments
 
 
+@since(0, 10)
+async def test_each_call_of_an_agent_that_a_task_runs_itself_keeps_its_own_key(upgrade):
+    shop = upgrade(programs_0_9.OwnAgents)
+    first = {name: shop.effects_of(name) for name in shop.NAMES}
+    async with shop.app.workers():
+        for name in shop.NAMES:
+            assert await shop.placate.handle(shop.saved(name)) == "Done."
+    assert shop.effects_of("one") == first["one"] * 2
+    assert shop.effects_of("two")[:-1] == first["two"] * 2
+    assert booked(shop.effects_of("two")) == ["refund 1", "refund 2"]
+
+
+@since(0, 10)
+async def test_the_second_event_of_an_interrupted_publisher_keeps_its_key_and_a_workflow_makes_none(upgrade):
+    club = upgrade(programs_0_9.Publishers)
+    before = {name: club.effects_of(name) for name in club.NAMES}
+    async with club.app.workers():
+        await asyncio.gather(*(club.sign_up.handle(club.saved(name)) for name in club.NAMES))
+        await until(lambda: len(club.effects_of("task")) > 1)
+    assert [club.effects_of(name) for name in club.NAMES] == [before["task"] * 2, before["workflow"]]
+
+
 @since(0, 9)
+@up_to(0, 9)
 async def test_the_second_event_of_an_interrupted_publisher_stops_and_a_workflow_makes_none(upgrade, store):
     club = upgrade(programs_0_9.Publishers)
     async with club.app.workers():
@@ -854,6 +893,7 @@ async def test_each_kind_of_agent_gets_the_result_of_the_workflow_that_it_has_ca
 
 
 @since(0, 9)
+@up_to(0, 9)
 async def test_a_tool_beside_a_workflow_runs_again_under_its_key(upgrade):
     office = upgrade(programs_0_9.ToolBesideWorkflow)
     (receipt,) = office.effects
@@ -862,7 +902,17 @@ async def test_a_tool_beside_a_workflow_runs_again_under_its_key(upgrade):
     assert office.effects == [receipt, receipt]
 
 
+@since(0, 10)
+async def test_a_tool_beside_a_workflow_runs_once_after_it(upgrade):
+    office = upgrade(programs_0_9.ToolBesideWorkflow)
+    assert office.effects == []
+    await office.countersign.handle(office.saved("subtask")).send("signature", "signed")
+    assert await office.finish() == "Done."
+    assert office.effects_without_keys == ["receipt"]
+
+
 @since(0, 9)
+@up_to(0, 9)
 async def test_a_workflow_that_has_begun_inside_its_tool_call_stops(upgrade):
     bank = upgrade(programs_0_9.InlineWorkflow)
     first, second = bank.effects
@@ -877,6 +927,261 @@ async def test_each_inferred_call_keeps_its_own_key(upgrade):
     assert await shop.finish() == "Done."
     assert shop.effects_without_keys == [*"12123"]
     assert len(set(shop.effects)) == len({effect.partition(": ")[2] for effect in shop.effects}) == 3
+
+
+@since(0, 10)
+def test_the_timers_of_asyncio_run_out_and_no_step_before_them_is_repeated(upgrade):
+    office = upgrade(programs_0_10.Timers)
+    draft = office.effects_of("working")[1]
+
+    async def finish_all():
+        with clock_set_to(WRITTEN_AT + 600):
+            async with office.app.workers():
+                handles = {name: office.make_offer.handle(office.saved(name)) for name in office.NAMES}
+                await handles["accepted"].send("reply", "yes")
+                outcomes = {name: await handles[name] for name in ("accepted", "working")}
+                await asyncio.sleep(office.SECONDS - 700)  # the timers were set at most 600 s before this test
+                assert [without_keys(office.effects_of(name)) for name in ("asleep", "expired")] == [["offer"]] * 2
+                async with asyncio.timeout(760):
+                    return outcomes | {name: await handles[name] for name in ("asleep", "expired")}
+
+    outcomes = run_in_virtual_time(finish_all())
+    assert outcomes == {"asleep": "in time", "accepted": "yes", "expired": "too late", "working": "in time"}
+    for name, outcome in outcomes.items():
+        drafts = ["draft", "draft"] if name == "working" else []
+        assert without_keys(office.effects_of(name)) == ["offer", *drafts, outcome]
+    assert office.effects_of("working")[1:3] == [draft, draft]
+
+
+@since(0, 10)
+def test_a_replay_keeps_the_outcomes_of_timers_that_have_run_out(upgrade):
+    cafe = upgrade(programs_0_10.PastTimers)
+
+    async def serve_all():
+        with clock_set_to(WRITTEN_AT + 600):
+            async with cafe.app.workers(), asyncio.timeout(600):
+                handles = [cafe.brew.handle(cafe.saved(name)) for name in cafe.NAMES]
+                for handle in handles:
+                    await handle.send("tasted")  # too late
+                    await handle.send("served", "tea")
+                return await asyncio.gather(*handles)
+
+    assert run_in_virtual_time(serve_all()) == ["tea", "tea"]
+    assert [cafe.effects_of(name) for name in cafe.NAMES] == [["begun", "ready"], ["begun", "untasted", "ready"]]
+
+
+@since(0, 10)
+async def test_branches_keep_their_equal_sleeps_their_keyed_steps_and_their_shared_subtask(upgrade):
+    with clock_set_to(WRITTEN_AT + DAY + 600), patch.object(SystemClock, "origin", "an earlier boot"):
+        fair = upgrade(programs_0_10.Branches)
+        right, right_is_done, left = fair.effects_of("keys")
+        async with fair.app.workers():
+            await fair.count_lots.handle(fair.saved("subtask")).send("count", 9)
+            results = [await fair.raffle.handle(fair.saved(name)) for name in ("sleeps", "keys", "shared")]
+    assert results == [[None, None], [2, 1], [9, 9]]
+    assert left != right
+    assert fair.effects_of("keys") == [right, right_is_done, left, left, "left is done"]
+    for name in ("sleeps", "shared"):
+        assert sorted(fair.effects_of(name)) == ["left is done", "right is done"]
+
+
+@since(0, 10)
+async def test_a_branch_does_not_get_the_result_of_an_equal_call_of_another(upgrade):
+    fair = upgrade(programs_0_10.Branches)
+    async with fair.app.workers():
+        await fair.raffle.handle(fair.saved("later")).send("left")
+        for task_id in (fair.saved("later"), fair.app.tasks.requeue(fair.saved("refused"))):
+            with pytest.raises(TaskFailed, match="two branches"):
+                await fair.raffle.handle(task_id)
+    for name in ("later", "refused"):
+        assert without_keys(fair.effects_of(name)) == ["draw", "right is done"]
+
+
+@since(0, 10)
+async def test_a_payment_stands_after_an_alert_and_after_the_answer_of_a_person(upgrade):
+    station = upgrade(programs_0_10.PaidHandlers)
+    names = ("alerted", "stands", "redone")
+    refunded, _, paid_anew = station.effects_of("redone")
+    async with station.app.workers():
+        for name in names:
+            assert await station.sell.handle(station.saved(name)) == f"receipt of {name}"
+    assert {name: without_keys(station.effects_of(name)) for name in names} == {
+        "alerted": ["pay", "alert", "print"],
+        "stands": ["pay", "refund", "print"],
+        "redone": ["pay", "refund", "pay", "pay", "print"],
+    }
+    assert refunded != paid_anew
+    assert station.effects_of("redone")[2:4] == [paid_anew, paid_anew]
+
+
+@since(0, 10)
+async def test_a_refund_in_except_is_finished_and_only_a_person_resumes_its_workflow(upgrade):
+    station = upgrade(programs_0_10.PaidHandlers)
+    _, refund = station.effects_of("refunding")
+    async with station.app.workers():
+        for name in ("refunding", "refunded"):
+            with pytest.raises(TaskFailed, match="not resumed"):
+                await station.sell.handle(station.saved(name))
+            with pytest.raises(InvalidTransition, match=r"return_fare ran .* --redo take_fare"):
+                station.app.tasks.requeue(station.saved(name))
+            retry_id = station.app.tasks.requeue(station.saved(name), redo=["take_fare"])
+            assert await station.sell.handle(retry_id) == f"receipt of {name}"
+    assert station.effects_of("refunding")[1:3] == [refund, refund]
+    assert without_keys(station.effects_of("refunding")) == ["pay", "refund", "refund", "pay", "print"]
+    assert without_keys(station.effects_of("refunded")) == ["pay", "refund", "pay", "print"]
+    for name in ("refunding", "refunded"):
+        assert booked(station.effects_of(name)) == ["pay", "refund", "pay", "print"]
+
+
+@since(0, 10)
+async def test_a_retry_asks_about_a_step_in_finally_and_does_not_pay_again(upgrade):
+    station = upgrade(programs_0_10.PaidHandlers)
+    async with station.app.workers():
+        with pytest.raises(InvalidTransition, match=r"release_seat ran .* --redo take_fare"):
+            station.app.tasks.requeue(station.saved("released"))
+        retry_id = station.app.tasks.requeue(station.saved("released"), same=True)
+        assert await station.sell_without_retry.handle(retry_id) == "receipt of released"
+    assert without_keys(station.effects_of("released")) == ["pay", "release", "print"]
+
+
+@since(0, 10)
+async def test_open_stops_ask_what_they_have_asked_and_each_answer_gives_its_key(upgrade):
+    shop = upgrade(programs_0_10.Stops)
+    for name, item in (("second", "shipping"), ("alike", "transfer")):
+        stop = await shop.stopped_before(name, item)
+        asked = shop.saved(f"question of {name}")
+        assert {field: stop[field] for field in asked} == asked
+    async with shop.app.workers():
+        for name, item in (("first", "goods"), ("first", "shipping"), ("second", "shipping")):
+            await shop.answer_same(name, item)
+        shop.app.tasks.answer_stop(shop.saved("alike"), same_as=None)
+        assert await shop.sell_basket.handle(shop.saved("first")) == 1
+        for name in ("second", "answered", "alike"):
+            assert await shop.pay_basket.handle(shop.saved(name)) == 1
+    requests = ["goods 50", "shipping 7", "goods 51", "shipping 8"]
+    assert {name: without_keys(shop.effects_of(name)) for name in shop.NAMES} == {
+        "first": requests,
+        "second": requests,
+        "answered": [*requests, "shipping 8"],
+        "alike": ["transfer to ann", "transfer to bob"],
+    }
+    payments = [booked(shop.effects_of(name)) for name in shop.NAMES]
+    assert payments == [*[["goods 50", "shipping 7"]] * 3, ["transfer to ann", "transfer to bob"]]
+
+
+@since(0, 10)
+async def test_workflows_that_have_called_a_compensation_end_and_a_retry_books_anew(upgrade):
+    ship = upgrade(programs_0_10.OwnCompensations)
+    async with ship.app.workers():
+        await ship.cruise.handle(ship.saved("kept")).send("aboard")
+        assert await ship.cruise.handle(ship.saved("kept")) == 2
+        assert await ship.cruise.handle(ship.app.tasks.requeue(ship.saved("failed"))) == 1
+        ship.app.tasks.cancel_task(ship.saved("cancelled"))
+        await until(lambda: ship.has_ended(f"{ship.saved('cancelled')}~cleanup"))
+    changed = ["book 1", "free 1", "book 2"]
+    # A cleanup also runs a compensation that the body has called. No two of these calls have the same key.
+    assert {name: booked(ship.effects_of(name)) for name in ship.NAMES} == {
+        "kept": changed,
+        "cancelled": [*changed, "free 2", "free 1"],
+        "failed": ["book 1", "free 1", "free 1", "book 1", "send"],
+    }
+    assert len(ship.effects) == len(set(ship.effects))
+
+
+@since(0, 10)
+async def test_an_interrupted_rollback_keeps_its_key_and_the_next_rollout_runs_once(upgrade):
+    site = upgrade(programs_0_10.Rollbacks)
+    (rollback,) = [effect for effect in site.effects if effect.startswith("roll back 1: ")]
+    async with site.app.workers():
+        assert await site.ship_version.handle(site.saved("next")) == 2
+        await until(lambda: site.has_ended(f"{site.saved('first')}~cleanup"))
+    assert sorted(site.effects) == [rollback, rollback, "switch to 1", "switch to 2"]
+
+
+@since(0, 10)
+async def test_an_event_that_is_published_again_after_an_error_is_paid_for_once(upgrade):
+    club = upgrade(programs_0_10.EqualEvents)
+    (reward,) = club.effects_of("stopped")
+    async with club.app.workers():
+        for name, publisher in club.publishers.items():
+            await publisher.handle(club.saved(name))
+            stop = await wait_for_stop(club, club.saved(name))
+            club.app.tasks.answer_stop(stop["task_id"], same_as=1)
+            await until(lambda stop=stop: club.has_ended(stop["task_id"]))
+    assert club.effects_of("stopped") == [reward, reward]
+    assert club.effects_of("waiting") == [club.effects_of("waiting")[0]] * 2
+
+
+@since(0, 10)
+async def test_an_interrupted_call_of_a_model_costs_a_budget_one_request(upgrade, store):
+    bank = upgrade(programs_0_10.Reservations)
+    (before,) = bank.app.usage(tenant="cork")
+    reserved = [budget["reserved"] for budget, _ in store.get_many(store.list("budget:")).values()]
+    # A stopped worker has billed an estimate for the call. A killed one has left its reservations.
+    assert (before["requests"], sum(map(len, reserved))) in {(2, 0), (1, len(bank.BUDGETS))}
+    async with bank.app.workers():
+        assert await bank.agent.handle(bank.saved("task")) == "Done."
+        for _ in range(2):
+            assert await bank.chat.ask("Think again.") == "Done."
+        with pytest.raises(TaskFailed) as declined:
+            await bank.chat.ask("And again.")
+    assert declined.value.raised(Blocked)
+    assert bank.effects == ["model"] * 5
+    (after,) = bank.app.usage(tenant="cork")
+    added = [after[amount] - before[amount] for amount in ("requests", "input_tokens", "output_tokens", "money")]
+    assert added == [3, 3000, 600, pytest.approx(0.012)]
+
+
+@since(0, 10)
+async def test_a_thread_of_a_graph_keeps_its_state_and_the_change_of_its_interrupted_turn(upgrade):
+    shop = upgrade(programs_0_10.GraphCarts)
+    async with shop.app.workers():
+        answers = [await shop.say("m3", "Add figs"), await shop.say("m4", "Add rice")]  # the first joins its answer
+    assert [*map(programs_0_5.text_of, answers)] == ["tea jam figs", "tea jam figs rice"]
+    assert shop.effects == ["Add tea", "Add jam", "Add figs", "Add rice"]
+
+
+@since(0, 10)
+async def test_a_graph_finds_all_its_memories_in_their_order(upgrade):
+    clinic = upgrade(programs_0_10.GraphMemories)
+    before = clinic.effects
+    memories = (await clinic.finish()).split(", ")
+    assert sorted(memories) == sorted(["hates tea", *(f"likes {food}" for food in (*clinic.FOODS[1:], "plums"))])
+    assert [memory for memory in memories if memory != "likes plums"] == clinic.saved("listed").split(", ")
+    assert clinic.effects == before
+
+
+@since(0, 10)
+async def test_a_thread_shows_its_files_and_its_model_gets_each_of_them(upgrade):
+    office = upgrade(programs_0_10.ThreadFiles)
+    plan = programs_0_10.file_part("plan.pdf", "application/pdf", programs_0_10.SECOND_PLAN)
+    async with office.app.workers():
+        answer = await office.say("m3", "Compare.", plan)  # the same message joins its answer
+        assert programs_0_5.text_of(answer) == "Plan Zoë,12 Photo Compare"
+        assert programs_0_5.text_of(await office.say("m4", "Thanks.")) == "Plan Zoë,12 Photo Compare Thanks"
+        thread = await office.thread()
+    assert thread[:4] == office.saved("thread")
+    assert [part["url"] for part in thread[4]["parts"] if part["type"] == "file"] == [plan["url"]]
+    assert office.files_seen == [programs_0_10.FIRST_PLAN, programs_0_10.PHOTO, programs_0_10.SECOND_PLAN]
+    assert office.effects == ["model"] * 4
+
+
+@since(0, 10)
+async def test_a_team_asks_only_the_members_that_have_not_answered_and_bills_each_call_once(upgrade):
+    camp = upgrade(programs_0_10.Teams)
+    before = camp.effects
+    (permit,) = [effect for effect in before if effect.startswith("permit south")]
+    photo = programs_0_10.file_part("map.png", "image/png", programs_0_10.PHOTO)
+    async with camp.app.workers():
+        answer = await camp.say("m2", "Where is it dry?", photo)  # the same message joins its answer
+        thread = await camp.thread()
+    assert programs_0_5.text_of(answer) == "Hello north is dry south is dry"
+    assert thread[:2] == camp.saved("thread")
+    assert [part["title"] for part in thread[3]["parts"] if part["type"] == "source-url"] == ["north", "south"]
+    assert camp.files_seen == [{"name": "map.png", "data": programs_0_10.PHOTO}]
+    assert camp.effects == [*before, permit, "scout", "editor"]
+    bill = [(row["agent"], row["requests"], row["money"]) for row in camp.app.usage(tenant="dune", by="agent")]
+    assert bill == [(agent, 2, pytest.approx(0.008)) for agent in ("editor", "planner", "scout")]
 
 
 @only(0, 2)

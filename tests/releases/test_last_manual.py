@@ -12,21 +12,7 @@ from tests.workers import worker_count
 
 pytestmark = pytest.mark.soak
 
-PAGE = "tests/docs/test_examples.py::test_a_reader_gets_what_the_page_shows"
-GUESTS = "tests/guests/test_example.py::test_the_demo_prints_what_its_readme_shows_and_leaves_nothing"
-BROKEN = {
-    f"{PAGE}[docs/on-call.md]": "reads `doctor`'s check `release`",
-    f"{PAGE}[docs/recipes/human-handoff.md]": "several words in a chat's raw events",
-    f"{PAGE}[docs/recipes/page-context.md]": "several words in a chat's raw events",
-    f"{PAGE}[docs/spending.md]": "the whole reason of a task that a budget has declined",
-    f"{PAGE}[docs/upgrading.md]": "reads `doctor`'s check `release`",
-    f"{GUESTS}[False]": "a guest with several functions",
-    f"{GUESTS}[True]": "a guest with several functions",
-    "tests/agent_contract/test_guide.py::test_the_adapter_of_the_guide_passes_the_contract[all]": "`build_checked`",
-    "tests/docs/test_alerts.py": "a name that only the generated reference listed",
-    "tests/examples/test_coding_team.py::test_only_a_change_that_passes_the_tests_is_merged": "`parse_toml`",
-    "tests/docs/test_warnings.py::test_only_a_budget_in_the_options_stops_a_loop[improve-50]": "an option's name",
-}
+BROKEN = {}
 """The test of each program that fails now, and words of the step in the changelog that explains it."""
 
 PROGRAMS = (
@@ -41,7 +27,7 @@ PROGRAMS = (
 )
 """The tests with which the release ran its pages and examples."""
 
-PROOFREADING = ("advice", "front_door", "guarantees", "install_page", "metrics", "pages", "pasting", "reference")
+PROOFREADING = ("advice", "front_door", "guarantees", "metrics", "pages", "pasting", "reference")
 """The files in tests/docs that check a text, and run no program."""
 
 

@@ -25,6 +25,7 @@ from converge.coordination.pool_manager import PoolManager
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.coordination.task_trust import TaskTrust
+from converge.core._migrations.kinds import FORMAT
 from converge.core._store.format import is_taken_over
 from converge.core.agent import Agent
 from converge.core.decisions import SubmitTask
@@ -55,9 +56,19 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8
+from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_10
 from tests.releases.guests import gateway, guests_command, lab
-from tests.releases.recorded import FIRST_RELEASE, FOLDER, PREVIOUS_RELEASE, RELEASES, ROOT, since, version_of
+from tests.releases.recorded import (
+    FIRST_RELEASE,
+    FOLDER,
+    PREVIOUS_RELEASE,
+    RELEASES,
+    ROOT,
+    format_of,
+    since,
+    up_to,
+    version_of,
+)
 from tests.releases.samples import (
     AGED_TASKS,
     CROWD,
@@ -452,9 +463,9 @@ def upgrade(store, tasks, tmp_path, monkeypatch):
 
 
 @since(0, 5)
-async def test_totals_remember_what_was_used_and_the_worker_raises_the_format(upgrade, store):
+async def test_totals_remember_what_was_used_and_the_worker_raises_the_format(upgrade, written, store):
     shop = upgrade(programs_0_5.Totals)
-    assert not is_taken_over(store)
+    assert is_taken_over(store) == (format_of(written.release) == FORMAT)
     async with shop.app.workers():
         for chat in shop.chats:
             assert "30 is left" in (await chat.ask("31"))["error"]
@@ -556,17 +567,20 @@ def test_facts_expire_a_year_after_their_last_use(store):
 
 
 @since(0, 6)
-async def test_the_budget_of_a_user_remembers_what_was_used_on_that_day(upgrade):
+async def test_the_budget_of_a_user_remembers_what_was_used_on_that_day(upgrade, written):
     school = upgrade(programs_0_6.Allowances)
     with pytest.raises(TaskFailed) as declined:
         await school.tutor.handle(school.saved("declined"))
     assert declined.value.raised(Blocked)
+    reason = declined.value.reason
+    if version_of(written.release) < (0, 10):
+        reason += " Your budget starts afresh on 2026-01-02 at 00:00 UTC."
     async with school.app.workers():
         await school.submit("hal")
         for user in ("hal", "ivy"):
             with pytest.raises(TaskFailed) as failure:
                 await school.submit(user)
-            assert failure.value.reason.startswith(f"{declined.value.reason} Your budget starts afresh on ")
+            assert failure.value.reason == reason
 
 
 @since(0, 6)
@@ -736,12 +750,47 @@ def test_a_task_whose_subtask_has_left_a_warning_is_shown(upgrade, written):
 
 
 @since(0, 9)
+@up_to(0, 9)
 async def test_the_worker_deletes_the_list_of_recent_warnings(upgrade, store):
     diner = upgrade(programs_0_8.Warnings)
     assert store.get("effect-warnings:recent")
     async with diner.app.workers():
         assert is_taken_over(store)
     assert store.get("effect-warnings:recent") is None
+
+
+@since(0, 10)
+async def test_the_ledger_keeps_each_bill_and_adds_to_it(upgrade, store):
+    desk = upgrade(programs_0_10.Ledger)
+
+    def bill(agent):
+        rows = desk.app.usage(agent=agent, by=["tenant", "user"])
+        amounts = ("requests", "input_tokens", "output_tokens", "unpriced", "money")
+        return {(row["tenant"], row["user"]): [row[amount] for amount in amounts] for row in rows}
+
+    def priced(calls):
+        return [calls, 1000 * calls, 200 * calls, 0, pytest.approx(0.004 * calls)]
+
+    expected = {
+        ("acme", "acme/tia"): priced(2),
+        ("acme", "admin"): priced(1),
+        ("acme", None): priced(1),  # of Una
+        ("bolt", "admin"): priced(1),
+        (None, "vic"): priced(1),
+        (None, None): priced(1),
+    }
+    assert bill("priced") == expected
+    assert bill("unpriced") == {("bolt", "bolt/wes"): [1, 1000, 200, 1, 0]}
+    assert "acme/una" not in repr(store.get_many(store.list("usage")))
+    async with desk.app.workers():
+        await desk.priced.options(user="acme/tia", tenant="acme").ask("Hi.")
+    expected["acme", "acme/tia"] = priced(3)
+    assert bill("priced") == expected
+    with clock_set_to(WRITTEN_AT + 30 * DAY):
+        sweep(store)  # it folds old records
+        assert bill("priced") == expected
+        totals = [(row["tenant"], row["requests"], row["money"]) for row in desk.app.usage(tenant="acme", by="tenant")]
+    assert totals == [("acme", 5, pytest.approx(0.02))]
 
 
 @pytest.mark.usefixtures("written")

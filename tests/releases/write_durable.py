@@ -1,7 +1,6 @@
 """Leaves the programs of durable_programs.py half done, with the installed release. record.py runs it."""
 
 import asyncio
-import importlib.metadata
 import importlib.util
 import os
 from pathlib import Path
@@ -12,8 +11,7 @@ from converge.app import App
 from converge.core.clock import SystemClock
 from converge.plugins import default_manager
 from tests.releases.durable_programs import PROGRAMS
-
-VERSION = tuple(int(number) for number in importlib.metadata.version("converge-core").split(".")[:2])
+from tests.releases.samples import VERSION
 
 if importlib.util.find_spec("converge.ops"):  # new in 0.3
     from tests.releases import durable_programs_0_3
@@ -43,6 +41,11 @@ if VERSION >= (0, 9):
     from tests.releases import programs_0_9
 
     PROGRAMS = [*PROGRAMS, *programs_0_9.PROGRAMS]
+if VERSION >= (0, 10):
+    from tests.releases import programs_0_10
+
+    # The timers of the first one run out while the others begin.
+    PROGRAMS = [programs_0_10.PastTimers, *PROGRAMS, *programs_0_10.PROGRAMS]
 
 
 def let_tools_hang():
@@ -66,6 +69,8 @@ async def begin_all(store, kinds, ending):
     async with app.workers():
         for program in programs:
             await program.begin()
+        for program in programs:
+            await program.settle()
         await asyncio.sleep(1)  # results and streams are stored in batches
         if ending == "killed":
             os._exit(0)

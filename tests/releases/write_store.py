@@ -37,7 +37,19 @@ from converge.policy.limits import Limits
 from converge.policy.trust import TrustModel
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.loop import AgentRuntime
-from tests.releases.samples import AGED_TASKS, CROWD, DAY, LONG_KEY, POOL, POSTER, VALUE, Model, identity, until
+from tests.releases.samples import (
+    AGED_TASKS,
+    CROWD,
+    DAY,
+    LONG_KEY,
+    POOL,
+    POSTER,
+    VALUE,
+    VERSION,
+    Model,
+    identity,
+    until,
+)
 
 IS_FIRST_RELEASE = importlib.util.find_spec("converge.app") is None
 if IS_FIRST_RELEASE:
@@ -77,6 +89,8 @@ if IS_SINCE_0_7:
 IS_SINCE_0_8 = importlib.util.find_spec("converge.adapters") is not None
 if IS_SINCE_0_8:
     from tests.releases import programs_0_8
+if VERSION >= (0, 10):
+    from tests.releases import programs_0_10
 
 ANN, BOB = identity("ann"), identity("bob")
 WRITERS = []
@@ -176,6 +190,8 @@ async def finished_programs_since_0_6(store):
     kinds = programs_0_6.FINISHED_PROGRAMS + (programs_0_7.FINISHED_PROGRAMS if IS_SINCE_0_7 else [])
     if IS_SINCE_0_8:
         kinds += programs_0_8.FINISHED_PROGRAMS
+    if VERSION >= (0, 10):
+        kinds += programs_0_10.FINISHED_PROGRAMS
     programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in kinds]
     async with app.workers():
         for program in programs:
