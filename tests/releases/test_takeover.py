@@ -1,4 +1,4 @@
-"""A rolling deploy under load, from real processes of the previous release to the present code."""
+"""A rolling deploy under load, from real processes of a release to the present code."""
 
 import fcntl
 import os
@@ -15,14 +15,20 @@ from pathlib import Path
 import httpx
 import pytest
 
+from converge.core._migrations.kinds import FORMAT
 from tests.e2e.conftest import wait_for
-from tests.releases.recorded import PREVIOUS_RELEASE
+from tests.releases.recorded import PREVIOUS_RELEASE, RELEASES, format_of, version_of
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
 RUN = ("-m", "converge.cli", "run", "takeover_shop.py")
 SERVE = ("takeover_shop.py", "4")
-REFUSAL = "has records format 5, and this version of converge-core reads formats up to 4"
+TAKEN_OVER_RELEASE = next(
+    release for release in sorted(RELEASES, key=version_of, reverse=True) if format_of(release) < FORMAT
+)
+"""The last release with a lower format. That is the previous one, if the present code has raised the format."""
+OLD_FORMAT = format_of(TAKEN_OVER_RELEASE)
+REFUSAL = f"has records format {FORMAT}, and this version of converge-core reads formats up to {OLD_FORMAT}"
 
 
 class Deployment(ExitStack):
@@ -70,12 +76,13 @@ class Deployment(ExitStack):
 
 
 @pytest.fixture
-def deployment(kind, install, tmp_path, request):
+def deployment(release, kind, install, tmp_path, request):
     address = f"file:{tmp_path / 'store'}" if kind == "file" else request.getfixturevalue("address")
-    with Deployment(tmp_path, address, install(PREVIOUS_RELEASE)[0]) as started:
+    with Deployment(tmp_path, address, install(release)[0]) as started:
         yield started
 
 
+@pytest.mark.parametrize("release", [TAKEN_OVER_RELEASE])
 @pytest.mark.parametrize(("kind", "lock_file"), [("sqlite", "store.db.lock"), ("file", "store"), ("postgres", ".")])
 def test_no_old_worker_touches_a_new_task_and_nothing_is_lost_or_repeated(deployment, lock_file):
     deployment.start("old-worker", *RUN)
@@ -125,3 +132,31 @@ def test_no_old_worker_touches_a_new_task_and_nothing_is_lost_or_repeated(deploy
         (order, step) for order in accepted for step in "abcd"
     ]
     print(f"{len(accepted)} orders; /health passed {health[200]} times")  # noqa: T201  # shown with -s
+
+
+@pytest.mark.skipif(PREVIOUS_RELEASE == TAKEN_OVER_RELEASE, reason="the previous release has a lower format")
+@pytest.mark.parametrize("release", [PREVIOUS_RELEASE])
+@pytest.mark.parametrize("kind", ["sqlite", "file", "postgres"])
+def test_workers_of_one_format_share_a_store_and_nothing_is_lost_or_repeated(deployment):
+    deployment.start("old-worker", *RUN)
+    deployment.start("old-web", *SERVE)
+    wait_for(lambda: deployment.has_worked("old-worker"), "the old worker", 120)
+    deployment.start("new-web", *SERVE)
+    deployment.start("new-worker", *RUN)
+
+    def have_both_served_the_other_release():
+        served = {(worker, order.partition("-")[0]) for order, _, worker in deployment.lines("effects")}
+        return {("old-worker", "new"), ("new-worker", "old")} <= served
+
+    wait_for(have_both_served_the_other_release, "work across releases", 120)
+    deployment.send("old-worker", signal.SIGTERM)
+    # 130 is the exit code of a clean stop.
+    assert deployment.processes["old-worker"].wait(90) == 130, deployment.log("old-worker")
+    (deployment.folder / "closed").touch()
+    for who in ("old-web", "new-web"):
+        assert deployment.processes[who].wait(180) == 0, deployment.log(who)
+
+    accepted = sorted(order for (order,) in deployment.lines("accepted"))
+    assert sorted(order for (order,) in deployment.lines("answered")) == accepted
+    steps = sorted((order, step) for order, step, _ in deployment.lines("effects"))
+    assert steps == [(order, step) for order in accepted for step in "abcd"]
