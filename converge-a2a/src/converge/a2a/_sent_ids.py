@@ -1,15 +1,10 @@
 """Which of our tasks have the record of a remote task, without listing those records again and again."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from converge.core.errors import CursorExpired
 from converge.core.store import DELETED, versioned
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 
 class SentIds:

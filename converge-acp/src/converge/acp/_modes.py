@@ -3,16 +3,12 @@
 ACP has no mark for such a mode, and agents change their first mode between releases. So the mode is always set.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from attrs import frozen
 
 from acp import schema
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # As Claude Code and Gemini CLI, Codex, and the protocol's examples name it.
 _ASKING_MODES: Final = ("default", "read-only", "ask")

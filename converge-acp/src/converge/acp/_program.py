@@ -1,21 +1,16 @@
 """A program that exchanges lines of JSON on its standard streams, and leaves no process behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncGenerator
+lazy from pathlib import Path
 
 from converge.core.errors import ToolFailed
 from converge.core.plain import has_too_many_values
 from converge.plugins.processes import open_process
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-    from pathlib import Path
-
-    from converge.plugins.processes import Diagnostics
+lazy from converge.plugins.processes import Diagnostics
 
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 _MAX_VALUES = 250_000

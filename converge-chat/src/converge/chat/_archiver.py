@@ -1,15 +1,12 @@
 """Saves the answers that no client has read to their end, before retention deletes their tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from converge.chat._answer import Answer
-    from converge.chat._thread import Thread
+lazy from converge.chat._answer import Answer
+lazy from converge.chat._thread import Thread
 
 # Tasks are kept for days, so a turn that waits long for a person is checked seldom.
 _FIRST_PAUSE_SEC: Final = 10.0

@@ -3,14 +3,10 @@
 A wait for a rate limit or for the vendor is silent.
 """
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+lazy from converge.core.store import Store
 lazy from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
 
 NOTICE: Final = "We cannot answer right now. Your message is waiting, and will be answered as soon as possible."
 

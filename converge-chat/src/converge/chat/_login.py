@@ -1,23 +1,16 @@
 """Asking the host application who is logged in."""
 
-from __future__ import annotations
-
 import inspect
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 from starlette.concurrency import run_in_threadpool
+lazy from starlette.requests import Request
 
 from converge.chat._refusal import Refusal
 from converge.chat._team import Team
 from converge.chat._user import ChatUser
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from starlette.requests import Request
-
-    from converge.chat._settings import ChatAgent
+lazy from converge.chat._settings import ChatAgent
 
 type UserFunction = Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]
 

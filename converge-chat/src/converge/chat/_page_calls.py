@@ -8,19 +8,15 @@ A result for an unknown call is ignored, and a request of the AI SDK that has on
 records an answer that has come with a new message within 10 seconds, it is dropped with a warning.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream, send_event
-
-if TYPE_CHECKING:
-    from converge.chat._answer import AnswerCall, PageWait
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.chat._answer import AnswerCall, PageWait
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 _MAX_ANSWER_BYTES: Final = 250 * 2**10  # an event holds 256 KiB
 _log = logging.getLogger("converge.chat")

@@ -1,24 +1,18 @@
 """Responses that follow a turn with server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+lazy from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 
 from starlette.requests import ClientDisconnect
 from starlette.responses import StreamingResponse
+lazy from starlette.types import Receive, Scope, Send
 
 from converge.chat._budget_wait import NOTICE
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-
-    from starlette.types import Receive, Scope, Send
-
-    from converge.chat._turn import ChatTurn
+lazy from converge.chat._turn import ChatTurn
 
 DONE: Final = "data: [DONE]\n\n"
 _KEEP_ALIVE: Final = ": keep-alive\n\n"

@@ -1,18 +1,14 @@
 """The ids of a user's latest threads. They are a note of a session without tasks, which `forget --user` erases."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from converge.chat._question import digest
 from converge.coordination.task_io import SessionNotes
-
-if TYPE_CHECKING:
-    from converge.chat._settings import Settings
-    from converge.chat._transcript import NoteChange
-    from converge.chat._user import ChatUser
-    from converge.core.plain import Plain
+lazy from converge.chat._settings import Settings
+lazy from converge.chat._transcript import NoteChange
+lazy from converge.chat._user import ChatUser
+lazy from converge.core.plain import Plain
 
 _MAX_THREADS: Final = 100
 _NOTE: Final = "threads"

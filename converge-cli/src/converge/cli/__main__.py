@@ -1,7 +1,5 @@
 """`python -m converge.cli`."""
 
-from __future__ import annotations
-
 from converge.cli.main import main
 
 __all__: list[str] = []

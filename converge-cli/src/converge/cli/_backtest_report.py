@@ -4,21 +4,17 @@ The report groups tasks with equal findings, shows three of each group, and puts
 verdicts so far, and exits with 130.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter, defaultdict
 from difflib import SequenceMatcher
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TextIO
+from typing import Any, Final, NamedTuple, TextIO
+lazy from collections.abc import Collection, Iterator
 
 import click
 
 from converge.cli._output import counted, printable
 from converge.core.text import shorten_ids
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
 
 _VERDICTS: Final = {
     "same": "the same",

@@ -1,18 +1,15 @@
 """`--env-file`: environment variables from a file."""
 
-from __future__ import annotations
-
 import io
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+lazy from dotenv.main import DotEnv
+lazy from dotenv.parser import Binding, parse_stream
 
 from converge.cli._output import printable
 from converge.core.text import read_text
-
-if TYPE_CHECKING:
-    from dotenv.parser import Binding
 
 _NAME: Final = re.compile(r"[\w.-]+")
 
@@ -21,7 +18,6 @@ def _load(context: click.Context, parameter: click.Parameter, files: tuple[str, 
     """Set the variables of `files` that are not set yet. A later file wins over an earlier one."""
     if not files or context.resilient_parsing:
         return
-    from dotenv.main import DotEnv
 
     text = "\n".join(map(_read, files))
     # `load_dotenv` would silently do nothing under PYTHON_DOTENV_DISABLED, although the user has named the file.
@@ -30,8 +26,6 @@ def _load(context: click.Context, parameter: click.Parameter, files: tuple[str, 
 
 def _read(file: str) -> str:
     """Return the text of a valid file. Errors quote none of it, because it holds secrets."""
-    from dotenv.parser import parse_stream
-
     try:
         text = read_text(file)
     except OSError as error:

@@ -1,18 +1,14 @@
 """The options `--user`, `--tenant`, `--may` and `--expires` of `converge submit`."""
 
-from __future__ import annotations
-
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable
 
 import click
 
 from converge.cli._options import json_value
 from converge.cli._output import printable, shell_quoted
 from converge.ops._text import parse_duration
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _OPTIONS: Final = {
     "user": ("ID", "The user for whom the task and all its subtasks work."),

@@ -1,20 +1,16 @@
 """Which files of a project `converge run --reload` watches, and when they have changed."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing, suppress
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Generator
 
 import watchfiles
 
 from converge.application import find_config
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
 
 _TICK_MS: Final = 100
 _QUIET_SEC: Final = 0.3  # saves that are closer together are one change

@@ -1,9 +1,5 @@
 """What `converge retry --redo` checks and asks before it changes anything."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import click
 
 from converge.cli._output import printable, shell_quoted
@@ -11,9 +7,7 @@ from converge.cli._selector import ask_to_go_ahead
 from converge.coordination.errors import InvalidTransition
 from converge.core.text import command_text, shorten_ids
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination.task_manager import TaskManager
 
 
 def redo_options(steps: tuple[str, ...]) -> str:

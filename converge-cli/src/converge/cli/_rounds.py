@@ -1,17 +1,13 @@
 """What `converge task` prints for a long task of a model: its round and cost, its summaries, and its latest steps."""
 
-from __future__ import annotations
-
 import textwrap
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from converge.cli._output import counted, printable, table
 from converge.cli._tree import cut, short_json, step_detail, with_repeat_mark
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 _MAX_NAME: Final = 30
 _MAX_ARGUMENT: Final = 40

@@ -1,13 +1,12 @@
 """Fitting the rows of a file to the parameters of a function: their names, and how their values are written."""
 
-from __future__ import annotations
-
 import math
 import pickle
 import re
 import shlex
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Collection, Iterator, Mapping
 
 import click
 
@@ -15,12 +14,8 @@ from converge.cli._cell_formats.cells import NUMBERS, Column, fold, only_match
 from converge.cli._cell_formats.conventions import Conventions, Undecided
 from converge.cli._rows import is_only_for_totals
 from converge.core.text import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from converge.cli._rows import RowReader
-    from converge.core.plain import Plain
+lazy from converge.cli._rows import RowReader
+lazy from converge.core.plain import Plain
 
 type _Row = dict[str, Any]
 

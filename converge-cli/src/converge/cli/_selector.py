@@ -1,13 +1,12 @@
 """The selector of `tasks`, `retry`, `cancel` and `forget`: its options, its warnings, and asking before an action."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import closing, redirect_stdout, suppress
 from functools import wraps
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
+lazy from collections.abc import Callable, Iterator, Mapping
 
 import click
 from attrs import evolve
@@ -21,11 +20,7 @@ from converge.inspection import Selector, Status, StoreView, TaskSubmitter
 from converge.ops import Operator, Preview
 from converge.ops._operator import whole_session, whole_user
 from converge.ops._text import parse_time, parse_where
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from converge.ops import ActionReport
+lazy from converge.ops import ActionReport
 
 _PROGRESS_SEC: Final = 2.0
 _MAX_CALL: Final = 60

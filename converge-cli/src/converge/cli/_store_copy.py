@@ -7,9 +7,8 @@ Queues, such as a session's tasks, are ordered by the versions of their keys, an
 the last writes of the keys must reach the destination in the order that they had in the source.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from attrs import frozen
 
@@ -18,12 +17,8 @@ from converge.core.errors import CursorExpired, StoreCorruption, StoreError
 from converge.core.plain import pack
 from converge.core.store import DELETED
 from converge.network.nodes import NodeDirectory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Change, VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Change, VersionedStore
 
 type OnProgress = Callable[[int, int], None]
 """Called after each batch with the number of keys read so far, and the total."""

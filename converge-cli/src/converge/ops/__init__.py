@@ -1,7 +1,5 @@
 """What the person on call does, for programs: act on all tasks that match, pause and limit, and read who did what."""
 
-from __future__ import annotations
-
 from converge.ops._audit import AuditEntry, read_audit
 from converge.ops._operator import ActionReport, Operator, Preview
 from converge.ops._text import parse_duration, parse_selector, selector_text

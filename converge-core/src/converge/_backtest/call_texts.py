@@ -3,16 +3,12 @@
 The old arguments of a step cannot be shown, since a journal finds its calls by a digest.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.core._exact_form import plain_inputs
-
-if TYPE_CHECKING:
-    from converge.core._hidden import HiddenValues
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.core._hidden import HiddenValues
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 VERBS: Final = {
     "step": "call",

@@ -4,24 +4,19 @@ A *variant* is one way to write a call: with `20` or with `20.0`, and with or wi
 journal finds a call by a digest of its variant, so a backtest tries the variants that the past may have used.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import partial
 from itertools import chain, combinations, islice, product
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from converge._backtest.call_texts import VERBS
 from converge.app._workflows.identity.call_identity import identity_of
 from converge.app._workflows.identity.call_terms import FunctionTerms, ToolTerms, default_digest, is_whole
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from converge._backtest.past import PastCall
-    from converge.app._workflows.identity.call_identity import Request
-    from converge.app._workflows.identity.call_terms import Path
-    from converge.core.plain import Plain
+lazy from converge._backtest.past import PastCall
+lazy from converge.app._workflows.identity.call_identity import Request
+lazy from converge.app._workflows.identity.call_terms import Path
+lazy from converge.core.plain import Plain
 
 _MAX_VARIANTS: Final = 3_000  # their number grows exponentially with the parameters
 _ABSENT: Final[Any] = object()

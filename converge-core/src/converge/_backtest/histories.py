@@ -9,12 +9,11 @@ that later turns were told of it.
 Edited or dropped turns, and turns that saw a file over 16 kB, may be skipped once the earlier turns are deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
+lazy from collections.abc import Awaitable, Callable, Collection, Coroutine
 
 from converge._backtest.past import Skipped
 from converge.coordination._attachments import attachment_key
@@ -26,18 +25,14 @@ from converge.coordination._sessions.snapshots import FOUND_MARK, SNAPSHOT, find
 from converge.coordination._sessions.unfinished_turns import TURN_MARK, UnfinishedTurn, as_unfinished_turn
 from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
 from converge.core._lineage import journal_id
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine
-
-    from converge._backtest.past import PastReader, PastTask
-    from converge._backtest.trial import Trial
-    from converge.coordination._journal import Mark
-    from converge.coordination._sessions.snapshots import Snapshot
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge._backtest.past import PastReader, PastTask
+lazy from converge._backtest.trial import Trial
+lazy from converge.coordination._journal import Mark
+lazy from converge.coordination._sessions.snapshots import Snapshot
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 _CACHED: Final = 64  # histories; the chosen turns of a session are tried in their order, so each needs only the last
 _DELETED: Final = "an earlier turn of its chat has been deleted, and no snapshot has the history that it saw"

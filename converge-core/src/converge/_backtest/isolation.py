@@ -1,8 +1,6 @@
 """Cuts a program off from its deployment, for the rest of this process's life. `guards` has the parts."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Collection, Sequence
 
 from converge._backtest.guards.connections import guard_connections
 from converge._backtest.guards.direct_calls import DirectCalls
@@ -10,12 +8,8 @@ from converge._backtest.guards.hand_overs import HandOvers
 from converge._backtest.guards.logs import divert_logs, mute_sentry
 from converge._backtest.guards.stores import Stores
 from converge._backtest.guards.task_hooks import mark_task_hooks
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from converge._backtest.scratch import Scratch
-    from converge.application._registry import Program
+lazy from converge._backtest.scratch import Scratch
+lazy from converge.application._registry import Program
 
 
 class Isolation:

@@ -1,18 +1,13 @@
 """Which recorded call a new call repeats, and what the new calls leave out or reorder. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable, Iterable, Iterator
 
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._store.task_layout import HANDOFF
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from converge._backtest.past import PastCall
-    from converge.core.task import Task
+lazy from converge._backtest.past import PastCall
+lazy from converge.core.task import Task
 
 
 class _Taken(NamedTuple):

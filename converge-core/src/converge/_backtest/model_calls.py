@@ -1,21 +1,16 @@
 """The model calls of one rerun: which of them are sent, and which get a recorded reply."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
+lazy from collections.abc import Awaitable, Callable
 
 from converge._backtest.scratch import BUDGET_NAME
 from converge._backtest.trial import Mode
 from converge.app._endings import Retry
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge._backtest.past import PastRequest
-    from converge._backtest.trial import Totals, Trial
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.coordination._journal import Entry
+lazy from converge._backtest.past import PastRequest
+lazy from converge._backtest.trial import Totals, Trial
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.coordination._journal import Entry
 
 
 class _NotSent(Retry):

@@ -1,11 +1,10 @@
 """What a finished task did, read from its journal and from those of its subtasks. All of it blocks, and only reads."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
+lazy from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from attrs import Factory, define
 
@@ -18,13 +17,9 @@ from converge.core._hidden import HiddenValues
 from converge.core._lineage import journal_id
 from converge.core._migrations.journal_rules import CALL_TERMS
 from converge.core.task import Task, TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.store import Store
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.store import Store
 
 LACKS_ARGUMENTS: Final = "its journal lacks the arguments of some calls"
 RECALL: Final = identity_of(Request("step", "recall", content={}))

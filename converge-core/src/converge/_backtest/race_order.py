@@ -4,20 +4,16 @@ No call takes its old time, so no timer may go by the clock. Whenever the body r
 saw next, or else the timer that is due next, or else a sleep that the past has not seen end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge._backtest.past import PastCall, PastTimer
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.concurrency.timers import Timer
+lazy from converge._backtest.past import PastCall, PastTimer
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.concurrency.timers import Timer
 
 _QUICK_LOOKS: Final = 50  # rounds of the event loop; a body mostly rests again within a few
 _LOOK_SEC: Final = 0.005

@@ -3,16 +3,12 @@
 That holds for `LLMAgent`. In Pydantic AI and the Agents SDK, a new call of `remember` stops the trial.
 """
 
-from __future__ import annotations
+from typing import Final
+lazy from collections.abc import Iterable
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge._backtest.past import PastCall
-    from converge.app._workflows.identity.call_identity import Request
-    from converge.coordination._journal import Entry
+lazy from converge._backtest.past import PastCall
+lazy from converge.app._workflows.identity.call_identity import Request
+lazy from converge.coordination._journal import Entry
 
 _NAME: Final = "remember"
 

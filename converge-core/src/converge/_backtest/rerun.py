@@ -10,13 +10,12 @@ A read-only tool of another framework's agent runs if that agent was added with 
 `durable(agent)`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
+lazy from collections.abc import Awaitable, Callable, Collection, Iterator
 
 from attrs import evolve
 
@@ -44,23 +43,19 @@ from converge.core._exact_form import plain_inputs, plain_part
 from converge.core._grants.chain import GRANTS, Grants, Use
 from converge.core._lineage import digest, once_key_of
 from converge.core.task import TaskState
+lazy from converge._backtest.histories import Histories
+lazy from converge._backtest.past import PastTask
+lazy from converge._backtest.scratch import Scratch
+lazy from converge._backtest.trial import Totals, Trial
+lazy from converge.app._workflows.attempt.interceptor import OfferedTools
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.identity.call_identity import Call, Request
+lazy from converge.coordination._journal import Entry
+lazy from converge.core.agent import Agent
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterator
-
-    from converge._backtest.histories import Histories
-    from converge._backtest.past import PastTask
-    from converge._backtest.scratch import Scratch
-    from converge._backtest.trial import Totals, Trial
-    from converge.app._workflows.attempt.interceptor import OfferedTools
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.identity.call_identity import Call, Request
-    from converge.coordination._journal import Entry
-    from converge.core.agent import Agent
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-
-    _Perform = Callable[[], Awaitable[Entry]]
+type _Perform = Callable[[], Awaitable[Entry]]
 
 _SLEPT: Final[Entry] = {"result": None}
 # As `LLMAgent` records a decision.

@@ -1,12 +1,11 @@
 """Runs a backtest. It takes over all apps of its process, so only the command calls it, through an entry point."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
+lazy from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
 from converge._backtest import selection
 from converge._backtest.histories import Histories
@@ -28,18 +27,14 @@ from converge.core.task import Task
 from converge.core.text import did_you_mean
 from converge.inspection import StoreView
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection, Sequence
-
-    from converge._backtest.guards.hand_overs import HandOvers
-    from converge._backtest.histories import History
-    from converge._backtest.past import PastTask
-    from converge._backtest.selection import Chosen
-    from converge._backtest.verdicts import Verdict
-    from converge.core.plain import Plain
-    from converge.core.store import Store
-    from converge.inspection import Selector
+lazy from converge._backtest.guards.hand_overs import HandOvers
+lazy from converge._backtest.histories import History
+lazy from converge._backtest.past import PastTask
+lazy from converge._backtest.selection import Chosen
+lazy from converge._backtest.verdicts import Verdict
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
+lazy from converge.inspection import Selector
 
 _AT_ONCE: Final = 4  # trials, and requests to models: a backtest shares the vendor's rate limit with production
 _TRIAL_SEC: Final = 600.0

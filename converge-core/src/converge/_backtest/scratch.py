@@ -1,10 +1,9 @@
 """The store in memory on which a backtest runs tasks, and the life of one task there."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
+lazy from collections.abc import Callable, Collection
 
 from converge.app._endings import GiveUp
 from converge.coordination._tasks.rules import PAGE_TOOLS, REPLACES_HISTORY
@@ -14,14 +13,10 @@ from converge.core._digits import DIGITS
 from converge.core._grants.chain import GRANTS, StoredGrants
 from converge.core._store.memory import MemoryStore
 from converge.core.task import Task
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge._backtest.trial import Trial
-    from converge.app._workflows.attempt.interceptor import Interceptor
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.core.plain import Plain
+lazy from converge._backtest.trial import Trial
+lazy from converge.app._workflows.attempt.interceptor import Interceptor
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.core.plain import Plain
 
 BUDGET_NAME: Final = "backtest"
 """The task that errors name as the holder of `--budget`."""

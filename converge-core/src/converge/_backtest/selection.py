@@ -5,21 +5,16 @@ and of a workflow the last attempt. A subtask is replayed as a part of its paren
 tool has started the subtask, the subtask is replayed by itself.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Collection, Sequence
 
 from attrs import evolve
 
 from converge.core._lineage import parent_of
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from converge.inspection import Selector, Status, StoreView, TaskSummary
+lazy from converge.inspection import Selector, Status, StoreView, TaskSummary
 
 _ENDED: Final[tuple[Status, ...]] = ("done", "failed", "declined")
 _MAX_MATCHES: Final = 5

@@ -7,19 +7,15 @@ A random whole number of seconds has none, and so counts as a change. It is also
 rewrites a question differently.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge._backtest.call_texts import describe_duration, live_option_advice
 from converge._backtest.equal_calls import left_at_default
 from converge.app._workflows.identity.call_terms import HookTerms, WaitTerms
-
-if TYPE_CHECKING:
-    from converge._backtest.past import PastCall
-    from converge._backtest.trial import Totals, Trial
-    from converge.app._workflows.identity.call_identity import Request
-    from converge.coordination._journal import Entry
+lazy from converge._backtest.past import PastCall
+lazy from converge._backtest.trial import Totals, Trial
+lazy from converge.app._workflows.identity.call_identity import Request
+lazy from converge.coordination._journal import Entry
 
 # Why a term cannot be compared.
 _COMPUTED: Final = "computed from the clock or from chance"

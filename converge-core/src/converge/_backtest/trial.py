@@ -1,20 +1,14 @@
 """The findings about one chosen task, which the reruns of that task and of its subtasks share."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from attrs import Factory, define
 
 from converge.app._endings import GiveUp
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.core._hidden import HiddenValues
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.core._hidden import HiddenValues
 
 
 class Mode(Enum):

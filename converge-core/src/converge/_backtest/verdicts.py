@@ -1,11 +1,11 @@
 """The verdict on a trial, and the user's evaluator."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import Any, Literal, TypedDict
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 from converge.application import import_object
 from converge.coordination._refunds import NOT_RESUMED
@@ -14,15 +14,10 @@ from converge.core._task_text import call_text
 from converge.core.task import TaskState
 from converge.core.tools import ToolCall, calling
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from converge._backtest.trial import Trial
-    from converge.core._hidden import HiddenValues
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge._backtest.trial import Trial
+lazy from converge.core._hidden import HiddenValues
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 type Kind = Literal["same", "accepted", "words", "answer", "calls", "skipped"]
 

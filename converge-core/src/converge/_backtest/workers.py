@@ -7,10 +7,9 @@ A task's own budget and an agent's rate start from zero. Tasks are skipped if th
 fails, the backtest reports an error.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import AsyncIterator, Collection
 
 from attrs import evolve
 
@@ -28,16 +27,12 @@ from converge.core.identity import Identity
 from converge.core.tools import FunctionTool
 from converge.policy.limits import Limits
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection
-
-    from converge._backtest.guards.direct_calls import DirectCalls
-    from converge._backtest.scratch import Scratch
-    from converge.application._program_config import ProgramConfig
-    from converge.application.config import AgentConfig
-    from converge.core.agent import Agent
-    from converge.core.tools import Tool
+lazy from converge._backtest.guards.direct_calls import DirectCalls
+lazy from converge._backtest.scratch import Scratch
+lazy from converge.application._program_config import ProgramConfig
+lazy from converge.application.config import AgentConfig
+lazy from converge.core.agent import Agent
+lazy from converge.core.tools import Tool
 
 _HOOKS: Final = ("instructions", "check_question", "check_answer", "summarize")
 _CONCURRENCY: Final = 10_000  # a rerun keeps its slot while it waits for a subtask; requests have a limit of their own

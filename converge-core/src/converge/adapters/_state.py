@@ -1,7 +1,5 @@
 """`adapter_state`: where an adapter's hooks keep what they learn, although no object of theirs lives that long."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from converge.core.tools import current_call

@@ -1,10 +1,9 @@
 """A user's values in the records of an adapter. They are stored as the arguments of tasks are."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 from attrs import evolve
 
@@ -12,12 +11,8 @@ from converge.core._exact_form import POSITIONAL, ExactForm, exact_part, plain_i
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._values.fields import is_record
 from converge.core.plain import copied, repack
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 
 def dump_value(value: object, hint: object = Any) -> Plain:

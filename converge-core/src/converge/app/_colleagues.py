@@ -1,8 +1,6 @@
 """Finding another agent of a run by its name, so that two agents can name each other before both exist."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from converge.app._added_agents import AppAgent, PluginAgent
 from converge.app._client import Client, NotOpen
@@ -13,10 +11,8 @@ from converge.core._store.memory import MemoryStore
 from converge.core.plain import check_text
 from converge.core.text import did_you_mean
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from converge.app._app import App
-    from converge.application.config import Config
+lazy from converge.app._app import App
+lazy from converge.application.config import Config
 
 
 def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: bool) -> object:

@@ -5,10 +5,9 @@ approval. If a person approves each `SubmitTask` or `SendMessage` anyway, only w
 on that account. The check never applies to the program's own code.
 """
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Collection, Iterable, Mapping
 
 from converge.app._replicas import TAKES_TICKETS
 from converge.application._declared import APPROVAL, declared_agents, hidden_inputs_of
@@ -16,16 +15,12 @@ from converge.core._hidden import HIDDEN_INPUTS
 from converge.core._shapes import PARAMETERS
 from converge.core.decisions import Decision, InvokeTool, SendMessage, SubmitTask
 from converge.core.tools import FunctionTool
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from converge.core.agent import Agent
-    from converge.core.capability import Capability
-    from converge.core.message import Message
-    from converge.core.task import Task
-    from converge.core.tools import Tool
-    from converge.network.discovery import AgentDescriptor
+lazy from converge.core.agent import Agent
+lazy from converge.core.capability import Capability
+lazy from converge.core.message import Message
+lazy from converge.core.task import Task
+lazy from converge.core.tools import Tool
+lazy from converge.network.discovery import AgentDescriptor
 
 # Converge reads these beside the arguments of a function. Other names with a `$`, such as `$ref`, are only data.
 _RESERVED: Final = frozenset({"$args", "$budgets", "$grants", "$positional"})

@@ -1,8 +1,6 @@
 """Finding the agents that run anywhere, by capability and topic."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import frozen
 
@@ -11,11 +9,11 @@ from converge.core._names import read_keys
 from converge.core._shapes import DECLARES
 from converge.core.plain import check_text
 from converge.core.topic import Topic
-
-if TYPE_CHECKING:
-    from converge.app._client import Client
-    from converge.core.plain import Plain
-    from converge.runtime.context import AgentContext
+lazy from converge.app._client import Client
+lazy from converge.coordination._topics.subscriptions import subscriptions_in
+lazy from converge.core.plain import Plain
+lazy from converge.network.discovery import DiscoveryQuery
+lazy from converge.runtime.context import AgentContext
 
 
 @frozen(kw_only=True)
@@ -48,9 +46,6 @@ async def find_agents(client: Client, capability: str | None, topic: str | None)
 
 def _read_found_agents(context: AgentContext, capability: str | None, topic: str | None) -> Plain:
     """Return the fields of each `FoundAgent`, as plain data that a journal can record. Blocks on the store."""
-    from converge.coordination._topics.subscriptions import subscriptions_in  # few programs look for agents
-    from converge.network.discovery import DiscoveryQuery
-
     pools = context.pools
     assert pools is not None  # an app has them
     query = DiscoveryQuery(capabilities=[] if capability is None else [capability])

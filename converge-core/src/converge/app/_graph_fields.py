@@ -1,7 +1,5 @@
 """The inputs that a graph of LangGraph declares. Core cannot import its class, and goes by its attributes."""
 
-from __future__ import annotations
-
 from typing import Any, get_type_hints
 
 

@@ -3,29 +3,24 @@
 A *guest* is a worker of another organisation. It has no access to the store, and takes tasks through a *gateway*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, Unpack, cast
+from typing import Any, Final, NoReturn, Self, Unpack, cast
+lazy from collections.abc import Callable, Sequence
 
 from converge.app._functions import TaskFunction
 from converge.core._shapes import DECLARES, Shape, schema_of
 from converge.core.agent import Agent
 from converge.core.capability import Capability
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.app._client import Client
-    from converge.app._functions import MakeTimetable, Timetable
-    from converge.app._options import CallOptions
-    from converge.coordination._task_options import TaskOptions
-    from converge.core.decisions import Decision
-    from converge.core.identity import Identity
-    from converge.core.message import Message
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.app._client import Client
+lazy from converge.app._functions import MakeTimetable, Timetable
+lazy from converge.app._options import CallOptions
+lazy from converge.coordination._task_options import TaskOptions
+lazy from converge.core.decisions import Decision
+lazy from converge.core.identity import Identity
+lazy from converge.core.message import Message
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 _REMEDIES: Final = {
     "isolation": "set it on the guest's own function",

@@ -8,10 +8,8 @@ The task of a stored schedule is below no agent's task. A hidden value is masked
 parameter has the same name, and that function runs in the agent's process.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from converge.app._endings import Retry
 from converge.app._handle import TaskFailed
@@ -21,13 +19,11 @@ from converge.core._hidden_now import hidden_now
 from converge.core._lineage import parent_of
 from converge.network.discovery import DiscoveryQuery
 from converge.observability._hidden import filter_own_loggers
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.message import Message
-    from converge.core.task import Task
-    from converge.runtime._work.job import Attempt
-    from converge.runtime.context import AgentContext
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.message import Message
+lazy from converge.core.task import Task
+lazy from converge.runtime._work.job import Attempt
+lazy from converge.runtime.context import AgentContext
 
 _log = logging.getLogger(__name__)
 

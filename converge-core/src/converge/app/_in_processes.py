@@ -15,8 +15,6 @@ after an interrupted task, after an idle minute, or when it is replaced. Its thr
 the task was interrupted, and its `atexit` handlers are cut off after 5 seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -24,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from io import TextIOWrapper
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from attrs import astuple
 
@@ -48,13 +46,11 @@ from converge.runtime._tools.reference import ToolReference, _module_origin, can
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
 from converge.runtime._work.job import begin_in, call_for
 from converge.runtime._work.origins import Origin, origin_of, with_origin
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
-    from converge.core.tools import ToolCall
-    from converge.runtime._processes.pool import ToolPool, ToolWorker
-    from converge.runtime._work.slots import Slot
-    from converge.runtime.context import AgentContext
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
+lazy from converge.runtime._processes.pool import NotStarted, ToolPool, ToolWorker
+lazy from converge.runtime._work.slots import Slot
+lazy from converge.runtime.context import AgentContext
 
 _MAX_RESULT_BYTES = 2**28
 _MORE_THAN_INPUTS = ("session", DIGITS, GRANTS, DOUBT)  # constraints with which a task is not sent in a batch
@@ -144,7 +140,6 @@ async def call_in_process(
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
     """
-    from converge.runtime._processes.pool import NotStarted  # these processes import this module, too
 
     async def call_in(worker: ToolWorker) -> tuple[object, ToolWorker]:
         """Send the call to `worker`, with those behind it, and return the answer and the worker that gave it."""

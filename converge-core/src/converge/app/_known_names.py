@@ -3,17 +3,13 @@
 They are read from what the app was given. No agent is built, since a web process may lack its keys and its servers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.app._class_agent import ClassAgent
 from converge.core.tools import ToolSource
-
-if TYPE_CHECKING:
-    from converge.application._registry import Registered
+lazy from converge.application._registry import Registered
 
 _HANDOFF_PREFIX: Final = "transfer_to_"
 # The classes of these packages have no tools but those that they are given.

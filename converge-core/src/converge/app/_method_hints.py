@@ -1,11 +1,7 @@
 """Say what to write in place of a method that the tasks of other libraries have, such as Celery's `delay`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Final
+lazy from collections.abc import Mapping
 
 OF_FUNCTION: Final = {
     "delay": "submit(…)",

@@ -8,25 +8,20 @@ Code that began to await a task inside a block then gets `NotOpen`, but the task
 `App(transport="store")`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import AsyncIterator
+lazy from contextlib import AbstractAsyncContextManager
 
 from converge.app._client import block_agent
 from converge.app._sigterm import sigterm_guard
 from converge.application._store_wait import open_when_ready
 from converge.core._stop_witness import witnessing_stops
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from contextlib import AbstractAsyncContextManager
-
-    from converge.app._client import Client
-    from converge.application._registry import Program
-    from converge.core.agent import Agent
-    from converge.runtime._signals import StopRequest
+lazy from converge.app._client import Client
+lazy from converge.application._registry import Program
+lazy from converge.core.agent import Agent
+lazy from converge.runtime._signals import StopRequest
 
 
 class _AppRun:

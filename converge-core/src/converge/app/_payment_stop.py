@@ -1,12 +1,10 @@
 """The end of an attempt that has read a key in doubt: its task stores a question, and waits for the answer."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from converge.app._endings import Parked
 from converge.app._writes import outlast_outage
@@ -15,10 +13,8 @@ from converge.coordination._payments.unrepeated import function_in
 from converge.coordination._tasks.record import STOP_SEC, WAITS_FOR_ANSWER
 from converge.core._user_code import undo_cancel
 from converge.core.text import command_text
-
-if TYPE_CHECKING:
-    from converge.core._doubts import Doubt
-    from converge.runtime._work.job import Attempt
+lazy from converge.core._doubts import Doubt
+lazy from converge.runtime._work.job import Attempt
 
 _log = logging.getLogger(__name__)
 

@@ -7,8 +7,6 @@ blocks until its task is stored.
 A handler interrupts code that may hold any lock. So it takes none: it polls, and does not log.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]  # `signal` converts to enums, which would slow each `submit`
 import inspect
 import os
@@ -17,16 +15,12 @@ import threading
 import time
 import weakref
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
+lazy from types import FrameType
 
 from converge.app._background import running_loop
 from converge.app._writes import _CLOSE_TIMEOUT_SEC, names_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType
-
-    from converge.app._writes import PendingWrites, Write
+lazy from converge.app._writes import PendingWrites, Write
 
 _POLL_SEC = 0.005
 _STDERR = 2

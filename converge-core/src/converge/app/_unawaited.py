@@ -4,19 +4,15 @@ Python only warns of that. But a plain function may leave out the `await` of `em
 the same of `publish`, and the task would complete without its event.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from contextvars import ContextVar
 from types import MethodType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from collections.abc import Callable, Coroutine
 
 from converge.app._background import running_loop
 from converge.app._endings import GiveUp
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
 
 _Unstarted = dict[object, tuple[str, "weakref.ref[Any]"]]
 _unstarted: ContextVar[_Unstarted | None] = ContextVar("converge_unstarted_coroutines", default=None)

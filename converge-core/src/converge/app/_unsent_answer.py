@@ -1,16 +1,11 @@
 """An answer that the transport has not taken. It waits for the end of an outage, or the asker gets an error."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from converge.core.plain import pack
 from converge.network._outages import POLL_SEC, OutageWait
-
-if TYPE_CHECKING:
-    from converge.core.message import Message
-    from converge.network.network import AgentNetwork
+lazy from converge.core.message import Message
+lazy from converge.network.network import AgentNetwork
 
 
 class UnsentAnswer:

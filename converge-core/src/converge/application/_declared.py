@@ -1,10 +1,9 @@
 """What an agent's capabilities say about approvals and hidden inputs, whether it runs or is only configured."""
 
-from __future__ import annotations
-
 import inspect
 import sys
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Collection, Mapping
 
 from converge.application._program_config import ProgramAgent, ProgramConfig
 from converge.core._hidden import HIDDEN_INPUTS
@@ -12,15 +11,11 @@ from converge.core._shapes import PARAMETERS
 from converge.core._signatures import signature_of
 from converge.core.capability import Capability
 from converge.core.tools import _needs_approval
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from converge.application._registry import Registered
-    from converge.application.config import AgentConfig, Config
-    from converge.coordination._tasks.known.hidden import HiddenInputs
-    from converge.core.agent import Agent
-    from converge.core.plain import Plain
+lazy from converge.application._registry import Registered
+lazy from converge.application.config import AgentConfig, Config
+lazy from converge.coordination._tasks.known.hidden import HiddenInputs
+lazy from converge.core.agent import Agent
+lazy from converge.core.plain import Plain
 
 APPROVAL: Final = "approval"
 """In the constraints of a capability: its function is marked `@tool(approval=True)`."""

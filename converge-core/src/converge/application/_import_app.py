@@ -3,15 +3,11 @@
 It is not in `_user_imports.py`: the layers above import that file, so naming `App` there would close an import cycle.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from converge.application._user_imports import import_programs
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from converge.app import App
+lazy from converge.app import App
 
 
 def import_app(target: str) -> App:

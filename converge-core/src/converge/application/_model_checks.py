@@ -1,17 +1,12 @@
 """What the start of a run checks about its models: above all, that none can choose the value of a hidden input."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Iterator, Mapping
 
 from converge.application._declared import hidden_inputs_of
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from converge.core.agent import Agent
+lazy from converge.core.agent import Agent
 
 _log = logging.getLogger("converge.application.application")  # the public name that users configure
 _ANY: Final = "*"

@@ -4,26 +4,20 @@ Each run lists its definitions in its heartbeat, and then reads those of the oth
 at least one sees the other.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from converge.application._program_config import ProgramAgent
 from converge.application._project import module_of
 from converge.network.nodes import _Definition
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.application._builder import RuntimeBuilder
-    from converge.application._keys import Member
-    from converge.application._registry import Registered
-    from converge.network.nodes import NodeRecord
+lazy from converge.application._builder import RuntimeBuilder
+lazy from converge.application._keys import Member
+lazy from converge.application._registry import Registered
+lazy from converge.network.nodes import NodeRecord
 
 
 async def claim_names(builder: RuntimeBuilder, members: Iterable[Member]) -> None:

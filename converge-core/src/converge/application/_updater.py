@@ -5,14 +5,13 @@ pool has `limits`; `keep_identity` restarts it. A plain function runs in threads
 An addition only gets a warning if `[run] only` leaves it out, or if it changes an agent of another process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
+lazy from collections.abc import Coroutine
 
 from attrs import evolve
 
@@ -22,14 +21,11 @@ from converge.application._membership.pool_changes import PoolChanges
 from converge.application._program_config import ProgramAgent, ProgramConfig
 from converge.coordination.errors import PoolExists
 from converge.runtime.errors import AlreadyRunning
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from converge.application._builder import RuntimeBuilder
-    from converge.application._keys import Member
-    from converge.application._registry import Change
-    from converge.application.application import Application
+lazy from converge.application._builder import RuntimeBuilder
+lazy from converge.application._keys import Member
+lazy from converge.application._registry import Change
+lazy from converge.application.application import Application
+lazy from converge.coordination.task_trust import TaskTrust
 
 _GATHER_SEC = 0.01  # so that `pool.add(app.add(…))` starts a member at once, also when another thread calls it
 _STANDBY_SEC = 0.5
@@ -104,8 +100,6 @@ class Updater:
                 await self._on_store(builder.pools.create_pool, spec_of(pool))
             await self._on_store(partial(changes.apply, application._members, is_quiet=False))
             if pool.trust is not None and all(known.trust is None for known in self._pools):
-                from converge.coordination.task_trust import TaskTrust  # few runs have trust models
-
                 trust = TaskTrust(builder.tasks.store, pools=builder.pools)
                 builder._opened.push_async_callback(self._on_store, trust.close)
                 builder._opened.callback(builder.tasks.add_listener(trust))

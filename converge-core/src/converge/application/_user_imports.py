@@ -1,12 +1,10 @@
 """Importing the user's code: a program by its path or module name, and what an `[[agents]]` entry names."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from types import ModuleType
 
 from converge.application._project import find_config, module_of
 from converge.application._registry import Program, Registered
@@ -14,9 +12,6 @@ from converge.core._user_code import describe_import
 from converge.core.text import did_you_mean
 from converge.runtime._main_guard import importing_program
 from converge.runtime.errors import ConfigError, MissingMainGuard
-
-if TYPE_CHECKING:
-    from types import ModuleType
 
 
 def import_from(folder: Path, name: str, where: str) -> ModuleType:

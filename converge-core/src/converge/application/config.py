@@ -5,13 +5,12 @@ Later wins: the file, then variables `CONVERGE_<TABLE>__<KEY>` (`CONVERGE_STORE_
 `agents.1.count=8`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+lazy from collections.abc import Iterable, Mapping
 
 from attrs import field, fields_dict, frozen, validators
 
@@ -25,9 +24,6 @@ from converge.plugins._options import InvalidOptions, structure
 from converge.policy.limits import Limits
 from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 __all__ = [
     "AgentConfig",

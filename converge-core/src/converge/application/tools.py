@@ -1,19 +1,14 @@
 """Calling tools without an agent, for servers and commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import Mapping
 
 from converge.application._plugins import ToolSources, build_tool
 from converge.plugins import default_manager
 from converge.runtime._tools.calls import ToolCalls
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.core.decisions import InvokeTool
-    from converge.core.tools import ToolRegistry
+lazy from converge.core.decisions import InvokeTool
+lazy from converge.core.tools import ToolRegistry
 
 __all__ = ["ToolRunner"]
 

@@ -3,18 +3,14 @@
 Both are checked against the function here, and become constraints. `_tasks/starts/limits.py` applies the stored limits.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+lazy from collections.abc import Collection, Sequence
 
 from attrs import asdict, frozen
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 class Parameters(Protocol):

@@ -1,18 +1,13 @@
 """The files and folders that a task changes, and which tasks overlap."""
 
-from __future__ import annotations
-
 import posixpath
 import unicodedata
 from contextlib import suppress
 from itertools import takewhile
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.task import Task
 
 _WILDCARDS = frozenset("*?[{")
 

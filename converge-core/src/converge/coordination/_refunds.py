@@ -6,20 +6,15 @@ payment, so it has to wait for the answer: `--redo` pays anew, and `--same` says
 `--same` also takes a selector, and so answers for many failed workflows.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from converge.coordination._journal import WARNING, is_done
 from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._migrations.undos import unnoted_refunds
 from converge.core.text import command_text, shell_quoted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from converge.coordination._journal import Entry, Fields, JournalLog
-    from converge.core.plain import Plain
+lazy from converge.coordination._journal import Entry, Fields, JournalLog
+lazy from converge.core.plain import Plain
 
 NOT_RESUMED = "it is not resumed, as"
 """In the error of a workflow, these words begin the question."""

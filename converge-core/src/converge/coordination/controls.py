@@ -1,11 +1,10 @@
 """Pauses, changed limits and shares: what an operator tells all workers through the store."""
 
-from __future__ import annotations
-
 import logging
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Sequence
 
 from attrs import asdict, field, frozen
 
@@ -15,12 +14,8 @@ from converge.core._store.task_layout import CONTROL, CONTROLS
 from converge.core._store.updates import UNREADABLE, known_fields
 from converge.core.plain import parse_json
 from converge.core.store import versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 __all__ = ["Control", "read_controls"]
 

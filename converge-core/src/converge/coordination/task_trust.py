@@ -3,12 +3,10 @@
 `TaskTrust` reads the task records in the store, so it also counts what happened while its process was not running.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import Counter
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from attrs import frozen
 
@@ -18,13 +16,9 @@ from converge.core._store.records import update
 from converge.core._store.task_layout import PREFIX
 from converge.core.errors import CursorExpired
 from converge.core.store import Store, VersionedStore, versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.coordination.pool_manager import PoolManager
-    from converge.core.plain import Plain
-    from converge.policy.trust import TrustModel
+lazy from converge.coordination.pool_manager import PoolManager
+lazy from converge.core.plain import Plain
+lazy from converge.policy.trust import TrustModel
 
 __all__ = ["TaskOutcome", "TaskTrust"]
 

@@ -1,7 +1,5 @@
 """`AgentTraits`: what an agent with a model declares about itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NoReturn
 

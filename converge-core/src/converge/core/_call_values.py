@@ -6,23 +6,18 @@ the values. They may differ by the time of the answer, as after a deploy, or for
 If a deploy changes the values of an approved call while it runs, the call's error says that it may have taken effect.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Callable, Iterator, Mapping
 
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import as_plain
 from converge.core._values.fields import EXTRA, fields_of, is_record, is_stored_as_list
 from converge.core.plain import same
 from converge.core.text import _is_secret_parameter, mask_url_secrets
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from converge.core._approval_rules import Values
-    from converge.core.plain import Plain
+lazy from converge.core._approval_rules import Values
+lazy from converge.core.plain import Plain
 
 VALUES_HAVE_CHANGED: Final = "its values differ from those that were approved, as after a new default or validator"
 _NOT_GIVEN: Final = object()

@@ -1,18 +1,13 @@
 """The values of a task's hidden inputs, and how a text is cleared of them."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Collection, Iterator, Mapping
 
 from converge.core._exact_form import plain_part
 from converge.core.text import _GAP, _MAX_ERROR_CHARS
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 HIDDEN_INPUTS: Final = "hidden_inputs"
 """In the constraints of a capability: the names of the inputs that its agent keeps from its model."""

@@ -1,15 +1,10 @@
 """The hidden values of the running code. Logging and tracing import this, so it must load nothing heavy."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core._hidden import HiddenValues
+lazy from converge.core._hidden import HiddenValues
 
 hidden_now: ContextVar[HiddenValues | None] = ContextVar("converge_hidden_now", default=None)
 """The values that Converge's log lines and spans must not show, in the running code."""

@@ -1,7 +1,5 @@
 """Why a workflow is held: going on would undo or miss something, so it waits for other code, or for a person."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

@@ -4,18 +4,14 @@ The call comes when the thread's outermost import has ended. Before that, the pa
 loaded, and the function could not import them.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
-    from importlib.abc import Loader
-    from importlib.machinery import ModuleSpec
-    from types import ModuleType
+from typing import Any, cast
+lazy from collections.abc import Callable, Collection, Sequence
+lazy from importlib.abc import Loader
+lazy from importlib.machinery import ModuleSpec
+lazy from types import ModuleType
 
 
 class _ThreadState(threading.local):

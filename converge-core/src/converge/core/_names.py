@@ -6,18 +6,13 @@
 - `agent-name:<name>` lists the replicas of a name; see `converge.coordination._membership.names`.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterable
 
 from converge.core.errors import ForeignRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 KEY: Final = "agent-key:"
 NAME: Final = "agent-name:"

@@ -1,7 +1,5 @@
 """Writing what open files have buffered, in a process that leaves by `os._exit`."""
 
-from __future__ import annotations
-
 import _io
 import gc
 import io

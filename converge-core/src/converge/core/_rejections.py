@@ -4,8 +4,6 @@ That error may pass through other tools, which have called this tool after their
 name of the first tool or step that it leaves.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from converge.core.errors import ToolParameterError

@@ -5,15 +5,11 @@ only for type checkers, and `inspect.signature` then raises `NameError`. The fun
 `ForwardRef`, which `typing.get_type_hints` resolves later, as it does a hint in quotes.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from annotationlib import Format, get_annotations
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any
+lazy from collections.abc import Callable
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:

@@ -3,18 +3,14 @@
 They equal the plain sets with the same items, and are shown and stored as those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from decimal import Decimal
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
+lazy from collections.abc import Callable, Iterable, Iterator
 
 from converge.core._values.fields import fields_of
 from converge.core._values.hints import class_of, hints_within
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 NUMBERS: Final = (int, float, Decimal)
 

@@ -1,23 +1,18 @@
 """The tickets of questions to replicas. Of those who try to take one, exactly one succeeds."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Awaitable, Callable
 
 from converge.core._batcher import Batcher, in_halves
 from converge.core.errors import OutcomeUnknown, StoreError
 from converge.core.message import new_id
 from converge.core.store import Write, update
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.core.store import VersionedStore
+lazy from converge.core.store import VersionedStore
 
 TICKET_SUFFIX: Final = ".ticket"
 """Ends the id of a question that has a ticket."""

@@ -1,7 +1,5 @@
 """Checking a value against its type hint, without running the validators of its classes."""
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 from collections.abc import Collection, Mapping
@@ -9,6 +7,8 @@ from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from types import UnionType
 from typing import Any, cast
+
+lazy import msgspec
 
 from converge.core._plain_form import decode, encode, for_msgspec
 from converge.core._sorted_sets import PLAIN_SETS
@@ -104,7 +104,6 @@ def _conformed_items(value: Any, kind: Any, args: tuple[Any, ...], where: str) -
 
 
 def _convert_to_hint(value: object, hint: Any, where: str) -> object:  # noqa: ANN401  # as above
-    import msgspec
 
     data = encode(value)
     try:

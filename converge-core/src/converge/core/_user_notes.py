@@ -5,21 +5,16 @@ records that work for nobody. Those get a *note*: a list with the `digest_of_use
 nothing, counts towards no budget, and does not set `current_call().user`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Iterator, Mapping
 
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import NOTED_USERS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 USERS: Final = "users"
 """The field of a record that has its note."""

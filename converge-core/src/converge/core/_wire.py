@@ -6,21 +6,17 @@ signer's key, so `verify` decodes nothing. spec/wire-format.md describes the for
 The same limits hold where a message is made, encoded and decoded, so nothing can be sent that a receiver must reject.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Callable, Mapping, Sequence
 
 import msgpack
 
 from converge.core.errors import MessageDecodeError
 from converge.core.identity import KEY_BYTES, SIGNATURE_BYTES, fingerprint_of, verify_signature
 from converge.core.plain import _check_packed, check_count, check_text, pack, repack, unpack_own
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 VERSION = 1
 """The first element of every body."""

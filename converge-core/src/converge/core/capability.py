@@ -1,19 +1,14 @@
 """What an agent can do: capabilities, and sets of them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Iterator
 
 from attrs import evolve, field, frozen, validators
+lazy from attrs import Attribute
 
 from converge.core.plain import Json, Plain, from_json, pack, to_json, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from attrs import Attribute
 
 __all__ = ["Capability", "CapabilitySet"]
 

@@ -1,7 +1,5 @@
 """The decisions that an agent can make, as immutable values. Subclass `Decision` for your own."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

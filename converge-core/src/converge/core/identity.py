@@ -9,15 +9,21 @@ signed, this module rejects for both:
 - signatures whose R is of small order, which an RFC 8032 signer never produces.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn, Self
+from typing import NoReturn, Self
+lazy import os
+lazy from collections.abc import Callable
+
+lazy from cryptography.exceptions import InvalidSignature
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+lazy from nacl.bindings import crypto_sign, crypto_sign_open, crypto_sign_seed_keypair
+lazy from nacl.exceptions import BadSignatureError
 
 from converge.core.errors import IdentityError, SigningError
+lazy from converge.core._key_file import read_private_key, write_private_key
 
 try:
     import nacl.bindings  # noqa: F401  # whether it can be loaded
@@ -26,9 +32,6 @@ except ImportError:
 else:
     _has_pynacl = True
 
-if TYPE_CHECKING:
-    import os
-    from collections.abc import Callable
 
 __all__ = [
     "ED25519_BACKEND",
@@ -101,8 +104,6 @@ class Identity:
         any permission on it, when the password is wrong, missing or not needed, or when there is no Ed25519 private key
         in it; `OSError` when it cannot be opened.
         """
-        from converge.core._key_file import read_private_key  # loads `cryptography`, which few processes need
-
         return cls._from_private_key(read_private_key(Path(path), password))
 
     def save(self, path: str | os.PathLike[str], password: str | bytes | None = None) -> None:
@@ -111,8 +112,6 @@ class Identity:
         After a crash at any time the file is complete or absent. Raises `FileExistsError` when `path` exists, since
         keys are never overwritten, and `IdentityError` when there is no private key or the password is empty.
         """
-        from converge.core._key_file import write_private_key
-
         if self._key is None:
             raise IdentityError(f"{self!r} has no private key to save; keep its public_key bytes instead")
         write_private_key(Path(path), self._key.secret(), password)
@@ -245,14 +244,10 @@ class _PrivateKey:
     def __init__(self, private_key: bytes) -> None:
         _check_key(private_key, "private")
         if ED25519_BACKEND == "pynacl":
-            from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
-
             self.public_key, pair = crypto_sign_seed_keypair(private_key)
             self.secret = lambda: private_key
             self.sign = lambda data: crypto_sign(data, pair)[:SIGNATURE_BYTES]
         else:
-            from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
             key = Ed25519PrivateKey.from_private_bytes(private_key)
             self.public_key = key.public_key().public_bytes_raw()
             self.secret = key.private_bytes_raw
@@ -264,8 +259,6 @@ def _verifier(public_key: bytes) -> Callable[[bytes, bytes], bool]:
     """Return the function that checks signatures under `public_key`. Raises `IdentityError` for an unsafe key."""
     check_public_key(public_key)
     if ED25519_BACKEND == "pynacl":
-        from nacl.bindings import crypto_sign_open
-        from nacl.exceptions import BadSignatureError
 
         def is_good(signature: bytes, data: bytes) -> bool:
             try:
@@ -275,9 +268,6 @@ def _verifier(public_key: bytes) -> Callable[[bytes, bytes], bool]:
             return True
 
     else:
-        from cryptography.exceptions import InvalidSignature
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-
         verify = Ed25519PublicKey.from_public_bytes(public_key).verify
 
         def is_good(signature: bytes, data: bytes) -> bool:

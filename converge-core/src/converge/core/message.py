@@ -1,12 +1,10 @@
 """The message: an immutable value that can be signed, verified by anybody, encrypted, and written as bytes or JSON."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from attrs import field, frozen
 
@@ -17,9 +15,7 @@ from converge.core.errors import DecryptionError, MessageDecodeError, SignatureE
 from converge.core.identity import fingerprint_of
 from converge.core.plain import Json, check_count, check_text, from_json, repack, sorted_copy, to_json, unpack_own
 from converge.core.topic import Topic
-
-if TYPE_CHECKING:
-    from converge.core.identity import Identity
+lazy from converge.core.identity import Identity
 
 __all__ = [
     "BATCH_SIZE",

@@ -1,7 +1,5 @@
 """What a message is about: a namespace, attributes and a version."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

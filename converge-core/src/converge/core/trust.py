@@ -1,7 +1,5 @@
 """Checking an agent's trust against a threshold. Any failure counts as not trusted."""
 
-from __future__ import annotations
-
 import logging
 from typing import Protocol
 

@@ -1,24 +1,19 @@
 """What tasks have spent on models, by the ledger."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Collection
 
 from converge.coordination._tasks.ends.task_tree import TaskTree
 from converge.coordination._usage.reader import has_opening_balance, read_beginning, read_task_amounts
 from converge.coordination._usage.records import NANO, Amounts, total_of
 from converge.core._lineage import first_id, journal_id
 from converge.inspection._conversation import journal_entries, replies_in
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.inspection._view import StoreView
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.inspection._view import StoreView
 
 _MAX_COMPARED = 100  # open tasks of one agent
 

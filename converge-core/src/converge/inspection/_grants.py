@@ -1,22 +1,17 @@
 """The grants of a task and the calls that they have refused, as plain data."""
 
-from __future__ import annotations
-
 import logging
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator, Sequence
 
 from converge.coordination._grants import ending_of, refusals_in
 from converge.core._grants.chain import GRANTS, Grants, check_grants
 from converge.core._store.task_layout import refusals_key
 from converge.core._store.updates import UNREADABLE, read_some
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 _LEAST_LIMIT: Final = 100  # as many refusals as one task keeps
 _READ_AT_ONCE: Final = 100

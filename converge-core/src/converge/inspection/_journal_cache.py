@@ -3,19 +3,15 @@
 The dashboard renders the page of a running task several times a second, and a journal of 1,000 rounds has tens of MB.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from converge.coordination._journal import JournalOfTask
 from converge.core._lineage import journal_id
 from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.errors import ForeignRecord
-
-if TYPE_CHECKING:
-    from converge.coordination._journal import Entry
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.store import VersionedStore
 
 _MIN_PAGES: Final = 50  # a shorter journal takes two round trips, as does a kept one
 _MAX_BYTES: Final = 256 * 2**20  # of all kept journals; one journal may grow to this size

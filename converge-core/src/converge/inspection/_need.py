@@ -1,7 +1,5 @@
 """`Need`: one thing that needs a person."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

@@ -1,9 +1,8 @@
 """Finding the approvals that some tasks have asked for, without reading those of all users. There is no index."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Mapping
 
 from converge.coordination._journal import read_calls
 from converge.core._lineage import journal_id
@@ -12,14 +11,10 @@ from converge.core._store.task_layout import user_link_key
 from converge.core._store.updates import UNREADABLE, read_some
 from converge.core.errors import ForeignRecord, StoreCorruption
 from converge.inspection._steps import read_approval
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from converge.coordination._approvals.record import ApprovalRecord
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.store import VersionedStore
-    from converge.network.nodes import AgentStatus
+lazy from converge.coordination._approvals.record import ApprovalRecord
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.store import VersionedStore
+lazy from converge.network.nodes import AgentStatus
 
 _PREFIX: Final = "approval:"
 _RUNS_FUNCTIONS: Final = "FunctionWorker"  # the class in the heartbeat of an `@app.task`, which calls no tools

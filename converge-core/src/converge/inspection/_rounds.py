@@ -4,16 +4,11 @@ Each model call begins a round, except for a call that summarizes earlier rounds
 treat a task as long if it has such a summary or more than 20 rounds.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Sequence
 
 from converge.inspection._conversation import is_summary, replies_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from converge.coordination._journal import Entry
+lazy from converge.coordination._journal import Entry
 
 _MAX_SHORT_ROUNDS: Final = 20
 

@@ -1,19 +1,15 @@
 """The questions of stopped tasks, as the commands and the dashboard show them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.coordination._migrations.payments import OLD_REASONS
 from converge.coordination._payments.stops import Stops
 from converge.coordination._refunds import names_in, possible_refunds
 from converge.coordination.errors import UnknownTask
-
-if TYPE_CHECKING:
-    from converge.coordination._journal import JournalLog
-    from converge.coordination._payments.stops import Question
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core._doubts import Reason
+lazy from converge.coordination._journal import JournalLog
+lazy from converge.coordination._payments.stops import Question
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core._doubts import Reason
 
 _REASONS: Final[dict[Reason, str]] = {
     "differs": "The work has started over, and makes this call although it has not repeated an earlier payment.",

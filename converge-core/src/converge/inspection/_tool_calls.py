@@ -5,19 +5,14 @@ LangGraph, a call appears when its node has ended. With the Agents SDK, an error
 into a result does not count as a failure.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterable, Iterator
 
 from converge.inspection._conversation import replies_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._journal import Entry
-    from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._tasks.record import TaskRecord
 
 _PERCENTILE = 0.95
 _READ_RESULT_STEP = "converge:read_result"

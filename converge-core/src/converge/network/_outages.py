@@ -1,25 +1,20 @@
 """Sending and asking for a workflow, which waits for a transport that is down: an error would be its step's result."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
 from contextlib import asynccontextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator
 
 from converge.core.errors import OutcomeUnknown
 from converge.network._tracing import requesting
 from converge.network.errors import Undeliverable
 from converge.network.transport.base import Transport
 from converge.observability.tracing import is_tracing
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.core.message import Message
-    from converge.network.network import AgentNetwork
+lazy from converge.core.message import Message
+lazy from converge.network.network import AgentNetwork
 
 POLL_SEC: Final = 0.2
 """How often to read `Transport.down_since`."""

@@ -1,7 +1,5 @@
 """The senders whose messages an agent accepts."""
 
-from __future__ import annotations
-
 from converge.core.errors import IdentityError
 from converge.core.identity import Identity
 

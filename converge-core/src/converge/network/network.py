@@ -1,22 +1,16 @@
 """An agent's view of the others: send, broadcast, discover."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Sequence
 
 from converge.core.errors import SigningError
 from converge.network._tracing import requesting, sending, stamped
 from converge.network.discovery import AgentDescriptor, DiscoveryQuery, DiscoveryService
 from converge.observability.tracing import is_in_trace, is_tracing
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from converge.core.agent import Agent
-    from converge.core.message import Message
-    from converge.network.transport.base import Transport
+lazy from converge.core.agent import Agent
+lazy from converge.core.message import Message
+lazy from converge.network.transport.base import Transport
 
 __all__ = [
     "MAX_REQUESTS",

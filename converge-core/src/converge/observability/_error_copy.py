@@ -7,18 +7,14 @@ that is rebuilt from it has frames without variables.
 If the class of the exception cannot be rebuilt, the copy has a stand-in class of the same name.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from traceback import walk_tb
 from types import FunctionType, TracebackType
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
+lazy from collections.abc import Callable, Iterator
 
 from converge.core.errors import ToolFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _MAX_ERRORS = 20  # in one copy, with the causes and the members of groups
 _MAX_FRAMES = 100

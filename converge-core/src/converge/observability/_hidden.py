@@ -1,7 +1,5 @@
 """The filter that keeps hidden inputs out of Converge's own log lines. Those of a program stay as it wrote them."""
 
-from __future__ import annotations
-
 import logging
 
 from converge.core._hidden_now import hidden_now

@@ -8,12 +8,12 @@ variables that have plain values. pytest's `caplog` is one such handler.
 In a copy, objects are replaced by their `repr`.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import contextmanager
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 from converge.observability.logging import (
     TextFormatter,
@@ -24,10 +24,6 @@ from converge.observability.logging import (
     _loggers_above,
     configure_logging,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 _basic_config = logging.basicConfig
 

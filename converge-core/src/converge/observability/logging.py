@@ -1,7 +1,5 @@
 """Structured logging on top of the standard library: one event per record, with fields, safe from log injection."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Mapping
@@ -9,16 +7,14 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from json import dumps
 from logging.handlers import WatchedFileHandler
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
+lazy from collections.abc import Iterator
+lazy from os import PathLike
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.text import printable
 from converge.observability._error_copy import is_rebuilt
 from converge.observability.tracing import current_span
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from os import PathLike
 
 __all__ = [
     "JsonFormatter",

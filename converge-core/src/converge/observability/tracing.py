@@ -3,8 +3,6 @@
 In a program that has imported the OpenTelemetry API, its spans and these nest in each other.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging
@@ -14,17 +12,15 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from typing import Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+lazy from collections.abc import Callable, Mapping, Sequence
+lazy from types import TracebackType
 
 from attrs import define, field, frozen
 
 from converge.core._blocked import BLOCKED, USER_OVER_BUDGET
 from converge.core._hidden_now import hidden_now
 from converge.observability import _opentelemetry
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from types import TracebackType
 
 __all__ = [
     "AttributeValue",

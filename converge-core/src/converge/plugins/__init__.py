@@ -17,10 +17,6 @@ Annotations are resolved at run time, so do not import their types under `TYPE_C
 import, even `SystemExit`, becomes `PluginBroken`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.plugins._errors import (
     PluginAmbiguous,
     PluginBroken,
@@ -33,10 +29,8 @@ from converge.plugins._features import Feature, RecordKind
 from converge.plugins._installed import KINDS, PLUGIN_API, Kind, PluginInfo
 from converge.plugins._manager import PluginManager, default_manager
 from converge.plugins._options import Secret, plugin_field
-
-if TYPE_CHECKING:
-    from converge.plugins._hooks import hookimpl
-    from converge.plugins._import_check import CheckResult
+lazy from converge.plugins._hooks import hookimpl
+lazy from converge.plugins._import_check import CheckResult
 
 __all__ = [
     "KINDS",
@@ -58,16 +52,3 @@ __all__ = [
     "hookimpl",
     "plugin_field",
 ]
-
-
-def __getattr__(name: str) -> object:
-    """Lazily import the names that need pluggy or subprocess, which most users of this package do not need."""
-    if name == "hookimpl":
-        from converge.plugins._hooks import hookimpl
-
-        return hookimpl
-    if name == "CheckResult":
-        from converge.plugins._import_check import CheckResult
-
-        return CheckResult
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

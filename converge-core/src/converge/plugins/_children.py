@@ -7,8 +7,6 @@ start, it reports only the negated errno.
 Needs Linux or macOS. Only on Linux are descendants ended that have left the process group of the child.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -17,15 +15,11 @@ import subprocess
 import sys
 import time
 from contextlib import asynccontextmanager, closing, suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+lazy from pathlib import Path
 
 from converge.plugins import _reaper
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from converge.plugins._diagnostics import Diagnostics
+lazy from converge.plugins._diagnostics import Diagnostics
 
 _TERM_GRACE_SEC = 0.5  # well within the time that a runtime gives `on_stop`
 _REAP_SEC = 3.5  # longer than the reaper takes after SIGKILL

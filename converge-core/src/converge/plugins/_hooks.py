@@ -1,7 +1,5 @@
 """Registered objects, asked for a driver before the entry points are. Needs pluggy: import it lazily."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import threading

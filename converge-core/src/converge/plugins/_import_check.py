@@ -1,7 +1,5 @@
 """Importing each plugin in its own process, so that an import that hangs or exits does no harm."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -13,15 +11,13 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, cast
+from typing import Literal, cast
+lazy from collections.abc import Generator, Iterable, Mapping
 
 from attrs import frozen
 
 from converge.plugins._errors import PluginIncompatible
 from converge.plugins._installed import PluginInfo, as_kind, load
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Mapping
 
 type Status = Literal["ok", "broken", "timeout", "incompatible", "ambiguous", "disabled"]
 

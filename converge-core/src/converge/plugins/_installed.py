@@ -1,7 +1,5 @@
 """Which plugins are installed and enabled, read from metadata alone, and the import of exactly one of them."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import logging
@@ -10,15 +8,14 @@ import re
 import sys
 import threading
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, Literal, cast
+from typing import Final, Literal, cast
+lazy from collections.abc import Iterable, Iterator, Mapping
 
 from attrs import frozen
+lazy from importlib_metadata import distribution, distributions
 
 from converge.core.text import did_you_mean
 from converge.plugins._errors import PluginBroken, PluginError, PluginIncompatible, PluginOptionsError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 _log = logging.getLogger(__name__)
 
@@ -176,7 +173,6 @@ def _metadata_of(folders: dict[str, _Folder]) -> list[tuple[str, frozenset[tuple
 
 
 def _scan() -> Iterator[PluginInfo]:
-    from importlib_metadata import distribution
 
     kinds = {group: kind for kind, group in GROUPS.items()}
     for name in sorted(_distributions_with_plugins()):
@@ -200,8 +196,6 @@ def _distributions_with_plugins() -> set[str]:
 
     Searching the text is cheap, so the metadata of all other distributions need not be parsed.
     """
-    from importlib_metadata import distributions
-
     names = set()
     for found in distributions():
         try:

@@ -1,9 +1,9 @@
 """The plugin manager: finds drivers by name and builds objects from them."""
 
-from __future__ import annotations
-
 import threading
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import Generator, Iterable, Iterator, Mapping
+lazy from types import TracebackType
 
 import attrs
 
@@ -21,13 +21,8 @@ from converge.plugins._installed import (
     load,
     loaded,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Mapping
-    from types import TracebackType
-
-    from converge.plugins._hooks import Hooks
-    from converge.plugins._import_check import CheckResult
+lazy from converge.plugins._hooks import Hooks, override_of
+lazy from converge.plugins._import_check import CheckResult, check_plugins
 
 
 class Override:
@@ -177,8 +172,6 @@ class PluginManager:
 
     def override(self, kind: str, name: str, driver: object) -> Override:
         """Use `driver` for this kind and name from now on, until the result is closed."""
-        from converge.plugins._hooks import override_of
-
         kind = as_kind(kind)
         if driver is None:
             raise TypeError("a driver cannot be None; to remove a plugin, disable it")
@@ -216,8 +209,6 @@ class PluginManager:
         `timeout` is in seconds; a process that takes longer is killed with its children, and so are those that run
         when the generator is closed. Nothing is imported into this process.
         """
-        from converge.plugins._import_check import check_plugins
-
         return check_plugins(self.list(kind), timeout)
 
     def _read(self, kind: Kind, table: object) -> tuple[str, dict[str, object]]:
@@ -236,8 +227,6 @@ class PluginManager:
 
     def _hooks(self) -> Hooks:
         if self._hooks_made is None:
-            from converge.plugins._hooks import Hooks
-
             with self._lock:
                 if self._hooks_made is None:
                     self._hooks_made = Hooks(self._find_installed)

@@ -12,8 +12,6 @@ Only on Linux does this reach the processes that have left the process group of 
 `--portable=FD,FD…` as the first argument, it uses nothing of Linux, and hands these descriptors over to the command.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import selectors
@@ -24,10 +22,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+lazy from collections.abc import Container, Sequence
 
 EXIT_NO_HEARTBEAT = 75
 _ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed

@@ -1,7 +1,5 @@
 """Admission policies, which decide who may join a pool."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping

@@ -1,10 +1,8 @@
 """Which decisions need the approval of a person."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from attrs import Attribute, field, frozen
 
@@ -12,9 +10,7 @@ from converge.core import decisions
 from converge.core.decisions import InvokeTool
 from converge.core.text import did_you_mean
 from converge.policy.errors import PolicyOptionError
-
-if TYPE_CHECKING:
-    from converge.core.decisions import Decision
+lazy from converge.core.decisions import Decision
 
 __all__ = ["DEFAULT_TIMEOUT_SEC", "ApprovalPolicy"]
 

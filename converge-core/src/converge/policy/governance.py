@@ -12,13 +12,13 @@ An option is any hashable value except None, or a list or dict of such values. M
 `PolicyContextError` (a ValueError) with the key in `error.key`, even if the result does not depend on them.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Hashable
+lazy from fractions import Fraction
 
 from attrs import field, frozen
 
@@ -31,12 +31,7 @@ from converge.policy._common import (
 )
 from converge.policy._votes import Option, check_option, leaders, option_key, strict_majority, tally
 from converge.policy.errors import PolicyContextError, PolicyOptionError
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-    from fractions import Fraction
-
-    from converge.policy._votes import Tally
+lazy from converge.policy._votes import Tally
 
 __all__ = [
     "BicameralGovernance",
@@ -430,7 +425,6 @@ def _electorate_size(context: Mapping[str, object], votes: object, counted: Tall
 
 
 def _exact_fraction(share: float) -> Fraction:
-    from fractions import Fraction
 
     return Fraction(repr(float(share)))
 
@@ -462,8 +456,6 @@ def _check_weight(value: object, which: str) -> float:
 
 def _exact_sum(weights: Iterable[float]) -> Fraction:
     """Return an exact sum: it does not depend on the order of the votes and cannot overflow."""
-    from fractions import Fraction
-
     return sum(map(Fraction, weights), Fraction(0))
 
 

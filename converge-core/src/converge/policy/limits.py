@@ -1,10 +1,9 @@
 """Rates and budgets: how much an agent, or all members of a pool together, may do."""
 
-from __future__ import annotations
-
 import math
 import threading
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+lazy from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from attrs import Attribute, field, fields, frozen
 
@@ -13,11 +12,7 @@ from converge.core._store.records import update
 from converge.core.clock import SystemClock
 from converge.core.store import Store, versioned
 from converge.policy.errors import PolicyOptionError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 __all__ = ["Exceeded", "Limit", "Limiter", "Limits", "Meter", "SharedLimiter", "take"]
 

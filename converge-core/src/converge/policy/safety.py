@@ -1,7 +1,5 @@
 """Which decisions are allowed, and how much a task may ask for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

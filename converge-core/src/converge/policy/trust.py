@@ -1,10 +1,10 @@
 """How much each agent is trusted."""
 
-from __future__ import annotations
-
 import logging
 import math
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Mapping, Sequence
+lazy from typing import Any
 
 from attrs import field, frozen
 
@@ -22,14 +22,9 @@ from converge.policy._trust_scores import (
     check_trust,
 )
 from converge.policy.errors import TrustError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
-
-    from converge.core.clock import Clock
-    from converge.core.store import Store
-    from converge.policy._trust_scores import Scores
+lazy from converge.core.clock import Clock
+lazy from converge.core.store import Store
+lazy from converge.policy._trust_scores import Scores
 
 __all__ = ["TrustModel", "is_trusted"]
 

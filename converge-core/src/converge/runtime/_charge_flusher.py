@@ -1,20 +1,15 @@
 """Storing the charges that no other commit takes along within a second."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Awaitable, Callable
 
 from converge.core._user_code import is_worth_logging
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination._usage.records import Charge
-    from converge.coordination._usage.writer import ChargeWriter
+lazy from converge.coordination._usage.records import Charge
+lazy from converge.coordination._usage.writer import ChargeWriter
 
 _PAUSE_SEC: Final = 0.5  # a charge waits for one or two of these
 _CLOSE_TIMEOUT_SEC: Final = 5.0

@@ -1,13 +1,9 @@
 """The recent deaths of the processes that this one has replaced, for its heartbeat."""
 
-from __future__ import annotations
-
 import time
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from typing import NamedTuple
+lazy from collections.abc import Sequence
 
 _RECENT_SEC = 600.0  # as `NodeRecord.deaths` says
 

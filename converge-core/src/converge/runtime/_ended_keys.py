@@ -1,23 +1,18 @@
 """The keys that are retired or revoked, for refusing their messages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 from converge.core._names import ENDED, REVOKED, Ending, ending_in, read_keys
 from converge.core._store.records import Follower
 from converge.core.errors import ForeignRecord
 from converge.core.store import DELETED, versioned
 from converge.runtime._jobs import start_job
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.core.message import Message
-    from converge.core.store import Store
+lazy from converge.core.message import Message
+lazy from converge.core.store import Store
 
 _FRESH_SEC = 1.0
 _PATIENCE_SEC = 0.25  # a store that is down must not hold up a transport that works without it

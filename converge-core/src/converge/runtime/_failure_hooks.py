@@ -1,24 +1,20 @@
 """Calls `converge_task_failed` in the background, so that no agent waits for a listener."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
+lazy from collections.abc import Awaitable, Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.agent import Agent
-    from converge.core.task import Task
-    from converge.runtime.lifecycle import Lifecycle
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.agent import Agent
+lazy from converge.core.task import Task
+lazy from converge.runtime.lifecycle import Lifecycle
 
 _EVENT = "task_failed"
 _CLOSE_SEC = 1.0  # for the calls that are left at a stop, and again for storing the rest

@@ -4,15 +4,11 @@ A step of housekeeping makes up to a few hundred round trips. In the store threa
 would wait for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any, TypeVar
+lazy from collections.abc import Callable
 
 _JOIN_SEC = 10.0  # far more than a step takes, unless the store is down
 _T = TypeVar("_T")

@@ -1,22 +1,17 @@
 """Waiting for the entries of a lane that is ranked by time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+lazy from collections.abc import Awaitable, Callable
 
 from converge.core._user_code import FailureStreak, is_worth_logging
 from converge.runtime._services import _wait
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.store import LaneEntry
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.store import LaneEntry
 
 _MAX_SLEEP_SEC = 30.0  # a clock that was set, and a computer that slept, are noticed after that time
 _MIN_SLEEP_SEC = 0.05  # so that a burst of writes costs few calls

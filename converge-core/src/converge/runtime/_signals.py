@@ -6,8 +6,6 @@ A signal also stops a run during its startup. If an event loop is blocked, its p
 after the grace period, or 20 s with `processes = 1`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import os
@@ -15,11 +13,8 @@ import signal
 import sys
 import threading
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from types import FrameType
+lazy from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+lazy from types import FrameType
 
 _STDERR = 2
 _DEFAULT_GRACE_SEC = 5.0

@@ -1,10 +1,9 @@
 """Messages that an agent kept failing on, set aside with the reason until somebody looks at them."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Awaitable, Callable, Mapping
 
 from converge.core._store.format import migrate
 from converge.core._store.updates import copy_aside
@@ -12,14 +11,10 @@ from converge.core._user_code import describe
 from converge.core.clock import SystemClock
 from converge.core.errors import MessageDecodeError, StoreError
 from converge.core.message import Message
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store, VersionedStore
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store, VersionedStore
-
-    type OnStore = Callable[..., Awaitable[Any]]
+type OnStore = Callable[..., Awaitable[Any]]
 
 __all__ = ["DeadLetter", "DeadLetterQueue"]
 

@@ -1,19 +1,13 @@
 """Checking the limits of an agent and its pools before each of its decisions."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from converge.core._user_code import describe
 from converge.core.decisions import ClaimTask, Decision, InvokeTool, SendMessage, SubmitTask
 from converge.policy.limits import Exceeded, Limiter, SharedLimiter, take
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.observability.metrics import MetricsCollector
+lazy from converge.observability.metrics import MetricsCollector
 
 __all__ = ["LIMITED", "DecisionLimits"]
 

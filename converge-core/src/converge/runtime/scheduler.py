@@ -1,7 +1,5 @@
 """Waking the loop of an agent when there is work."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -4,16 +4,12 @@ Those threads stay real, since code in them may call `anyio.from_thread`. While 
 has nothing ready, and its clock would jump by days.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 import time
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+from typing import TypeVar
+lazy from collections.abc import Awaitable, Callable
 
 _HOLD_SEC = 2.0  # of real time. A call that takes longer is probably waiting for virtual time to pass.
 _T = TypeVar("_T")

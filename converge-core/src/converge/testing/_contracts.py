@@ -1,7 +1,5 @@
 """The contracts of policies, hooks, agents, handlers and commands. Each builds its plugin by name, as a run does."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools
@@ -10,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar, TypeVar
 
 import pytest
+lazy import click.testing
 
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -466,7 +465,6 @@ class CommandContract(PluginContract):
     """Pairs of arguments, as typed in a shell, and a text that the output contains."""
 
     def _invoke(self, plugin: str, arguments: str) -> str:
-        import click.testing
 
         command = default_manager().find(self.kind, plugin)
         assert isinstance(command, click.Command)

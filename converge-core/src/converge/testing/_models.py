@@ -4,11 +4,10 @@ An agent is built with its own model, so that budgets keep that model's prices. 
 `replace_model` or `defer_model_errors`.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+lazy from collections.abc import Callable, Collection, Iterator, Mapping
 
 from attrs import evolve
 
@@ -24,14 +23,11 @@ from converge.core.agent import Agent
 from converge.core.text import did_you_mean
 from converge.plugins import PluginManager, PluginOptionsError, default_manager
 from converge.testing.simulation._loop import replaced
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
-
-    from converge.application._keys import Member
-    from converge.application._program_config import ProgramConfig
-    from converge.application._registry import Program
-    from converge.application.config import AgentConfig
+lazy from converge.application._keys import Member
+lazy from converge.application._program_config import ProgramConfig
+lazy from converge.application._registry import Program
+lazy from converge.application.config import AgentConfig
+lazy from converge.extensions.llm import ScriptedProvider
 
 _FRAMEWORKS = {
     "pydantic_ai": "Pydantic AI",
@@ -223,7 +219,6 @@ def _entries_in_files(apps: Collection[Program]) -> dict[str, AgentConfig]:
 def _provider_for(model: Any) -> object:  # noqa: ANN401  # whatever the test has passed
     """Return `model` if it is a provider, or else a `ScriptedProvider` of it."""
     __tracebackhide__ = True
-    from converge.extensions.llm import ScriptedProvider  # installed, since the agent has a model
 
     if isinstance(model, type):
         raise TypeError(f"replace_model takes a provider, not its class; write {model.__name__}(…)")

@@ -6,27 +6,22 @@ its sleeps move ahead of the loop's. If it waits for something that only the loo
 So of several functions that wait, the one that began last goes on first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
+lazy from collections import deque
+lazy from collections.abc import Callable, Coroutine, Iterator
+lazy from concurrent.futures import Future
 
 from converge.app._streams import handles as _streams
 from converge.coordination.task_manager import TaskManager
 from converge.testing._anyio_threads import AnyioThreads
 from converge.testing.simulation._loop import _STEP_SEC, SkippingLoop, VirtualLoop
-
-if TYPE_CHECKING:
-    from collections import deque
-    from collections.abc import Callable, Coroutine, Iterator
-    from concurrent.futures import Future
-
-    from converge.core.task import Task
+lazy from converge.core.task import Task
 
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")

@@ -1,7 +1,5 @@
 """What pytest loads for every project. It has to work with any version of pytest, or none of their tests run."""
 
-from __future__ import annotations
-
 import pytest
 
 _FIRST_VERSION = 7  # the hooks need its `StashKey`

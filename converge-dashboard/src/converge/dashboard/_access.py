@@ -4,17 +4,12 @@ The browser sends the key as `X-Converge-Key`, so that a proxy can use `Authoriz
 read-only dashboard is derived from the key file. In a folder that cannot be written, each start makes a new key.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
-from typing import TYPE_CHECKING
 
 from attrs import frozen
+lazy from starlette.datastructures import Headers
 
 from converge.dashboard._schemas import Refused
-
-if TYPE_CHECKING:
-    from starlette.datastructures import Headers
 
 _MAX_USER_LENGTH = 200
 

@@ -1,16 +1,12 @@
 """What the page of one agent or function shows: its tools, and its costliest and longest tasks."""
 
-from __future__ import annotations
-
 import heapq
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.dashboard._search import WINDOW, Measures
 from converge.inspection import Selector
-
-if TYPE_CHECKING:
-    from converge.dashboard._search import Search
-    from converge.inspection import Activity, StoreView, TaskSummary
+lazy from converge.dashboard._search import Search
+lazy from converge.inspection import Activity, StoreView, TaskSummary
 
 _TOP_TASKS = 5
 

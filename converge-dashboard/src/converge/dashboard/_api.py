@@ -1,7 +1,5 @@
 """The API over HTTP: it finds the operation of a request, checks the request, and waits for tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -9,12 +7,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
 from urllib.parse import quote, unquote
+lazy from collections.abc import Callable, Mapping
 
 import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
+lazy from starlette.types import Receive, Scope, Send
 
 from converge.coordination.errors import UnknownApproval, UnknownTask
 from converge.core.errors import ConvergeError, StoreError
@@ -23,13 +23,7 @@ from converge.dashboard._access import Access, Rights
 from converge.dashboard._operations import OPERATIONS, ApiCall, Operation
 from converge.dashboard._schemas import Refused, Task
 from converge.inspection import Status, StoreView
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from starlette.types import Receive, Scope, Send
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 _MAX_BODY_BYTES = 2 * 1024 * 1024  # room for 1,000 of the longest ids
 _MAX_VALUES = 50_000

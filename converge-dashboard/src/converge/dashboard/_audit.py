@@ -3,16 +3,12 @@
 Entries never expire, so they hold no inputs. A call can be named only while its request or its task is stored.
 """
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from converge.ops import AuditEntry, read_audit
-
-if TYPE_CHECKING:
-    from converge.coordination.approvals import ApprovalRecord
-    from converge.inspection import StoreView, TaskSummary
+lazy from converge.coordination.approvals import ApprovalRecord
+lazy from converge.inspection import StoreView, TaskSummary
 
 _MAX_TASKS = 3  # of one entry
 _CLOCK_SKEW_SEC = 5.0

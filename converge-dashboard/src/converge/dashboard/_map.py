@@ -1,17 +1,12 @@
 """The map of who works with whom: functions, agents, pools and topics in columns, with an arrow for each direction."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Collection, Iterator
 
 from converge.dashboard._replay import REPLAY_KEY
 from converge.dashboard._timeline import function_of, is_handoff
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from converge.inspection import StoreView, TaskSummary
+lazy from converge.inspection import StoreView, TaskSummary
 
 _MAX_ARROWS = 40
 _MAX_POLLS = 100

@@ -1,20 +1,14 @@
 """What the first page shows: what needs a person, the functions that have work, and the charts."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Mapping
 
 from converge.dashboard._charts import DAY_SEC, HOUR_SEC, charts, step_path
 from converge.inspection import Activity, Level, Need, Reason, Selector, StoreView, TaskSummary, Time
 from converge.ops import selector_text
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.coordination.controls import Control
-    from converge.inspection import StoreView
-    from converge.network.nodes import AgentStatus
+lazy from converge.coordination.controls import Control
+lazy from converge.network.nodes import AgentStatus
 
 _FIRST_NEEDS = 5  # rows that show without a click
 _OPEN_STATES = ("ready", "limited", "running", "blocked", "delayed", "asleep")

@@ -1,10 +1,8 @@
 """The OpenAPI document of the API, with a path for each function and agent that is running."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -13,10 +11,8 @@ from converge.coordination.task_manager import TaskManager
 from converge.dashboard._offered import offered_names
 from converge.dashboard._schemas import Error, Submit, Task
 from converge.inspection import StoreView, TaskSubmitter
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
-    from converge.dashboard._operations import Operation
+lazy from converge.core.store import Store
+lazy from converge.dashboard._operations import Operation
 
 _Json = dict[str, Any]
 

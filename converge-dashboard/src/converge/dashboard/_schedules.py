@@ -1,18 +1,12 @@
 """One page of the stored schedules, for the API and for the page Start."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
+lazy from collections.abc import Mapping
 
 from converge.dashboard import _schemas as api
 from converge.inspection import StoredSchedules
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination.task_manager import TaskManager
 
 
 def schedules_page(tasks: TaskManager, query: Mapping[str, str], limit: int) -> api.StoredSchedules:

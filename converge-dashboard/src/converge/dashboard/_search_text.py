@@ -1,15 +1,10 @@
 """The selector in the search box, where people do not quote values as they would for a shell."""
 
-from __future__ import annotations
-
 import re
 import shlex
-from typing import TYPE_CHECKING
 
 from converge.ops import parse_selector
-
-if TYPE_CHECKING:
-    from converge.inspection import Selector
+lazy from converge.inspection import Selector
 
 # Quotes count only around a whole word or a whole value. Anywhere else they are text, as in O'Brien.
 _WORD = re.compile(r"""(?P<field>(?:[^\s'"=]*=)*)(?P<quoted>(?:'[^']*'|"(?:[^"\\]|\\.)*")+)(?!\S)|\S+""")

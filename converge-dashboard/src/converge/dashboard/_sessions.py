@@ -3,10 +3,8 @@
 A turn that is a long task shows its latest summary and its last 10 calls.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from markdown_it import MarkdownIt
 from markupsafe import Markup
@@ -14,9 +12,7 @@ from markupsafe import Markup
 from converge.core.text import printable
 from converge.dashboard._timeline import Timeline, function_of, is_handoff
 from converge.inspection import Selector
-
-if TYPE_CHECKING:
-    from converge.inspection import StoreView, TaskSubmitter, TaskSummary
+lazy from converge.inspection import StoreView, TaskSubmitter, TaskSummary
 
 _MAX_TURNS = 200
 _TRANSFER = "transfer_to_"  # begins the name of a tool that hands a conversation over

@@ -4,17 +4,13 @@ Only workflows and LLM agents have steps, waits and votes. A step whose error wa
 the steps that it has inherited, without bars. The text of a step is cut at 2,000 characters.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import Factory, define
 
 from converge.core.text import readable_json
 from converge.inspection import TaskSummary
-
-if TYPE_CHECKING:
-    from converge.inspection import StoreView
+lazy from converge.inspection import StoreView
 
 _MAX_ITEMS = 100  # steps, and subtasks, of one task
 _MAX_UNFOLDED = 12  # subtasks whose own steps are shown too; each costs several reads of the store

@@ -3,23 +3,18 @@
 A month is read at most every 10 seconds, and only while the page is open.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict
 from datetime import date, timedelta
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Mapping, Sequence
 
 from converge.core.text import parse_month
 from converge.dashboard._charts import round_up
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 _GROUPS: Final = ("tenant", "user", "agent", "model")
 _AMOUNTS: Final = ("requests", "input_tokens", "output_tokens", "unpriced", "money")

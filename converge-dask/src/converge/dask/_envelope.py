@@ -4,16 +4,12 @@ Both travel as bytes that Dask does not look into. So the scheduler needs no Con
 say what it lacks. Dask would also log the error of a tool, and replace one that has a long text.
 """
 
-from __future__ import annotations
-
 import pickle
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
+lazy from collections.abc import Callable
 
 from converge.core.errors import ToolFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 type Reply = tuple[Literal["returned", "raised", "not loaded"], bytes]
 

@@ -1,12 +1,11 @@
 """The executor named "dask"."""
 
-from __future__ import annotations
-
 import difflib
 import logging
 import math
 from collections.abc import Callable  # the API reference resolves the hints of `run_elsewhere`
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal
+lazy from collections.abc import Iterator, Mapping
 
 from converge.core.tools import ToolCall  # noqa: TC001  # as above
 from converge.dask._cluster import Cluster
@@ -14,12 +13,8 @@ from converge.dask._envelope import unwrap_reply, wrap_job
 from converge.dask._options import DaskExecutorOptions
 from converge.plugins import PluginOptionsError
 from converge.runtime.executor import DEFAULT_TOOL_TIMEOUT_SEC, StandardExecutor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from converge.core.tools import Tool, ToolRegistry
-    from converge.runtime.node import Node
+lazy from converge.core.tools import Tool, ToolRegistry
+lazy from converge.runtime.node import Node
 
 _MAX_WAIT_SEC = 10.0  # enough for a scheduler or a Dask worker to restart
 _log = logging.getLogger("converge.dask")

@@ -1,7 +1,5 @@
 """The options of the executor "dask", and the checks that need nothing but their values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Literal

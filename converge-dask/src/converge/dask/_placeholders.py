@@ -5,18 +5,14 @@ sends it further jobs, which wait there while other Dask workers are free. A *pl
 the same resources on the same Dask worker. It waits behind the cancelled job, and the scheduler counts it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from uuid import uuid4
+lazy from collections.abc import Mapping
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from distributed import Client, Future
+lazy from distributed import Client, Future
 
 _CHECK_SEC = 0.5
 

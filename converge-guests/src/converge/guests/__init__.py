@@ -11,14 +11,10 @@ On the guest's side, `_visit` talks to the host over a `_connection`, and `_jobs
 writes receipts, which `_verify` checks. spec/guest-protocol.md is the contract.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.guests._invite_api import invite, renew, revoke
-
-if TYPE_CHECKING:
-    from converge.app import App
+lazy from converge.app import App, agent_by_name
 
 __all__ = ["guest", "invite", "renew", "revoke"]
 
@@ -28,6 +24,4 @@ def guest(name: str, app: App | None = None) -> Any:  # noqa: ANN401  # an agent
 
     It has the methods of what `App.add` returns. Outside an async task or an agent, pass the host's `app`.
     """
-    from converge.app import agent_by_name  # every process imports this package, for its feature
-
     return agent_by_name(f"guest:{name}", app)

@@ -1,10 +1,9 @@
 """The open asks of one guest, as a stand-in writes them. All methods block, and are safe to repeat after an error."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+lazy from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -12,11 +11,7 @@ from converge.coordination.errors import UnknownTask
 from converge.core.errors import VersionConflict
 from converge.guests._pieces import Pieces
 from converge.guests._records import ASK, OpenAsk, Records, plain, typed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination.task_manager import TaskManager
 
 _ENDS_ATTEMPT = ("completed", "failed", "timed out", "overdue", "cancelled")
 _HOLDS = ("claimed", "started", "resumed", "awarded")

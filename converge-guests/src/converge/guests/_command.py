@@ -1,7 +1,5 @@
 """`converge guests`. Each command imports what it needs, since `converge --help` loads this module."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -9,8 +7,10 @@ import signal
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
+lazy import io
+lazy from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
 import click
 
@@ -19,13 +19,20 @@ from converge.core.text import command_text, printable, read_text
 from converge.observability.http import Address
 from converge.observability.logging import configure_logging
 from converge.ops import Operator, parse_duration
-
-if TYPE_CHECKING:
-    import io
-    from collections.abc import Awaitable, Callable, Coroutine, Iterator
-
-    from converge.core.store import Store
-    from converge.guests._messages import Kind, Pass, ReceiptFile
+lazy from converge.application import import_app
+lazy from converge.application.application import log_as_configured
+lazy from converge.application.config import Config, load_config
+lazy from converge.core.store import Store
+lazy from converge.guests import _gateway_process, _invitations, _keys
+lazy from converge.guests._connection import HostConnection, Invitation, check_url
+lazy from converge.guests._export import export
+lazy from converge.guests._guest_key import take_key_from_environment
+lazy from converge.guests._jobs import Jobs
+lazy from converge.guests._messages import Kind, Pass, ReceiptFile
+lazy from converge.guests._records import Records
+lazy from converge.guests._tokens import GuestError, Signer, parse, payload_of
+lazy from converge.guests._verify import Verification
+lazy from converge.guests._visit import Visit
 
 _MAX_FILE_BYTES = 256 * 1024 * 1024
 _BYTES_IN = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
@@ -132,10 +139,6 @@ def guests() -> None:
 @_store
 def serve(address: Address, behind_proxy: bool, url: str | None, key_file: Path | None, store: str | None) -> None:
     """Run a gateway, with /health and /ready. Any number may run on one store."""
-    from converge.application.config import Config, load_config
-    from converge.guests import _gateway_process
-    from converge.guests._connection import check_url
-
     if not address.is_local and not behind_proxy:
         raise click.UsageError(
             f"other machines can reach {address}, and a gateway has no TLS. Listen on 127.0.0.1, put a TLS proxy on "
@@ -192,8 +195,6 @@ def invite(
     store: str | None,
 ) -> None:
     """Print an invitation for NAME. Whoever uses it first is the guest, so send it like a password."""
-    from converge.guests import _invitations
-
     with _open_store_and_key(store) as (opened, _):
         scope: dict[str, Any] = {"may": may, "does": does, "slots": slots, "rate": rate}
         scope |= {"max_bytes": max_bytes, "valid_sec": valid, "stay_sec": expires}
@@ -215,8 +216,6 @@ def renew(name: str, may: tuple[Kind, ...], does: tuple[str, ...], store: str | 
 
     Without options, it can stay for at least 90 days from now.
     """
-    from converge.guests import _invitations
-
     if does:
         others["does"] = () if does == ("",) else does
     with _open_store_and_key(store) as (opened, _):
@@ -230,8 +229,6 @@ def renew(name: str, may: tuple[Kind, ...], does: tuple[str, ...], store: str | 
 @_store
 def revoke(name: str, reason: str | None, store: str | None) -> None:
     """End the access of the guest NAME. Its tasks go back, and its receipts stay."""
-    from converge.guests import _invitations
-
     with _open_store_and_key(store) as (opened, _):
         _invitations.revoke(opened, name, reason)
         click.echo(f"Revoked {name}.")
@@ -245,8 +242,6 @@ def revoke(name: str, reason: str | None, store: str | None) -> None:
 @_store
 def list_guests(as_json: bool, store: str | None) -> None:
     """List the guests, and who has invited and revoked them."""
-    from converge.guests import _invitations
-
     with _open_store_and_key(store, read_only=True) as (opened, _):
         rows = _invitations.describe(opened) if as_json else _invitations.overview(opened)
     if as_json:
@@ -268,9 +263,6 @@ def rotate(lost: bool, key_file: Path | None, store: str | None) -> None:
 
     Copy the key's file to the other gateways afterwards. They answer no guest until they have it.
     """
-    from converge.guests import _invitations, _keys
-    from converge.guests._records import Records
-
     with _open_store_and_key(store, key_file) as (opened, file):
         host = _keys.rotate(Records(opened), file, is_lost=lost)
         Operator(opened).record("rotate", f"the host's key to {host[:16]}")
@@ -293,15 +285,6 @@ def join(
 
     The host can run what the guest offers with any inputs. CONVERGE_GUEST_KEY can hold the text of its key file.
     """
-    from converge.application import import_app
-    from converge.application.application import log_as_configured
-    from converge.application.config import Config
-    from converge.guests._connection import HostConnection, Invitation
-    from converge.guests._guest_key import take_key_from_environment
-    from converge.guests._jobs import Jobs
-    from converge.guests._tokens import GuestError, Signer
-    from converge.guests._visit import Visit
-
     invited = Invitation.parse(invitation)
     log_as_configured(Config())
     given_key = take_key_from_environment()
@@ -347,9 +330,6 @@ def join(
 @_store
 def receipt(about: str, key_file: Path | None, store: str | None) -> None:
     """Print the receipts of a task, a ballot or an auction. They hold what each guest was asked, and its answer."""
-    from converge.guests._export import export
-    from converge.guests._tokens import payload_of
-
     with _open_store_and_key(store, key_file, read_only=True) as (opened, file):
         click.echo(payload_of(export(opened, file, about)))
 
@@ -372,9 +352,6 @@ def verify(
 
     The exit code is 1 unless all of it holds.
     """
-    from converge.guests._tokens import GuestError
-    from converge.guests._verify import Verification
-
     if len(dict(pins)) < len({*pins}):
         raise click.UsageError("--pin gives two keys for one name")
     try:
@@ -388,8 +365,6 @@ def verify(
 
 
 def _read_receipts(file: io.BufferedReader) -> ReceiptFile:
-    from converge.guests._messages import ReceiptFile
-    from converge.guests._tokens import GuestError, parse
 
     try:
         text = read_text(file, name=file.name, limit=_MAX_FILE_BYTES)

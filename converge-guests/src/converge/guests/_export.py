@@ -1,9 +1,8 @@
 """The receipts of a task, a ballot or an auction that has ended, with the host's word on its outcome."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.bidding import BiddingProtocol
@@ -30,11 +29,7 @@ from converge.guests._records import Host, Records, StoredReceipt, receipt_name,
 from converge.guests._terms import salt_of
 from converge.guests._tokens import GuestError, open_token
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 
 def export(store: Store, key_file: Path, given: str) -> ReceiptFile:

@@ -1,16 +1,12 @@
 """The records of guests, for retention and `converge store check`, their table on the dashboard, and needs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from converge.plugins import Feature, RecordKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.core.store import Store
-    from converge.inspection import Need, StoreView
+lazy from converge.core.store import Store
+lazy from converge.guests._invitations import overview
+lazy from converge.guests._needs import ending_invitations
+lazy from converge.inspection import Need, StoreView
 
 _RECORDS = "converge.guests._records"
 
@@ -18,7 +14,6 @@ _RECORDS = "converge.guests._records"
 def _overview(store: Store) -> list[dict[str, str]]:
     if not store.list("guests.guest:"):  # most stores have none, and need not load the rest
         return []
-    from converge.guests._invitations import overview
 
     return overview(store)
 
@@ -26,7 +21,6 @@ def _overview(store: Store) -> list[dict[str, str]]:
 def _needs(view: StoreView) -> Iterable[Need]:
     if not view.store.list("guests.guest:"):  # as above
         return []
-    from converge.guests._needs import ending_invitations
 
     return ending_invitations(view.store)
 

@@ -1,14 +1,13 @@
 """The HTTP side of the host. It keeps only counters and a copy of records, so any number of gateways can run."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json
 import logging
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 from msgspec import UNSET
 
@@ -23,12 +22,8 @@ from converge.guests._room import capacity_of
 from converge.guests._tokens import MAX_REQUEST_VALUES, GuestError, Signer, parse, signed_payload
 from converge.guests._watch import Watch, wait_for
 from converge.observability.http import Response
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.guests._records import Host
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.guests._records import Host
 
 POLL_SEC = 12.0
 FRESH_SEC = 10.0

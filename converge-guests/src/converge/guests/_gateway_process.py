@@ -1,12 +1,12 @@
 """A gateway's process: the HTTP server, and a stand-in for each guest, so that an invitation needs no deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
+lazy from collections.abc import AsyncIterator
+lazy from pathlib import Path
 
 from attrs import evolve
 
@@ -21,15 +21,10 @@ from converge.guests._stand_in import StandIn
 from converge.guests._watch import Watch
 from converge.inspection import TaskSubmitter
 from converge.observability.http import HttpServer
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from converge.application.config import Config
-    from converge.core.capability import Capability
-    from converge.core.store import Store
-    from converge.observability.http import Address
+lazy from converge.application.config import Config
+lazy from converge.core.capability import Capability
+lazy from converge.core.store import Store
+lazy from converge.observability.http import Address
 
 _LOOK_SEC = 0.5  # a new guest waits so long for its stand-in
 _DEPLOY_SEC = 2.0  # between two looks at the limits of the host's functions

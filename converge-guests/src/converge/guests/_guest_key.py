@@ -3,8 +3,6 @@
 The variable overrides the file in `.converge/guests`. It may hold only the middle line of the PEM text.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

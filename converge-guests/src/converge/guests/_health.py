@@ -1,21 +1,15 @@
 """A gateway's `/health` and `/ready`. A proxy may pass them on to strangers, so they cost little and tell little."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import time
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from converge.core.errors import ConvergeError
 from converge.guests._keys import current_signer, host_of
 from converge.observability.http import Response
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.guests._records import Records
+lazy from converge.guests._records import Records
 
 _KEPT_SEC = 1.0
 _STORE_TIMEOUT_SEC = 5.0

@@ -1,14 +1,12 @@
 """`invite`, `renew` and `revoke` for programs. Every process imports this module, so each loads what it needs."""
 
-from __future__ import annotations
-
 from datetime import timedelta
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.app import App
+lazy from converge.app import App
+lazy from converge.guests import _invitations
+lazy from converge.guests._tokens import GuestError
 
 _LONGEST_SEC = 1e9  # 31 years: a larger number is a Unix time
 
@@ -36,8 +34,6 @@ def invite(
     It waits for the store. Raises `ConvergeError` for an invalid option, a name that is invited already, or a store on
     which no gateway has run.
     """
-    from converge.guests import _invitations
-
     return _invitations.invite(
         app.tasks.store,
         name,
@@ -69,8 +65,6 @@ def renew(
     Times count from now. Without options, the guest can stay for at least 90 days. It waits for the store. Raises
     `ConvergeError` for an invalid option, and for a guest that is unknown, is revoked, or would still be expired.
     """
-    from converge.guests import _invitations
-
     _invitations.renew(
         app.tasks.store,
         name,
@@ -89,13 +83,10 @@ def revoke(name: str, app: App, *, reason: str | None = None) -> None:
 
     It waits for the store. Raises `ConvergeError` for an unknown name.
     """
-    from converge.guests import _invitations
-
     _invitations.revoke(app.tasks.store, name, reason)
 
 
 def _seconds(option: str, duration: float | timedelta) -> float:
-    from converge.guests._tokens import GuestError
 
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if type(seconds) not in (int, float) or not 0 < seconds < _LONGEST_SEC:

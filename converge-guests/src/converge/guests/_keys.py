@@ -1,20 +1,15 @@
 """The host's key: its file, and the chain of rotations by which an old id still names the host."""
 
-from __future__ import annotations
-
 import secrets
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
+lazy from pathlib import Path
 
 from msgspec.structs import replace
 
 from converge.guests._messages import Rotation
 from converge.guests._records import HOST, Host, Records
 from converge.guests._tokens import GuestError, Signer, open_token
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 
 def host_of(records: Records) -> Host:

@@ -4,11 +4,10 @@ Large bytes and texts go as they are, so their digest is that of the user's file
 as a long list is, it goes as JSON. The contents of one message, end to end, are cut into pieces.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Iterator
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -16,9 +15,6 @@ from msgspec.structs import replace
 from converge.core.plain import copied, has_too_many_values
 from converge.guests._messages import MAX_LARGE_VALUES, Answer, Ask, Form, Large
 from converge.guests._tokens import MAX_REQUEST_VALUES, GuestError, json_of, parse
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 LARGE_BYTES = 256_000
 PIECE_BYTES = 512_000

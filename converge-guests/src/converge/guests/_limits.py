@@ -1,18 +1,14 @@
 """How much a gateway does for one guest, and for strangers. No I/O but for the reading of a body."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
 from collections import Counter, OrderedDict, defaultdict
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 from converge.guests._tokens import GuestError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
 
 STRANGERS = ""
 """Stands for all keys that have not joined. No guest has this name."""

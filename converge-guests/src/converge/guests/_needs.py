@@ -1,19 +1,13 @@
 """The invitations that somebody has to renew."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from converge.core.text import command_text
 from converge.guests._records import GUEST, Guest, Records
 from converge.guests._scope import last_day
 from converge.inspection import Need
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 _NOTICE_SEC = 14 * 86_400.0
 

@@ -7,10 +7,8 @@
 An ask has one key for each index, so no race and no new upload can store more than `--max-bytes` for it.
 """
 
-from __future__ import annotations
-
 from itertools import count
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from msgspec import UNSET, Struct
 
@@ -20,11 +18,7 @@ from converge.guests._large import Split, joined, piece_count, size_of
 from converge.guests._messages import Answer, Ask, Put
 from converge.guests._records import Records, StoredReceipt, plain, receipt_name
 from converge.guests._tokens import GuestError, open_token, parse, payload_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.task import Task
+lazy from converge.core.task import Task
 
 BYTES_A_VALUE = 16
 """An answer may have one value for so many bytes of `--max-bytes`, since `[],` takes 20 times its size once parsed."""

@@ -12,7 +12,8 @@ guests.job:HOST:NAME:ID  Job, in the guest's own store
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+lazy from collections.abc import Awaitable, Callable
 
 import msgspec
 from msgspec import Struct
@@ -21,9 +22,6 @@ from converge.core.errors import ForeignRecord, StoreError
 from converge.core.store import Store, update, versioned
 from converge.guests._tokens import digest
 lazy from converge.guests._messages import Kind
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 HOST = "guests.host:key"
 GUEST = "guests.guest:"

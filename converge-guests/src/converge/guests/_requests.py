@@ -1,13 +1,12 @@
 """What each request of a guest does to the store. Its signature has been checked. All functions block."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import math
 import time
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -36,12 +35,7 @@ from converge.guests._records import (
 )
 from converge.guests._tokens import GuestError, Signer, digest, open_token, parse
 from converge.ops import Operator
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.guests._tokens import Signer
+lazy from converge.coordination.task_manager import TaskManager
 
 MAX_VALUE_DEPTH = 32
 MAX_UNREAD_BYTES = 200_000

@@ -1,24 +1,21 @@
 """Checking a guest's result against the types that the host expects."""
 
-from __future__ import annotations
-
 import datetime
 import time
 from decimal import Decimal
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
+lazy from collections.abc import Iterator
 
 import msgspec
+lazy import jsonschema
+lazy import referencing
 
 from converge.core.plain import to_json
 from converge.inspection import TaskSubmitter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.task import Task
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.task import Task
 
 _KEPT_SEC = 2.0  # a deploy may change a function's type
 _FORMATS: dict[object, type] = {"date-time": datetime.datetime, "date": datetime.date, "time": datetime.time}
@@ -61,8 +58,6 @@ class _Base64(str):
 
 
 def _problem(schema: dict[str, Any], value: Any, *, of_function: bool) -> str | None:  # noqa: ANN401  # as above
-    import jsonschema  # takes a tenth of a second
-    import referencing
 
     kind = _stricter_validator(
         jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator), of_function
@@ -75,7 +70,6 @@ def _problem(schema: dict[str, Any], value: Any, *, of_function: bool) -> str | 
 @cache
 def _stricter_validator(kind: Any, of_function: bool) -> Any:  # noqa: ANN401  # a class of validators
     """Also refuse what JSON Schema allows, and the caller could not convert: "soon" for a date, or bytes for a text."""
-    import jsonschema  # as above
 
     def check_type(validator: object, types: object, value: object, schema: dict[str, Any]) -> Iterator[Exception]:
         yield from kind.VALIDATORS["type"](validator, types, value, schema)

@@ -1,18 +1,13 @@
 """How many asks a guest has room for. No I/O."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Iterator, Mapping
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from converge.guests._messages import Poll
-    from converge.guests._records import Guest, OpenAsk
+lazy from converge.guests._messages import Poll
+lazy from converge.guests._records import Guest, OpenAsk
 
 _PASS_SEC = 1.0  # after it has put a task back, a stand-in leaves that queue alone, or it would claim the task again
 

@@ -1,17 +1,12 @@
 """What an invitation allows: its checks, and how a change of it is told. No I/O."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from converge.guests._messages import Kind
 from converge.guests._tokens import GuestError
-
-if TYPE_CHECKING:
-    from converge.guests._records import Guest
+lazy from converge.guests._records import Guest
 
 _MAX_SLOTS = 50
 _MAX_RATE = 10_000

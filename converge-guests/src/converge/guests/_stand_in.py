@@ -1,7 +1,5 @@
 """The member that claims tasks for a guest. So leases, retries, approvals, limits and trust apply as for any other."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -9,7 +7,8 @@ import secrets
 import time
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
+lazy from collections.abc import Callable, Collection, Iterator
 
 from msgspec import UNSET
 
@@ -38,12 +37,8 @@ from converge.guests._suppliers import Supplier, failures_of
 from converge.guests._terms import auction_terms, ballot_terms, salt_of
 from converge.guests._tokens import GuestError, open_token, payload_of
 from converge.guests._watch import Watch, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from converge.core.identity import Identity
-    from converge.core.task import Task
+lazy from converge.core.identity import Identity
+lazy from converge.core.task import Task
 
 MAX_DEATHS = 5
 _LOOK_SEC = 3.0  # at a guest's silence, and at the asks that this stand-in does not wait for

@@ -4,11 +4,10 @@ A retry does not go to a worker that keeps failing too. The worker with the fewe
 failure does not count if another worker has already failed that task.
 """
 
-from __future__ import annotations
-
 import math
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -19,14 +18,10 @@ from converge.core.clock import backoff
 from converge.core.text import printable
 from converge.guests._records import REST, FailedAttempts, Rest, plain, rest_key
 from converge.guests._watch import Watch
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.coordination.task_manager import TaskEvent
-    from converge.core.store import Store
-    from converge.core.task import Task
-    from converge.network.nodes import AgentStatus
+lazy from converge.coordination.task_manager import TaskEvent
+lazy from converge.core.store import Store
+lazy from converge.core.task import Task
+lazy from converge.network.nodes import AgentStatus
 
 _FIRST_REST_SEC = 2.0
 _LAST_REST_SEC = 60.0

@@ -1,16 +1,12 @@
 """The terms of a vote or a bid. The guest's signature covers them, so the host cannot change them afterwards."""
 
-from __future__ import annotations
-
 import struct
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.guests._tokens import digest
-
-if TYPE_CHECKING:
-    from converge.coordination.ballots import Ballot
-    from converge.guests._records import Host
+lazy from converge.coordination.ballots import Ballot
+lazy from converge.guests._records import Host
 
 _OF_BALLOT = ("question", "options", "extra_options", "deadline", "governance", "rules", "electorate", "names")
 

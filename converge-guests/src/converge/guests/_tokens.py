@@ -1,12 +1,12 @@
 """A token is a compact JWS (RFC 7515) with EdDSA. It covers the bytes as sent, so nothing has to be canonical."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Collection
+lazy from pathlib import Path
 
 import jwt
 import msgspec
@@ -17,10 +17,6 @@ from converge.core.errors import ConvergeError
 from converge.core.identity import Identity, check_public_key, fingerprint_of
 from converge.core.plain import pack, parse_json, to_json
 from converge.core.text import printable
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
 
 MAX_REQUEST_BYTES = 1024 * 1024
 MAX_REQUEST_VALUES = 50_000

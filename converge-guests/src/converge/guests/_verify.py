@@ -1,9 +1,9 @@
 """Checking receipts without a store: who has signed what, and whether the host's outcome follows from that."""
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterable, Mapping, Sequence
+lazy from pathlib import Path
 
 from msgspec import UNSET
 
@@ -26,10 +26,6 @@ from converge.guests._messages import (
 )
 from converge.guests._terms import ballot_terms, reserve_hash
 from converge.guests._tokens import GuestError, Opened, digest, open_token
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from pathlib import Path
 
 _MAX_SHOWN = 500
 

@@ -1,7 +1,5 @@
 """A copy of the guests' records in memory, which follows the store's change feed and wakes those who wait."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import selectors
@@ -9,7 +7,7 @@ import threading
 import time
 from collections import defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from converge.core.errors import CursorExpired, ForeignRecord, StoreError
 from converge.core.store import DELETED, Change
@@ -28,9 +26,7 @@ from converge.guests._records import (
     typed,
 )
 from converge.network.nodes import NodeDirectory
-
-if TYPE_CHECKING:
-    from converge.core.store import Notices, Store
+lazy from converge.core.store import Notices, Store
 
 _KINDS: dict[str, Any] = {GUEST: Guest, PRESENCE: Presence, ASK: OpenAsk, REST: Rest, "guests.host:": Host}
 _PAUSE_SEC = 0.02  # after each read, so that a busy store is read in batches

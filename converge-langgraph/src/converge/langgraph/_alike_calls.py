@@ -1,11 +1,6 @@
 """Tells the recorded calls of a node apart when they differ only in the attributes of objects."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from converge.langgraph._arguments import ObjectDigest
+lazy from converge.langgraph._arguments import ObjectDigest
 
 
 class AlikeCalls:

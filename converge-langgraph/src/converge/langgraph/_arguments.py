@@ -4,8 +4,6 @@
 `ObjectReader` makes the second digest, of the attributes of those objects.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json
@@ -18,14 +16,12 @@ from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
+lazy from collections.abc import Callable, Iterator
 
 from langchain_core.messages import BaseMessage
 from pydantic import BaseModel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 ObjectDigest = dict[str, str]
 """A digest for each attribute of the objects in a call's arguments, under a digest of its name."""

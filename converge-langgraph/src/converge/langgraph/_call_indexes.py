@@ -8,8 +8,6 @@ A second digest tells calls apart whose arguments are objects.
 A node that invokes just one subgraph always resumes it, whatever its arguments.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import threading
@@ -17,16 +15,14 @@ import weakref
 from collections import defaultdict
 from functools import wraps
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
+
+lazy from langgraph.types import PregelExecutableTask
 
 from converge.app import GiveUp
 from converge.langgraph._alike_calls import AlikeCalls
 from converge.langgraph._arguments import ObjectDigest, ObjectReader, digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from langgraph.types import PregelExecutableTask
 
 IndexedCall = tuple[str, int, str]
 """The calls that are numbered together, the index of one, and the digest of its arguments."""

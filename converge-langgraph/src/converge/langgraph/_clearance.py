@@ -1,8 +1,8 @@
 """Whether a model's call may run now, and with which values. `_interrupt_hooks` has got the answers before."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+lazy from langchain_core.tools import BaseTool
 
 from converge.core.errors import ToolParameterError
 from converge.extensions.llm import Guard
@@ -15,11 +15,7 @@ from converge.langgraph._tool_values import Invocation, needs_approval, pin, tra
 from converge.langgraph._tools import ToolRefused
 from converge.langgraph._values import plain_or_none, shown_arguments
 from converge.langgraph._workflows import current_namespace
-
-if TYPE_CHECKING:
-    from langchain_core.tools import BaseTool
-
-    from converge.langgraph._consents import Decision, RequestedCall
+lazy from converge.langgraph._consents import Decision, RequestedCall
 
 _OTHER_ARGUMENTS: Final = "its arguments have changed since they were approved, as by a middleware"
 _OTHER_VALUES: Final = (

@@ -1,18 +1,13 @@
 """What people have said about the tool calls of models. No I/O."""
 
-from __future__ import annotations
-
 import threading
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Sequence
 
 from converge.langgraph._questions import quotes
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.core.plain import Plain
-    from converge.langgraph._questions import Question
+lazy from converge.core.plain import Plain
+lazy from converge.langgraph._questions import Question
 
 
 class RequestedCall(NamedTuple):

@@ -4,13 +4,12 @@ In an added graph, a question gets its answer from `Answers`. Wherever Converge 
 answers, by which `_clearance` lets a marked tool run.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from contextlib import suppress
 from functools import partial, wraps
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Mapping, Sequence
 
 import langgraph.types
 from langchain_core.runnables.config import ensure_config, var_child_runnable_config
@@ -18,6 +17,8 @@ from langgraph.config import get_config
 from langgraph.errors import GraphInterrupt
 from langgraph.pregel._loop import PregelLoop
 from pydantic import TypeAdapter
+lazy from langchain_core.messages import ToolCall
+lazy from langchain_core.tools import BaseTool
 
 from converge.app import GiveUp
 from converge.extensions.llm import Guard, InnerCall
@@ -29,15 +30,8 @@ from converge.langgraph._request import GraphGuard
 from converge.langgraph._tool_values import expected_values, needs_approval, own_arguments, traits_of, validate
 from converge.langgraph._values import plain
 from converge.langgraph._workflows import current_namespace, workflows_behind
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from langchain_core.messages import ToolCall
-    from langchain_core.tools import BaseTool
-
-    from converge.langgraph._answers import NodeAnswers
-    from converge.langgraph._consents import Decision
+lazy from converge.langgraph._answers import NodeAnswers
+lazy from converge.langgraph._consents import Decision
 
 _CHECKPOINTER: Final = "__pregel_checkpointer"
 _READ: Final = "__pregel_read"

@@ -4,26 +4,21 @@ Those are the approved calls, and the calls beside them in a `ToolNode`. The ste
 results too. In the resumed node such a tool starts as usual, so all keys stay the same, but its body is skipped.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from copy import copy
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterator
 
 from attrs import define
+lazy from langchain_core.tools import BaseTool
+lazy from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from converge.adapters import key_of
 from converge.app import GiveUp
 from converge.core.tools import current_call
 from converge.langgraph._workflows import current_namespace
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from langchain_core.tools import BaseTool
-    from langgraph.checkpoint.serde.base import SerializerProtocol
 
 is_beside_approved: ContextVar[bool] = ContextVar("converge_langgraph_beside_approved", default=False)
 """Whether the innermost `ToolNode` has a call that a person has approved."""

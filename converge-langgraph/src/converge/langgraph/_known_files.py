@@ -5,18 +5,13 @@ replay gets those files from the chat again. So in the records of a step, serial
 `{"$spliced": pieces}`, where a piece is either bytes or the digest of a file.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
 
 from converge.app import GiveUp
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.extensions.llm import Attachment
+lazy from converge.extensions.llm import Attachment
 
 _SPLICED: Final = "$spliced"
 

@@ -1,25 +1,19 @@
 """Which text of a graph goes into the stream of its task, and when."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Mapping
 
 from attrs import frozen
 from langchain_core.messages import AIMessage
+lazy from langchain_core.messages import BaseMessage
 
 from converge.langgraph._middleware import checks_replies, model_node_of
 from converge.langgraph._replies import cited_passages
 from converge.langgraph._turn import added_messages, last_reply, messages_in
 from converge.langgraph._values import answers_with_reply
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from langchain_core.messages import BaseMessage
-
-    from converge.langgraph._request import GraphGuard
-    from converge.langgraph._values import Graph
+lazy from converge.langgraph._request import GraphGuard
+lazy from converge.langgraph._values import Graph
 
 
 @frozen(kw_only=True)

@@ -1,15 +1,12 @@
 """Warnings for state that is in no checkpoint, so that a task which resumes goes on without it."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakSet
 
 from langgraph.store.memory import InMemoryStore
 
-if TYPE_CHECKING:
-    from converge.langgraph._values import Graph
+lazy from converge.langgraph._values import Graph
 
 _LOST_STORE: Final = (
     "the graph's InMemoryStore is empty after a crash or on another worker; "

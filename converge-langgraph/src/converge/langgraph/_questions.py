@@ -5,16 +5,12 @@ call. An action has the `name` and the `args` of its call. Converge adds what it
 validated `values` that the request shows, and the `namespace` of a `ToolNode` that asks for itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Iterator
 
 from converge.extensions.llm import result_validator
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 type Action = dict[str, Any]
 

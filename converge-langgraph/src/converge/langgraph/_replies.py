@@ -1,23 +1,18 @@
 """The replies of chat models as a step keeps them, so that a rerun of the task can reuse them."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 from langchain_core.messages import AIMessage, BaseMessageChunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk
 from pydantic import BaseModel, PydanticInvalidForJsonSchema
 from pydantic_core import to_json
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from langchain_core.language_models import BaseChatModel
-    from langchain_core.messages import BaseMessage
-    from langgraph.checkpoint.serde.base import SerializerProtocol
+lazy from langchain_core.language_models import BaseChatModel
+lazy from langchain_core.messages import BaseMessage
+lazy from langgraph.checkpoint.serde.base import SerializerProtocol
 
 
 def digest_of(model: BaseChatModel, messages: Sequence[BaseMessage], options: object) -> str | None:

@@ -5,14 +5,10 @@ it. The middleware has no hook, and a graph has bound its public methods, so two
 release lacks them, no call counts as approved.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from functools import wraps
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any
+lazy from collections.abc import Callable
 
 _passed: ContextVar[tuple[Any, Any] | None] = ContextVar("converge_langgraph_review", default=None)
 """The middleware and the `ToolCallRequest` of the tool call that this thread or asyncio task makes."""

@@ -1,19 +1,14 @@
 """The serializer of checkpoints. LangGraph's own validates each object again when it reads one."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
+lazy from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from converge.adapters import dump_value, is_changed_by_validation, load_value
 from converge.app import GiveUp
 from converge.core.plain import pack, unpack
-
-if TYPE_CHECKING:
-    from langgraph.checkpoint.serde.base import SerializerProtocol
-
-    from converge.langgraph._values import Graph
+lazy from converge.langgraph._values import Graph
 
 _EXACT: Final = "converge"  # the kind of a value that is from `dump_value`
 _KNOWN_PACKAGES: Final = ("builtins", "langchain_core", "langgraph")

@@ -5,25 +5,19 @@ Those can be several times as large as the state. So the last checkpoint gets th
 LangGraph takes that for a snapshot.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Mapping
 
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
+lazy from langchain_core.runnables import RunnableConfig
+lazy from langgraph.checkpoint.base import CheckpointTuple
+lazy from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from converge.langgraph._serde import serde_of
 from converge.langgraph._thread import GraphThread, Record, config_at
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from langchain_core.runnables import RunnableConfig
-    from langgraph.checkpoint.base import CheckpointTuple
-    from langgraph.checkpoint.serde.base import SerializerProtocol
-
-    from converge.langgraph._values import Graph
+lazy from converge.langgraph._values import Graph
 
 
 def present_state(graph: Graph, records: Iterable[Record]) -> list[Record]:

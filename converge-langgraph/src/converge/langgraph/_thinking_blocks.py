@@ -6,16 +6,12 @@ thinking, and its reply gets a mark. The thread keeps that mark too. So later re
 the start, and the thinking from the marked reply on stays valid.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from langchain_core.messages import AIMessage
-
-if TYPE_CHECKING:
-    from langchain_core.messages import BaseMessage
-    from langchain_core.outputs import ChatGeneration
+lazy from langchain_core.messages import BaseMessage
+lazy from langchain_core.outputs import ChatGeneration
 
 _DROPPED_KEY: Final = "converge:dropped_thinking"  # a key of `response_metadata`
 _REJECTION: Final = re.compile(r"signature\W+in\W+thinking", re.IGNORECASE)

@@ -1,20 +1,15 @@
 """What the validators and defaults of a LangChain tool make of a model's arguments. No I/O."""
 
-from __future__ import annotations
-
 from copy import copy, deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Mapping
 
 from pydantic import BaseModel, ValidationError, create_model
+lazy from langchain_core.tools import BaseTool
 
 from converge.adapters import ToolTraits
 from converge.core.errors import ToolParameterError
 from converge.extensions.llm import result_validator
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from langchain_core.tools import BaseTool
 
 type BodyArguments = tuple[tuple[Any, ...], dict[str, Any]]
 """What the body of a tool gets, by position and by name."""

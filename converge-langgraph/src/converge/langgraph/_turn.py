@@ -1,7 +1,5 @@
 """What one turn has added to the state of a graph, which also holds the earlier turns of its session. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,16 +1,11 @@
 """The standard streams of this process, for one MCP client. Does not import the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat
 import sys
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+lazy from collections.abc import AsyncGenerator
 
 
 @asynccontextmanager

@@ -4,30 +4,25 @@ The usual isolation and limits of tools apply. Bytes are returned as `{"$bytes":
 masked in errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import re
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import mcp_types
 from mcp.server.lowlevel.server import Server
+lazy from mcp.server.context import ServerRequestContext
 
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ConvergeError
 from converge.core.plain import check, fit_numbers, parse_json, split_digits, to_json
 from converge.core.text import mask_url_secrets, shorten_error
 from converge.mcp_server._task_tools import authenticated_client, release_permit, sent_digits
-
-if TYPE_CHECKING:
-    from mcp.server.context import ServerRequestContext
-
-    from converge.application.tools import ToolRunner
-    from converge.core.tools import ToolRegistry
+lazy from converge.application.tools import ToolRunner
+lazy from converge.core.tools import ToolRegistry
 
 MAX_CALLS: Final = 64
 """The maximum number of concurrent calls per client, not counting those that wait for a task. More are refused."""

@@ -1,20 +1,15 @@
 """The stored calls of tools that a deploy has removed. The SDK would fail the run before their steps are reached."""
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Collection
+
+lazy import agents
+lazy from agents.run_config import ToolErrorFormatterArgs
 
 from converge.adapters import ToolTraits
 from converge.openai_agents._model import parse_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    import agents
-    from agents.run_config import ToolErrorFormatterArgs
-
-    from converge.adapters import AgentSteps
+lazy from converge.adapters import AgentSteps
 
 _GONE = "This tool has been changed or removed since you called it, and the call has no result."
 

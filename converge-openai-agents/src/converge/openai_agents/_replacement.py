@@ -3,11 +3,10 @@
 Each agent still has its own model, whose name sets the prices. Only the sending of each request is replaced.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
+lazy from collections.abc import Iterator
 
 import agents
 from agents.models import get_default_model
@@ -28,9 +27,6 @@ from converge.extensions.llm import (
 )
 from converge.extensions.llm.adapters import ModelReplacement
 from converge.openai_agents._model import Attempt, messages_of, parse_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ADAPTER: Final = "openai-agents"
 

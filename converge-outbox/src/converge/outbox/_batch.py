@@ -4,20 +4,14 @@
 benchmarks/outbox.py.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from converge.coordination.task_manager import TaskManager
 from converge.inspection import TaskSubmitter
 from converge.outbox._request import submit_request
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
-    from converge.core.task import Task
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
+lazy from converge.core.task import Task
 
 
 class _DryRun(TaskManager):

@@ -4,7 +4,6 @@ import asyncio
 import logging
 import math
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 lazy from collections.abc import AsyncIterator
 
 from attrs import field, frozen, validators
@@ -12,9 +11,9 @@ from attrs import field, frozen, validators
 from converge.outbox._problems import PROBLEMS, needs
 from converge.outbox._table import check_url, table_at
 from converge.plugins import Feature, Secret
-
-if TYPE_CHECKING:
-    from converge.application import RunContext
+lazy from converge.application import RunContext
+lazy from converge.extensions.storage.memory import MemoryStore
+lazy from converge.outbox._relay import Relay
 
 _log = logging.getLogger("converge.outbox")
 
@@ -47,9 +46,6 @@ class OutboxOptions:
 @asynccontextmanager
 async def serve(run: RunContext, options: OutboxOptions) -> AsyncIterator[None]:
     """Run a relay, unless the store is in memory."""
-    from converge.extensions.storage.memory import MemoryStore  # only a run with `[outbox]` needs these
-    from converge.outbox._relay import Relay
-
     if isinstance(run.store, MemoryStore):
         # A test in the sandbox has such a store, and the real config. It must not take the real rows.
         _log.warning("the rows of converge_outbox stay there, because a store in memory would lose their tasks")

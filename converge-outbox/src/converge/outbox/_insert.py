@@ -1,15 +1,13 @@
 """`submit_in`: one INSERT on the caller's connection."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, overload
+from typing import Any, Final, Protocol, Unpack, overload
+lazy from collections.abc import Awaitable, Callable, Coroutine, Mapping
+
+lazy from sqlalchemy import column, insert, table
 
 from converge.outbox._request import SubmitOptions, encode_request
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
 _INSERT: Final = "INSERT INTO converge_outbox (request) VALUES ({})"
 
@@ -106,7 +104,6 @@ def _is_django_connection(connection: object) -> bool:
 
 
 def _insert_with_sqlalchemy(connection: Any, request: str) -> object:  # noqa: ANN401  # see `_find_insert`
-    from sqlalchemy import column, insert, table  # only its users have it
 
     # Not `text`, which a session that routes its reads would send to a replica.
     return connection.execute(insert(table("converge_outbox", column("request"))).values(request=request))

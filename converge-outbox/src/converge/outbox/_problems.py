@@ -1,21 +1,17 @@
 """What the relay tells the operators. `needs` gets only the store, so the relay leaves a record there."""
 
-from __future__ import annotations
-
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from attrs import asdict, frozen
+lazy import msgspec
 
 from converge.core.store import versioned
 from converge.plugins import RecordKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.store import Store
-    from converge.inspection import Need, StoreView
+lazy from converge.core.store import Store
+lazy from converge.inspection import Need, StoreView
 
 _PREFIX: Final = "outbox.problem:"
 _REFRESH_SEC: Final = 30.0
@@ -67,8 +63,6 @@ class ProblemReporter:
 
 def needs(view: StoreView) -> Iterator[Need]:
     """Yield a need for each recorded problem."""
-    from converge.inspection import Need  # loaded by now, but not when a run imports the feature
-
     found = versioned(view.store).get_many([_PREFIX + name for name in _TEXTS])
     for name, text in _TEXTS.items():
         if _PREFIX + name in found:
@@ -78,6 +72,5 @@ def needs(view: StoreView) -> Iterator[Need]:
 
 
 def _parse_problem(stored: object) -> Problem:
-    import msgspec  # every run and many commands import this package, and most find no problem
 
     return msgspec.convert(stored, Problem)

@@ -6,11 +6,10 @@ it has read, so together they keep the order too.
 A row whose `error` is cleared queues behind the rows that went ahead. A corrected `key` changes the id of its task.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from converge.core.errors import StoreError
 from converge.inspection import TaskSubmitter
@@ -18,12 +17,8 @@ from converge.outbox._batch import BatchBuilder
 from converge.outbox._problems import ProblemReporter
 from converge.outbox._request import submit_request
 from converge.outbox._table import TableError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.outbox._table import Row, Table
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.outbox._table import Row, Table
 
 _BATCH_ROWS: Final = 200
 _CLOSE_SEC: Final = 5.0

@@ -1,19 +1,18 @@
 """What a row of the outbox holds: the arguments of one `TaskSubmitter.submit`, as JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from datetime import timedelta
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import Any, Final, TypedDict
+
+lazy import msgspec
 
 from converge.coordination.errors import TaskConflict
 from converge.core.plain import parse_json, to_json
 from converge.core.text import did_you_mean
-
-if TYPE_CHECKING:
-    from converge.inspection import TaskSubmitter
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.inspection import TaskSubmitter
 
 _SUBMITTED_BY: Final = "outbox"
 
@@ -39,8 +38,6 @@ _FIELDS: Final = frozenset({"name", "inputs", "task_id", *_OPTIONS})
 def encode_request(name: str, inputs: Mapping[str, object], options: SubmitOptions) -> tuple[str, str]:
     """Return the id of a new task, and its request. Raises `TypeError` or `ValueError` if a worker would refuse it."""
     # Every run and many commands import this package, and most submit nothing.
-    from converge.coordination.task_manager import TaskManager
-    from converge.inspection import TaskSubmitter
 
     _check_arguments(name, inputs, options)
     fields: dict[str, Any] = {"name": name, **options}
@@ -109,8 +106,6 @@ def _check_arguments(name: object, inputs: object, options: Mapping[str, object]
 
 def _as_plain(value: object, what: str) -> object:
     """Return `value` in the form that a function's type hints turn back into it, such as text for a `Decimal`."""
-    import msgspec  # as in `encode_request`
-
     try:
         return msgspec.to_builtins(value, builtin_types=[bytes], str_keys=True, enc_hook=_convert_other_type)
     except TypeError as error:
@@ -125,8 +120,6 @@ def _convert_other_type(value: Any) -> object:  # noqa: ANN401  # any value that
     if isinstance(value, Mapping):
         return dict(value)
     if hasattr(value, "model_dump"):  # pydantic
-        import msgspec  # as in `encode_request`
-
         msgspec.to_builtins(value.model_dump(), str_keys=True, enc_hook=_refuse_secret)
         return value.model_dump(mode="json", by_alias=True, round_trip=True)
     raise TypeError(f"a {type(value).__name__} has no form in JSON; pass plain data, such as an id")

@@ -1,18 +1,17 @@
 """The table `converge_outbox` in the user's database, as a worker reads and empties it."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
+lazy import sqlite3
+lazy from collections.abc import Mapping, Sequence
+
+lazy import psycopg
 
 from converge.core.errors import ConvergeError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 # SQLite needs AUTOINCREMENT, or it would use a place again, and a slow worker would delete the new row for the old one.
 TABLES: Final[Mapping[str, str]] = {
@@ -112,7 +111,6 @@ class PostgresTable(Table):
         self._password = self._settings.get("password", "")
 
     def _open_connection(self) -> object:
-        import psycopg
 
         if self._connection is None:
             # No prepared statements, which a pooler may not support.
@@ -124,7 +122,6 @@ class SQLiteTable(Table):
     _placeholder = "?"
 
     def __init__(self, path: Path) -> None:
-        import sqlite3
 
         self._driver_errors = (sqlite3.Error, OSError)
         self._path = path.absolute()
@@ -134,7 +131,6 @@ class SQLiteTable(Table):
             self._open_connection()
 
     def _open_connection(self) -> object:
-        import sqlite3
 
         inode = self._path.stat().st_ino
         if inode != self._inode:  # a developer has deleted the database, and migrated again
@@ -166,8 +162,6 @@ def check_url(url: str) -> None:
 
 def _parse_postgres_url(url: str) -> dict[str, Any]:
     """Return the settings of libpq. Raises `ValueError` in our own words, because those of libpq quote the URL."""
-    import psycopg
-
     settings: dict[str, Any] | None = None
     with suppress(psycopg.Error, UnicodeError):
         # asyncpg's `ssl` is `sslmode` here.

@@ -1,24 +1,18 @@
 """Which parts of an agent may block or change a text, so that the original stays out of streams and histories."""
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Sequence
 
 from pydantic_ai import UserPromptPart
 from pydantic_ai.capabilities import AbstractCapability, Hooks, ProcessEventStream, ProcessHistory
+lazy from pydantic_ai import ModelMessage, RunContext
+lazy from pydantic_ai.agent import AbstractAgent
 
 from converge.pydantic_ai._agent_parts import flatten, has_validators, outputs
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from pydantic_ai import ModelMessage, RunContext
-    from pydantic_ai.agent import AbstractAgent
-
-    from converge.extensions.llm import Guard
-    from converge.extensions.llm.adapters import Conversation
+lazy from converge.extensions.llm import Guard
+lazy from converge.extensions.llm.adapters import Conversation
 
 _OUTPUT_HOOKS: Final = tuple(
     f"{moment}_output_{work}" for moment in ("before", "after", "wrap") for work in ("validate", "process")

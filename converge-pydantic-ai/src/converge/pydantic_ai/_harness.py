@@ -13,18 +13,14 @@ The harness itself refuses `Timers`, `Peers`, `IPythonCodeMode`, `PlaywrightBrow
 and `StreamGuardrail` in a task. A schedule can replace a timer, and an MCP server a browser.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
+lazy from collections.abc import Callable, Iterable, Iterator
 
 from converge.pydantic_ai._agent_parts import flatten
 from converge.pydantic_ai._durable import Durability
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 type _Checks = dict[str, Callable[[Any], Iterator[str]]]  # by the name of a class of the harness
 _PACKAGE: Final = "pydantic_ai_harness"

@@ -3,12 +3,11 @@
 The run still chooses its own model, whose name sets the prices. Only the sending of each request is replaced.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import AsyncIterator, Iterator, Sequence
 
 from pydantic_ai import BinaryContent, ModelResponse, RequestUsage, TextPart, ToolCallPart
 from pydantic_ai.messages import Citation, WebCitationSource
@@ -17,6 +16,9 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.providers import infer_provider_class
 from pydantic_core import to_json
+lazy from pydantic_ai import ModelMessage, ModelRequestPart, ModelSettings, RunContext, ToolDefinition
+lazy from pydantic_ai.models import ModelRequestParameters, StreamedResponse
+lazy from pydantic_ai.native_tools import AbstractNativeTool
 
 from converge.app import GiveUp
 from converge.extensions.llm import (
@@ -29,15 +31,7 @@ from converge.extensions.llm import (
 )
 from converge.extensions.llm.adapters import ModelReplacement
 from converge.pydantic_ai._model import FINISH, layers, reply_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
-
-    from pydantic_ai import ModelMessage, ModelRequestPart, ModelSettings, RunContext, ToolDefinition
-    from pydantic_ai.models import ModelRequestParameters, StreamedResponse
-    from pydantic_ai.native_tools import AbstractNativeTool
-
-    from converge.pydantic_ai._steps import Steps
+lazy from converge.pydantic_ai._steps import Steps
 
 _FINISH_REASONS: Final[dict[str, Any]] = {reason: pydantic_reason for pydantic_reason, reason in FINISH.items()}
 

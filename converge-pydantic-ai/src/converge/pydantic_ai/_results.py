@@ -1,19 +1,15 @@
 """The results of tools as objects. Pydantic AI stores JSON, but hooks and validators expect what the tool returned."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_ai import ToolReturn
 from pydantic_core import to_json
 
 from converge.extensions.llm import StateChanges
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 def dump_result(returned: object, kind: object) -> Plain:

@@ -1,9 +1,8 @@
 """The history of a session, as the messages of Pydantic AI."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 from pydantic_ai import (
     BinaryContent,
@@ -16,12 +15,8 @@ from pydantic_ai import (
 )
 
 from converge.extensions.llm.adapters import Conversation
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.extensions.llm import Attachment
-    from converge.extensions.llm.adapters import PastTurn
+lazy from converge.extensions.llm import Attachment
+lazy from converge.extensions.llm.adapters import PastTurn
 
 _KEY = "pydantic-ai"
 

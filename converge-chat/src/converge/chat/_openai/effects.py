@@ -7,14 +7,10 @@ meanwhile are not stored. But `LLMAgent` stores each call in its journal before 
 So for such an agent, a task counts as having acted once a worker has claimed it.
 """
 
-from __future__ import annotations
+from typing import Any, Final
+lazy from collections.abc import Mapping, Sequence
 
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination.task_manager import TaskManager
 
 _OWN_STEPS: Final = frozenset({"check_answer", "check_question", "giving up", "instructions", "model", "summarize"})
 """The steps of `LLMAgent` that are no calls of tools. A step that is missing here only makes a retry fail."""

@@ -1,19 +1,14 @@
 """Answers as chat completions and their chunks. Tool calls are left out, since a client would run them. No I/O."""
 
-from __future__ import annotations
-
 import time
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
 
 from converge.chat._changes import ClientCopy, NewStep, Reset, Text
 from converge.chat._refusal import FAILURE_TEXT, Refusal
 from converge.chat._sse import DONE, as_events
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.chat._turn import ChatTurn
+lazy from converge.chat._turn import ChatTurn
 
 _RESTART_NOTICE: Final = "\n\n(The answer was interrupted, and starts again.)"  # a chunk cannot take text back
 # Clients repeat a request after a 5xx or a 409, and that would run the turn's tools again.

@@ -1,7 +1,5 @@
 """The body of a request for a chat completion. No I/O."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from typing import Any, Final, Literal

@@ -11,14 +11,13 @@ task alive or sees the mark.
 A retry that matches no note runs as a new request.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from functools import cached_property, partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import uuid4
+lazy from collections.abc import Callable
 
 from pydantic import BaseModel, TypeAdapter
 
@@ -28,13 +27,9 @@ from converge.chat._question import digest
 from converge.chat._refusal import Refusal
 from converge.coordination.task_io import SessionNotes
 from converge.core.task import Task
+lazy from converge.chat._settings import Settings
+lazy from converge.core.plain import Plain
 lazy from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.chat._settings import Settings
-    from converge.core.plain import Plain
 
 RETRY_HEADER: Final = "x-stainless-retry-count"
 DISCONNECTED: Final = "the client has disconnected"

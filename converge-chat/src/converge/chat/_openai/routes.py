@@ -1,15 +1,14 @@
 """The routes that OpenAI's clients call. A request is a task without a session."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 
 from starlette.responses import JSONResponse, Response
+lazy from starlette.requests import Request
+lazy from starlette.routing import Route
 
 from converge.chat._answer import Answer
 from converge.chat._openai.output import CompletionWriter, error_body
@@ -20,14 +19,9 @@ from converge.chat._refusal import Refusal
 from converge.chat._sse import EventStream
 from converge.chat._turn import ChatTurn, submit
 from converge.core.errors import StoreError
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.routing import Route
-
-    from converge.chat._http import Http
-    from converge.chat._settings import Settings
-    from converge.chat._user import ChatUser
+lazy from converge.chat._http import Http
+lazy from converge.chat._settings import Settings
+lazy from converge.chat._user import ChatUser
 
 _log = logging.getLogger("converge.chat")
 

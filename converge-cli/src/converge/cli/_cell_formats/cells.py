@@ -1,23 +1,18 @@
 """Reading the values of one column by the kinds that its parameter takes."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from contextlib import suppress
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterator
 
 from converge.cli._cell_formats.conventions import DECIMAL_MARK
 from converge.cli._cell_formats.numbers import read_number
 from converge.cli._cell_formats.times import read_date, read_datetime, read_duration, read_time
 from converge.core.plain import MAX_INT, parse_json
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from converge.cli._cell_formats.conventions import Conventions
-    from converge.core.plain import Plain
+lazy from converge.cli._cell_formats.conventions import Conventions
+lazy from converge.core.plain import Plain
 
 NUMBERS: Final = frozenset({"int", "float", "decimal"})
 

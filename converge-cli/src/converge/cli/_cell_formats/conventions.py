@@ -1,7 +1,5 @@
 """What a file has shown about how it writes values, such as its decimal mark."""
 
-from __future__ import annotations
-
 from typing import Final
 
 DECIMAL_MARK: Final = "the decimal mark"

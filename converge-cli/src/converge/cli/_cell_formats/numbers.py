@@ -1,16 +1,12 @@
 """Numbers with decimal commas, thousands separators, units, and the signs of accountants."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import unicodedata
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.cli._cell_formats.conventions import DECIMAL_MARK
-
-if TYPE_CHECKING:
-    from converge.cli._cell_formats.conventions import Conventions
+lazy from converge.cli._cell_formats.conventions import Conventions
 
 _NUMBER: Final = re.compile(
     r"(?P<sign>[-+]?) ?(?P<before>[A-Z]{0,3}[^\w\s.,'+-]?) ?(?P<inner_sign>[-+]?)"

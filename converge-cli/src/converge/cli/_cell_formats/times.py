@@ -3,19 +3,15 @@
 Lenient parsers such as dateutil's fill in missing parts and swap day and month to fit; these functions never guess.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.cli._cell_formats.conventions import DATE_ORDER
 from converge.cli._cell_formats.numbers import read_digits
-
-if TYPE_CHECKING:
-    from converge.cli._cell_formats.conventions import Conventions
+lazy from converge.cli._cell_formats.conventions import Conventions
 
 SECONDS: Final = {
     name: Decimal(seconds)

@@ -1,14 +1,12 @@
 """`converge backtest`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import sys
 from contextlib import redirect_stdout
 from importlib.metadata import entry_points
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -19,9 +17,7 @@ from converge.cli._env_file import env_file_option
 from converge.cli._options import json_option, store_option
 from converge.cli._output import EXIT_INTERRUPTED, console, fail
 from converge.cli._selector import parsed_by, selector_options
-
-if TYPE_CHECKING:
-    from converge.inspection import Selector
+lazy from converge.inspection import Selector
 
 
 def _parse_budget(text: str) -> object:

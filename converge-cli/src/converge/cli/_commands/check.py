@@ -1,12 +1,11 @@
 """`converge check`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
 from contextlib import redirect_stdout
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -17,9 +16,6 @@ from converge.cli._env_file import env_file_option
 from converge.cli._options import json_option, store_option
 from converge.cli._output import console, counted, print_json, printable
 from converge.core.text import shorten_ids
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 @click.command()

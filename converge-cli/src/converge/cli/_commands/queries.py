@@ -1,7 +1,5 @@
 """`converge state` and `converge ask`: talk to a running workflow."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing
@@ -14,6 +12,7 @@ from converge.coordination.task_io import ask_task, workflow_state
 from converge.coordination.task_manager import TaskManager
 from converge.core.plain import Plain, to_json
 from converge.inspection import TaskSubmitter
+lazy from converge.cli._row_cleaner import ReadOptions, RowCleaner
 
 _task_id = click.argument("task_id", metavar="ID", shell_complete=complete_id)
 
@@ -66,8 +65,6 @@ def _read_as_submit_does(given: dict[str, Plain], manager: TaskManager, task_id:
 
     The parameters are known only once the workflow waits for the question `name`.
     """
-    from converge.cli._row_cleaner import ReadOptions, RowCleaner  # the other commands do not need it
-
     submitter = TaskSubmitter(manager)
     parameters = submitter.parameters(name, task_id=task_id) or {}
     choices = submitter.choices(name, task_id=task_id)

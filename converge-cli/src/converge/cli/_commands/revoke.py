@@ -1,7 +1,5 @@
 """`converge revoke`: end the grants of a user."""
 
-from __future__ import annotations
-
 import click
 
 from converge.cli._options import chosen_store, open_store, store_option

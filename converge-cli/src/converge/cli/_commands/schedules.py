@@ -1,12 +1,10 @@
 """`converge schedules`: list and change the schedules that programs have set."""
 
-from __future__ import annotations
-
 import time
 from contextlib import contextmanager
 from dataclasses import asdict
 from itertools import islice
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import click
 
@@ -16,11 +14,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.text import readable_duration, shorten_ids
 from converge.inspection import ScheduleSummary, StoredSchedules, current_user
 from converge.ops import Operator
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 _function = click.argument("function")
 _name = click.argument("name")

@@ -1,20 +1,16 @@
 """The packages that `converge plugins new` writes: `package.toml` has the files, `KIND.toml` what differs by kind."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib
 from importlib import metadata, resources
 from string import Template
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import fields_dict
 
 from converge.application.config import Config
-
-if TYPE_CHECKING:
-    from converge.plugins import Kind
+lazy from converge.plugins import Kind
 
 _GROUPS_NAMED_AS_KIND = ("admission", "governance", "handlers", "hooks", "trust")
 

@@ -1,22 +1,18 @@
 """Stops a body that opens a connection, starts or uses a process, asks a model, or writes to an SQLite file."""
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from functools import partial
 from multiprocessing.pool import Pool
 from multiprocessing.process import BaseProcess
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable
+lazy from types import ModuleType
 
 from converge._backtest.guards.hand_overs import POOL_METHODS
 from converge._backtest.guards.origins import Refused, current_origin, refuse
 from converge._backtest.guards.patches import wrap
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import ModuleType
 
 _SOCKET_EVENTS: Final = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg"})
 _PROCESS_EVENTS: Final = frozenset(

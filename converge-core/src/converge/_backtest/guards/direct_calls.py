@@ -3,14 +3,13 @@
 No journal has recorded such a call, so it would act once more. What `--live` names, and a read-only tool, may run.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys
 from functools import partial
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
 from attrs import Factory, define
 
@@ -21,12 +20,8 @@ from converge.app._agents import AgentFunction
 from converge.app._functions import TaskFunction
 from converge.app._workflows.api.steps import Step
 from converge.core.tools import FunctionTool, _needs_approval
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-
-    from converge.core._tool_traits import ToolTraits
-    from converge.core.tools import Tool
+lazy from converge.core._tool_traits import ToolTraits
+lazy from converge.core.tools import Tool
 
 _TOOLS_OF_FRAMEWORKS: Final = {
     ("pydantic_ai.tools", "Tool"): ("function",),

@@ -4,15 +4,11 @@ The function object stays, and gets the code of a *stand-in*. That has the same 
 signatures, schemas and digests do not change. A profiler would see each call too, but would slow down all others.
 """
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any, Final
+lazy from collections.abc import Callable
 
 _ENTER: Final = (
     "enter_guarded_function"  # the stand-in's only variable, and the constant that holds the place of its value

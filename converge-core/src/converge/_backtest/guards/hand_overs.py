@@ -1,7 +1,5 @@
 """Passes the origin on with the work that a body hands to a thread, a pool, a queue or an asyncio task."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import sys
@@ -12,8 +10,10 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
+lazy from collections.abc import Callable, Iterator
+lazy from types import FrameType
 
 from converge._backtest.guards.origins import (
     Refused,
@@ -29,13 +29,8 @@ from converge._backtest.guards.patches import wrap
 from converge.app._background import running_loop
 from converge.app._current_replay import current_replay
 from converge.runtime._work.job import current_job
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from types import FrameType
-
-    from converge._backtest.guards.origins import Origin
-    from converge._backtest.trial import Trial
+lazy from converge._backtest.guards.origins import Origin
+lazy from converge._backtest.trial import Trial
 
 POOL_METHODS: Final = ("apply_async", "map", "map_async", "starmap", "starmap_async", "imap", "imap_unordered")
 """The methods with which a pool of `multiprocessing` takes work."""

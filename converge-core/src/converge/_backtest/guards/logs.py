@@ -1,10 +1,7 @@
 """Writes log records to standard error, in place of the program's handlers, which may page somebody."""
 
-from __future__ import annotations
-
 import logging
 import sys
-from typing import TYPE_CHECKING
 
 from converge._backtest.guards.patches import wrap
 from converge.app._workflows.attempt.log_filter import _is_new
@@ -12,9 +9,7 @@ from converge.observability._sentry import _sdk
 from converge.observability.logging import TextFormatter, _Handler, _loggers_above
 from converge.runtime._processes import logs
 from converge.runtime._processes.log_records import _rebuild_record
-
-if TYPE_CHECKING:
-    from converge.runtime._processes.log_records import Sent
+lazy from converge.runtime._processes.log_records import Sent
 
 
 def divert_logs() -> None:

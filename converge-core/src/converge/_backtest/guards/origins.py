@@ -3,8 +3,6 @@
 The code of `around_task`, and a framework's dependencies, instructions and hooks, are guarded like a body.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -12,15 +10,12 @@ import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
+lazy from collections.abc import Callable, Iterator
 
 from converge._backtest.guards.entry_check import is_stand_in
 from converge.app._current_replay import current_replay
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge._backtest.trial import Trial
+lazy from converge._backtest.trial import Trial
 
 _CALLBACK_OF_LOOP: Final = asyncio.Handle._run.__code__
 

@@ -1,12 +1,8 @@
 """Replaces a function of a module or a class, for good."""
 
-from __future__ import annotations
-
 from functools import wraps
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any
+lazy from collections.abc import Callable
 
 
 def wrap(owner: object, name: str, wrapper: Callable[..., object]) -> None:

@@ -1,10 +1,9 @@
 """Cuts a program off from the stores of its deployment: its apps get the scratch store, and others refuse writes."""
 
-from __future__ import annotations
-
 import os
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Sequence
 
 from converge._backtest.guards.origins import current_origin, program_line, refuse
 from converge._backtest.guards.patches import wrap
@@ -15,12 +14,8 @@ from converge.core._user_code import _library_prefixes
 from converge.core.errors import StoreError
 from converge.core.store import Store
 from converge.runtime._work.job import Attempt
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge._backtest.scratch import Scratch
-    from converge.application._registry import Program
+lazy from converge._backtest.scratch import Scratch
+lazy from converge.application._registry import Program
 
 _WRITES: Final = (
     *("put", "put_if_absent", "put_many", "compare_and_set", "compare_and_set_many"),

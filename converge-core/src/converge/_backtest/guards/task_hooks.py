@@ -1,17 +1,13 @@
 """Tells the code of `around_task` from the body that it encloses, so that `--live around_task` frees the hook alone."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
+lazy from contextvars import ContextVar
 
 from converge._backtest.guards.origins import is_around_task, is_live, setting
 from converge._backtest.guards.patches import wrap
 from converge.app import _hooks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextvars import ContextVar
 
 
 def mark_task_hooks(*, may_act: bool) -> None:

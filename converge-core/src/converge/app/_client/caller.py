@@ -5,11 +5,10 @@ call a function of another app, which names a store of its own. So the two store
 job is unlocated. Code outside any job acts as the app's own agent.
 """
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
+lazy from collections.abc import Callable, Sequence
 
 from converge.app._background import running_loop
 from converge.app._client.opened import AppStore, NotOpen, OpenRuns, block_agent
@@ -20,14 +19,10 @@ from converge.core._task_text import current_user
 from converge.core._user_code import call_in_thread
 from converge.core.tools import current_call
 from converge.runtime._work.job import AgentJob, Attempt, RemoteJob, current_job
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.coordination._tasks.moves import Move, SubmitMove
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.agent import Agent
-    from converge.runtime.context import AgentContext
+lazy from converge.coordination._tasks.moves import Move, SubmitMove
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.agent import Agent
+lazy from converge.runtime.context import AgentContext
 
 
 class Caller:

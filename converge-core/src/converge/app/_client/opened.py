@@ -3,26 +3,20 @@
 Each app run has an agent of the app's own, which sends what the program asks. An app run may have workers too.
 """
 
-from __future__ import annotations
-
 import threading
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+lazy import asyncio
+lazy from collections.abc import Callable
 
 from converge.app._store import UnchosenStore, reopener
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.core._store.memory import MemoryStore
 from converge.core._user_code import call_in_thread
 from converge.core.errors import ConvergeError
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.agent import Agent
-    from converge.core.store import Store
-    from converge.core.task import Task
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.agent import Agent
+lazy from converge.core.store import Store
+lazy from converge.core.task import Task
 
 block_agent: ContextVar[Agent | None] = ContextVar("converge_block_agent", default=None)
 """The agent of the enclosing `async with app:`. Waits that begin in the block end when it stops."""
@@ -96,8 +90,6 @@ class AppStore:
 
     def _open_tasks(self) -> TaskManager:
         """Create the task manager, unless another thread has just done so."""
-        from converge.coordination.task_manager import TaskManager  # the processes of functions import this module
-
         store = self.store
         with self._opening:
             if self.tasks_if_open is None:

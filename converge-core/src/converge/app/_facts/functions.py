@@ -8,13 +8,12 @@ The rarer rules:
 - A backtest skips a turn whose `recall` was not recorded, or is called by a tool that the backtest runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from types import FrameType
 
 from converge.app._current_replay import current_replay
 from converge.app._handle import StepFailed
@@ -25,12 +24,8 @@ from converge.coordination._sessions.user_facts import ACCESSES
 from converge.core._user_code import _library_prefixes
 from converge.core.tools import current_call, tool
 from converge.runtime._work.job import RemoteJob, current_job
-
-if TYPE_CHECKING:
-    from types import FrameType
-
-    from converge.core.plain import Plain
-    from converge.core.tools import Tool, ToolCall
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import Tool, ToolCall
 
 _NO_TASK = "facts need a running task; call this in a submitted task, or in one of its steps or tools"
 _TOOL_RUNNERS = ("converge.core.tools", "pydantic_ai.", "agents.tool", "langchain_core.tools.")

@@ -3,12 +3,11 @@
 Each turn is a subtask, so crashes, budgets, grants and cancelling need no code here.
 """
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Any, TypedDict, overload
+from typing import Any, TypedDict, overload
+lazy from collections.abc import Mapping, Sequence
 
 from converge.app import TaskFailed
 from converge.app._negotiation.parties import Party, name_of, recorded
@@ -17,12 +16,8 @@ from converge.app._negotiation.table import Table
 from converge.app._options import seconds_of
 from converge.coordination._negotiation.minutes import BEGIN_STEP, END_STEP, MAX_TEXT, Minute
 from converge.core.text import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from converge.app._negotiation.parties import Asked, Limit
-    from converge.core.plain import Plain
+lazy from converge.app._negotiation.parties import Asked, Limit
+lazy from converge.core.plain import Plain
 
 _MIN_PARTIES = 2
 

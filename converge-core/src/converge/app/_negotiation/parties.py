@@ -1,14 +1,12 @@
 """Asks one party for its turn, and holds it to the rules and to its owner's limit."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from converge.app import TaskFunction, current_journal
 from converge.app._added_agents import AppAgent, PluginAgent
@@ -17,11 +15,9 @@ from converge.app._negotiation.turn import Turn
 from converge.app._options import seconds_of
 from converge.coordination._negotiation.minutes import MAX_TEXT, TURN_STEP, Minute
 from converge.core._typed_values import ValueType, as_plain
-
-if TYPE_CHECKING:
-    from converge.app import Handle
-    from converge.app._negotiation.table import Table
-    from converge.core.plain import Plain
+lazy from converge.app import Handle
+lazy from converge.app._negotiation.table import Table
+lazy from converge.core.plain import Plain
 
 type Limit[T] = Callable[[T], bool | Awaitable[bool]]
 type Asked = TaskFunction[..., Any, Any] | AppAgent

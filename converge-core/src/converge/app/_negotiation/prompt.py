@@ -3,19 +3,14 @@
 These texts are arguments of subtasks, so a workflow that has begun to negotiate would not fit other wording.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 from converge.core._typed_values import as_plain
 from converge.core.plain import to_json
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.app._negotiation.table import Table
-    from converge.app._negotiation.turn import Turn
+lazy from converge.app._negotiation.table import Table
+lazy from converge.app._negotiation.turn import Turn
 
 _PAST = {"offer": "offered", "accept": "accepted", "comment": "commented", "leave": "left"}
 

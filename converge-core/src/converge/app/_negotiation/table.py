@@ -1,15 +1,11 @@
 """What the parties of `negotiate` see."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from converge.app._negotiation.parties import Party
 from converge.app._negotiation.turn import Turn  # noqa: TC001  # msgspec reads the hints of the fields
-
-if TYPE_CHECKING:
-    from converge.app._negotiation.parties import Asked, Limit
+lazy from converge.app._negotiation.parties import Asked, Limit
 
 
 @dataclass

@@ -5,19 +5,13 @@
   `model_answers` checks the reply of a model.
 """
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 from converge.coordination._membership.names import BID, UNABLE, VOTE
 from converge.plugins import Feature, RecordKind
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.app._polls.call_listener import Answering
-    from converge.application._services import RunContext
+lazy from converge.app._polls.call_listener import Answering
+lazy from converge.application._services import RunContext
 
 _BALLOT = "converge.coordination._polls.ballot_record:Ballot"
 
@@ -32,8 +26,6 @@ async def _answer_calls(run: RunContext, _options: None) -> AsyncIterator[None]:
         if answering is not None:
             answering._changed.set()  # a poll request may be waiting for the new agent
         elif any(agent._way_to_answer(kind) != UNABLE for agent in agents for kind in (VOTE, BID)):
-            from converge.app._polls.call_listener import Answering
-
             answering = Answering(run._naming, run._pools, run._node)
             run._start_job(answering.run())
             run._naming.before_stop.append(answering.give_back)

@@ -1,14 +1,13 @@
 """The pools of an app, with their auctions and votes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
 from numbers import Real
-from typing import TYPE_CHECKING, Any, NamedTuple, Never, TypeVar, cast
+from typing import Any, NamedTuple, Never, TypeVar, cast
+lazy from collections.abc import Mapping, Sequence
 
 from attrs import field, frozen
 
@@ -17,16 +16,14 @@ from converge.app._handle import AnswerFailed
 from converge.application._registry import Program, Registered
 from converge.core._migrations.old_forms import present_bidding_report
 from converge.core.plain import check
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from converge.app._client import Client
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.coordination._polls.auction_record import AuctionRecord
-    from converge.coordination._polls.ballot_record import Ballot
-    from converge.coordination._polls.calls import Call
-    from converge.core.plain import Plain
+lazy from converge.app._client import Client
+lazy from converge.app._polls.caller import PollCaller
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.coordination._polls import poll_store as _polls
+lazy from converge.coordination._polls.auction_record import AuctionRecord, AuctionRules, AuctionType
+lazy from converge.coordination._polls.ballot_record import Ballot
+lazy from converge.coordination._polls.calls import Call
+lazy from converge.core.plain import Plain
 
 _A = TypeVar("_A", bound=Registered)
 _O = TypeVar("_O", bound=str | float | bytes)
@@ -179,9 +176,6 @@ class AppPool:
         reserve_price: float | None,
         timeout: float | timedelta,
     ) -> Plain:
-        from converge.app._polls.caller import PollCaller  # tasks alone do not need these
-        from converge.coordination._polls import poll_store as _polls
-        from converge.coordination._polls.auction_record import AuctionRules, AuctionType
 
         await self._program._wait_for_runs()  # for members that were just added
         terms = {"reverse": reverse, "second_price": second_price, "reserve_price": reserve_price}
@@ -207,8 +201,6 @@ class AppPool:
         timeout: float | timedelta,
         rules: dict[str, Any],
     ) -> Plain:
-        from converge.app._polls.caller import PollCaller  # as above
-        from converge.coordination._polls import poll_store as _polls
 
         if not isinstance(options, list | tuple):
             raise ValueError(f"options must be a list, not {options!r}")
@@ -229,7 +221,6 @@ class AppPool:
         return _ballot_report(ballot)
 
     def _new_poll_request(self, kind: str, question: Plain, timeout: float | timedelta, **fields: Any) -> Call:
-        from converge.coordination._polls.calls import Call  # as above
 
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not issubclass(type(seconds), Real):

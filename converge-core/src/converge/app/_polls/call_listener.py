@@ -1,12 +1,11 @@
 """Answering poll requests: one replica of each name holds its seat, and takes its requests."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, cast
+from typing import cast
+lazy from collections.abc import Sequence
 
 from attrs import evolve
 
@@ -16,16 +15,12 @@ from converge.coordination._membership.names import BY_MESSAGE, OWN, SILENT_SEC
 from converge.coordination._polls.calls import FAILED
 from converge.core._store.records import PAGE_RECORDS
 from converge.core._user_code import FailureStreak, wait_for_event
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.app._worker import Worker
-    from converge.application._membership.agent_names import Named, Naming
-    from converge.coordination._membership.names import NameRecord, Replica
-    from converge.coordination._polls.calls import Call
-    from converge.coordination.pool_manager import PoolManager
-    from converge.runtime.node import Node
+lazy from converge.app._worker import Worker
+lazy from converge.application._membership.agent_names import Named, Naming
+lazy from converge.coordination._membership.names import NameRecord, Replica
+lazy from converge.coordination._polls.calls import Call
+lazy from converge.coordination.pool_manager import PoolManager
+lazy from converge.runtime.node import Node
 
 _LOOK_SEC = 0.5  # while a poll request to a name of this process is with another replica, which may die
 _MAX_TAKES = 5

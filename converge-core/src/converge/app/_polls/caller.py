@@ -1,13 +1,12 @@
 """The caller's side of a ballot or an auction: it opens the poll, waits for its poll requests, and closes it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 from uuid import UUID, uuid4
+lazy from collections.abc import Callable
 
 from attrs import evolve
 
@@ -27,14 +26,11 @@ from converge.network._outages import POLL_SEC, RECOVERY_SEC, OutageWait
 from converge.network.errors import Undeliverable
 from converge.observability.tracing import get_current_traceparent
 from converge.runtime._work.job import Attempt
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.core.plain import Plain
-    from converge.core.tools import ToolCall
-    from converge.runtime.context import AgentContext
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.coordination.task_manager import CancelMove, TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
+lazy from converge.runtime.context import AgentContext
 
 _LINGER_SEC: Final = 2.0  # most polls end by then, and a replay would cost more
 _REPLY_SEC: Final = 30.0  # a reply to a message reaches only the agent that has sent it, so that does not park before
@@ -226,8 +222,6 @@ class PollCaller:
 
     def _cancel_tasks(self, calls: list[Call]) -> None:
         """Cancel the tasks in which models still work on their answers."""
-        from converge.coordination.task_manager import CancelMove, TaskManager  # few polls get here
-
         tasks = self._context.tasks or TaskManager(self._store)
         taken = [call for call in calls if call.by is not None and call.is_voter]
         tasks.carry_out(CancelMove(None, call.task_id, f"its {call.kind} is no longer awaited") for call in taken)

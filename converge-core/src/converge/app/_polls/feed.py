@@ -1,11 +1,10 @@
 """The poll requests of ballots and auctions, as the agents of one node see them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 from converge.coordination._polls.calls import PREFIX, Call, Calls
 from converge.core._store.notices import Pace
@@ -15,12 +14,8 @@ from converge.core._user_code import FailureStreak, wait_for_event
 from converge.core.errors import ForeignRecord
 from converge.core.store import DELETED
 from converge.runtime._jobs import start_job
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.core.store import Change, Store
-    from converge.runtime.node import Node
+lazy from converge.core.store import Change, Store
+lazy from converge.runtime.node import Node
 
 _LEAST_IDLE_SEC = 0.02  # a store without exact notices is not asked more often while no poll request is open
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure

@@ -1,12 +1,12 @@
 """`Member`: a worker that also bids and votes when its pool is asked, and what it learns of the poll."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+lazy import asyncio
+lazy from collections.abc import Awaitable, Callable, Sequence
 
 from attrs import field, frozen
 
@@ -17,15 +17,13 @@ from converge.core.decisions import Decision, SendMessage, SubmitBid, Vote
 from converge.core.plain import copied
 from converge.observability._error_copy import copy_error, rebuild_error
 from converge.observability.logging import log_with_details
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from converge.coordination._polls.calls import Call
-    from converge.core.message import Message
-    from converge.core.task import Task
-    from converge.runtime.context import AgentContext
+lazy from converge.coordination._polls.auction_record import AuctionType
+lazy from converge.coordination._polls.ballots import PoolBallots, _rules_by_name, _seat_in
+lazy from converge.coordination._polls.bidding import _records
+lazy from converge.coordination._polls.calls import Call
+lazy from converge.core.message import Message
+lazy from converge.core.task import Task
+lazy from converge.runtime.context import AgentContext
 
 _TERMS = ("reverse", "second_price", "reserve_price", "rules")
 _asking_poll: ContextVar[PollInfo] = ContextVar("converge_poll")
@@ -128,10 +126,6 @@ class Member(Worker):
         return decision or SendMessage(call.reply({"pass": True}))
 
     async def _bid(self, call: Message) -> Decision | None:
-        from converge.coordination._polls.auction_record import (
-            AuctionType,  # the processes of functions import this module
-        )
-        from converge.coordination._polls.bidding import _records
 
         store = self.context.store
         auction_id = str(call.payload["auction"])
@@ -152,7 +146,6 @@ class Member(Worker):
         return None if amount is None else SubmitBid(auction_id, amount, self.name)
 
     async def _vote(self, call: Message) -> Decision | None:
-        from converge.coordination._polls.ballots import PoolBallots, _rules_by_name, _seat_in  # as above
 
         assert self.context.pools is not None  # an app has them
         ballot = await self.context.run(PoolBallots(self.context.pools).get, str(call.payload["ballot"]))

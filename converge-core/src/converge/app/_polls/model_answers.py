@@ -1,20 +1,16 @@
 """Reading a model's vote or bid. A near miss has one meaning, so it is not worth another call."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
 from collections.abc import Mapping
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 _INPUTS: Final = {"vote": {"question", "options"}, "bid": {"item"}}
 _PADDING: Final = " \t\r\n\"'`*"

@@ -1,12 +1,11 @@
 """How a worker answers a poll request: by a method, or by a task for its model, and then with a decision."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
+lazy from collections.abc import Awaitable, Callable
 
 from converge.app._endings import GiveUp, details_of, reason_of
 from converge.app._polls.member import Member
@@ -28,13 +27,9 @@ from converge.core.tools import ToolCall, calling
 from converge.observability._error_copy import copy_error, rebuild_error
 from converge.observability.logging import log_with_details, logged_agent
 from converge.observability.tracing import continuing
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.app._worker import Worker
-    from converge.core.agent import Agent
-    from converge.core.plain import Plain
+lazy from converge.app._worker import Worker
+lazy from converge.core.agent import Agent
+lazy from converge.core.plain import Plain
 
 _PRIORITY = 1_000  # somebody waits for it, so it goes before the agent's other tasks
 _APPROVAL_SEC = 0.5

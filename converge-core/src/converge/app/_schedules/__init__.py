@@ -5,27 +5,23 @@
 - `check` finds the stored schedules that new code could not run.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import asynccontextmanager
 from functools import cache
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Iterable
 
 from converge.core._store.schedule_layout import MISSED, NEXT_RUNS, SCHEDULE, SCHEDULE_LINK
 from converge.plugins import Feature, RecordKind
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
-
-    from converge.application._services import RunContext
-    from converge.coordination._schedules.runs import DueSchedules
-    from converge.inspection import Need, StoreView
+lazy from converge.app._schedules.late import late_schedules
+lazy from converge.app._schedules.removed import retire_removed_schedules
+lazy from converge.application._services import RunContext
+lazy from converge.coordination._schedules.runs import DueSchedules
+lazy from converge.inspection import Need, StoreView
+lazy from converge.runtime._lane_alarm import LaneAlarm
 
 
 @asynccontextmanager
 async def _serve(run: RunContext, _options: None) -> AsyncIterator[None]:
-    from converge.app._schedules.removed import retire_removed_schedules
 
     await run._node.caller(run.store)(retire_removed_schedules, run._config, run.store)
     _follow_stored(run)
@@ -34,11 +30,9 @@ async def _serve(run: RunContext, _options: None) -> AsyncIterator[None]:
 
 def _follow_stored(run: RunContext) -> None:
     """Once `run` has started, submit the tasks of the schedules that programs have stored, whenever they are due."""
-    from converge.runtime._lane_alarm import LaneAlarm  # a command that only checks records needs no runtime
 
     @cache
     def schedules() -> DueSchedules:
-        from converge.coordination._schedules.runs import DueSchedules  # most stores have no such schedule
 
         return DueSchedules(run.tasks)
 
@@ -52,7 +46,6 @@ def _follow_stored(run: RunContext) -> None:
 
 
 def _needs(view: StoreView) -> Iterable[Need]:
-    from converge.app._schedules.late import late_schedules  # every run imports this module
 
     return late_schedules(view)
 

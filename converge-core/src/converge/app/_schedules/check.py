@@ -1,19 +1,14 @@
 """Before a deploy: which stored schedules could the new code not run? They keep the arguments that `set` was given."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Collection, Iterator, Mapping
 
 from converge.app._endings import GiveUp
 from converge.app._functions import TaskFunction
 from converge.coordination._schedules.reader import stored_pages
 from converge.coordination._schedules.record import ScheduleRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from converge.application._registry import Registered
-    from converge.coordination._tasks.store import TaskStore
+lazy from converge.application._registry import Registered
+lazy from converge.coordination._tasks.store import TaskStore
 
 
 def unfit_schedules(

@@ -8,11 +8,10 @@ of no schedule holds the session of one with "join" or "replace", only the first
 checked.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterator, Mapping
 
 from converge.coordination._schedules.missed import describe_missed, read_missed
 from converge.coordination._schedules.overlap import holds_up
@@ -24,13 +23,9 @@ from converge.core._store.schedule_layout import NEXT_RUNS
 from converge.core._store.task_layout import milliseconds
 from converge.core._store.updates import UNREADABLE
 from converge.inspection._need import Need, page, safe_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from converge.coordination._schedules.reader import CodeSchedule
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.inspection import StoreView, TaskSummary
+lazy from converge.coordination._schedules.reader import CodeSchedule
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.inspection import StoreView, TaskSummary
 
 # A time is missed if no worker submits its task, or if it is skipped.
 _MISSED_TIMES: Final = 3

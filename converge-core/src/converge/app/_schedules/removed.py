@@ -1,18 +1,14 @@
 """Tells a schedule that was removed from one whose workers are down: only the latter catches up."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.application._program_config import ProgramAgent
 from converge.core.errors import VersionConflict
 from converge.core.store import versioned
-
-if TYPE_CHECKING:
-    from converge.application.config import Config
-    from converge.core.store import Store
+lazy from converge.application.config import Config
+lazy from converge.core.store import Store
 
 
 def retire_removed_schedules(config: Config, store: Store) -> None:

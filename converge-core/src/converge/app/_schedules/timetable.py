@@ -4,14 +4,14 @@ If this machine's clock is over 5 s off that of a PostgreSQL store, it warns and
 goes back by over 15 minutes, `@app.every` repeats those times, but a stored schedule does not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, TypedDict
+from typing import Any, NoReturn, TypedDict
+lazy from collections.abc import Callable, Mapping
+lazy from datetime import timedelta
 
 from converge.coordination._schedules.missed import note_missed
 from converge.coordination._schedules.overlap import Overlap, SkipLog, holds_up, is_parked
@@ -20,17 +20,12 @@ from converge.coordination.errors import TaskConflict
 from converge.core._user_code import is_worth_logging
 from converge.core.errors import VersionConflict
 from converge.core.store import versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from datetime import timedelta
-
-    from converge.app._functions import MakeTimetable
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.store import Store, VersionedStore
-    from converge.core.task import Task
-    from converge.runtime.context import AgentContext
+lazy from converge.app._functions import MakeTimetable
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.store import Store, VersionedStore
+lazy from converge.core.task import Task
+lazy from converge.runtime.context import AgentContext
 
 _MAX_CLOCK_SKEW_SEC = 900.0  # between hosts, at most
 _MAX_SLEEP_SEC = 30.0  # a clock that was set, and a computer that slept, are noticed after that time

@@ -1,13 +1,12 @@
 """Progress out of a task, and events into it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from uuid import uuid4
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 
 from converge.app._background import running_loop
 from converge.app._current_replay import is_dry_run, recording_replay, replay_id
@@ -19,16 +18,17 @@ from converge.core._user_code import call_in_thread, has_green_threads
 from converge.core.plain import pack, unpack_own
 from converge.core.task import Task, TaskState
 from converge.runtime._work.job import NO_TASK, Attempt, RemoteJob, current_job
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
-
-    from converge.app._client import Client
-    from converge.app._handle import Handle
-    from converge.coordination._streams.questions import Reply
-    from converge.coordination._streams.reader import TaskStream
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.app._client import Client
+lazy from converge.app._handle import Handle
+lazy from converge.app._streams.repeats import ParentEvents
+lazy from converge.coordination._streams import questions
+lazy from converge.coordination._streams.events import check_event, store_event
+lazy from converge.coordination._streams.pages import checked_size, position_of
+lazy from converge.coordination._streams.questions import Reply
+lazy from converge.coordination._streams.reader import TaskStream
+lazy from converge.coordination._streams.state import latest_state
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 _UNCLAIMED_SEC = 5.0
 _CHECK_SEC = 1.0  # how often a reader without news looks whether anybody will run the task
@@ -68,8 +68,6 @@ def emit(item: object) -> Awaitable[None]:
         return _Done()
     job = current_job.get()
     if isinstance(job, RemoteJob):
-        from converge.coordination._streams.pages import checked_size  # most worker processes never need it
-
         checked_size(value, "the item")
         job.request("emit", value)
         return _Done()
@@ -108,9 +106,6 @@ def exact_value(value: object, what: str) -> Plain:
 
 def _way_to_store(handle: Handle[Any], key: str | None) -> Callable[[TaskManager, str, str, Plain, str | None], Plain]:
     """Return `store_event` or, if the task's parent sends without a `key`, the `store` of its `ParentEvents`."""
-    from converge.app._streams.repeats import ParentEvents
-    from converge.coordination._streams.events import store_event  # as above
-
     parent = handle._calling_parent() if key is None else None
     if parent is None:
         return store_event
@@ -124,8 +119,6 @@ def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awai
 
     While the store is down or full, an event that a task's coroutine sends waits to be stored.
     """
-    from converge.coordination._streams.events import check_event  # as above
-
     what = f"the event {name!r}"
     plain = as_plain(value, what)
     check_event(name, plain, key)
@@ -161,8 +154,6 @@ def send(handle: Handle[Any], name: str, value: object, key: str | None) -> Awai
 
 async def ask(handle: Handle[Any], name: str, values: Sequence[object], key: str | None, seconds: float) -> Reply:
     """Put a question to a workflow once its task is stored."""
-    from converge.coordination._streams import questions  # as above
-
     arguments = [exact_value(value, f"an argument of {name!r}") for value in values]
     effect_id = replay_id("ask", [handle.id, name, [*map(plain_part, arguments)], key])
     lasting_key = effect_id if key is None else key
@@ -186,8 +177,6 @@ async def ask(handle: Handle[Any], name: str, values: Sequence[object], key: str
 
 def state(client: Client, task_id: str, *, may_be_missing: bool) -> Plain:
     """Return the stored state of a task's latest copy. Raises `UnknownTask`, unless the task `may_be_missing` yet."""
-    from converge.coordination._streams.state import latest_state  # as above
-
     try:
         return latest_state(client.caller.tasks(), task_id)
     except UnknownTask:
@@ -229,7 +218,6 @@ class Stream:
                 yield item
 
     def _open(self) -> TaskStream:
-        from converge.coordination._streams.reader import TaskStream  # as above
 
         return TaskStream(self._client.caller.tasks(), self._handle._latest_id, after=self._after, **self._options)
 
@@ -259,8 +247,6 @@ class Stream:
 
 def stream(handle: Handle[Any], after: int | str | None, **options: bool) -> Stream:
     """Return the stream of a task after a position. Raises `ValueError` for an invalid one."""
-    from converge.coordination._streams.pages import position_of  # as above
-
     return Stream(handle, position_of(after), **options)
 
 

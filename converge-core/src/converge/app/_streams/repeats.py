@@ -6,23 +6,19 @@ equal event of this run is the n-th of those, and is not stored again. A workflo
 gets them all.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.coordination._streams.events import SENDER, append_event, read_events
 from converge.coordination._streams.question_events import question_in
 from converge.core._digits import DIGITS, split_digits
 from converge.core._lineage import digest, journal_id
 from converge.core._values.marks import split_marks, without_stamps
-
-if TYPE_CHECKING:
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 _log = logging.getLogger(__name__)
 

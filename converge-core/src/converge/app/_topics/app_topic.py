@@ -1,12 +1,12 @@
 """The topics of an app: typed events that every subscriber gets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar, overload
+from typing import Any, Literal, Protocol, TypeVar, overload
+lazy from collections.abc import Callable, Coroutine
+lazy from typing import Unpack
 
 from converge.app._callables import Callee
 from converge.app._client import NotOpen
@@ -30,18 +30,14 @@ from converge.core.tools import _current_users, current_call
 from converge.core.topic import Topic
 from converge.observability.tracing import continuing
 from converge.runtime._work.job import AgentJob, current_job
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from typing import Unpack
-
-    from converge.app._client import Client
-    from converge.coordination._task_options import TaskOptions
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.decisions import Decision
-    from converge.core.identity import Identity
-    from converge.core.task import Task
-    from converge.runtime.context import AgentContext
+lazy from converge.app._client import Client
+lazy from converge.coordination._task_options import TaskOptions
+lazy from converge.coordination._topics.backlog import follow_backlog
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.decisions import Decision
+lazy from converge.core.identity import Identity
+lazy from converge.core.task import Task
+lazy from converge.runtime.context import AgentContext
 
 _E = TypeVar("_E")
 _R = TypeVar("_R")
@@ -224,7 +220,6 @@ class _Tasks(Registered):
         return worker
 
     async def _subscribe(self, context: AgentContext) -> asyncio.Task[None]:
-        from converge.coordination._topics.backlog import follow_backlog  # only a worker needs it
 
         assert context.tasks is not None  # a worker has them
         is_new = await context.node.caller(context.tasks)(self.subscription.save, versioned(context.tasks.store))

@@ -9,12 +9,12 @@ send fails, the step fails, even if the first message has arrived.
 An event's tasks are detached subtasks of its publisher. Retention deletes them on their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
+lazy from collections.abc import Callable
+lazy from contextlib import AbstractAsyncContextManager
 
 from converge.app._writes import names_of, outlast_outage
 from converge.coordination.errors import TaskConflict
@@ -25,16 +25,11 @@ from converge.core.store import VersionedStore, versioned
 from converge.core.tools import current_call
 from converge.network._outages import OutageWait, may_have_arrived
 from converge.observability.tracing import is_tracing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractAsyncContextManager
-
-    from converge.app._topics.reruns import Origin
-    from converge.coordination._topics.subscriptions import Subscription
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.agent import Agent
-    from converge.core.task import Task
+lazy from converge.app._topics.reruns import Origin
+lazy from converge.coordination._topics.subscriptions import Subscription
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.agent import Agent
+lazy from converge.core.task import Task
 
 _SEND_TIMEOUT_SEC = 60.0  # for a transport that hangs; by default, the built-in ones give up earlier
 _T = TypeVar("_T")

@@ -11,12 +11,11 @@ Two other publishers have no such subtasks. The events of a workflow's body are 
 subscriber with `each="machine"` has no task, so its earlier events are known only in its process.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Protocol, Self, cast
+from typing import Protocol, Self, cast
+lazy from collections.abc import Sequence
 
 from converge.app._workflows.reruns.search import RunSearch
 from converge.coordination._migrations.payments import has_unkeyed_events
@@ -33,16 +32,11 @@ from converge.core._doubts import Doubt, Payment, inherit
 from converge.core._exact_form import plain_part
 from converge.core._lineage import DOUBT, PUBLISHER, RUNS_AGAIN, digest
 from converge.core._task_text import show_task
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._topics.subscriptions import Subscription
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.core.tools import ToolCall
-
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._topics.subscriptions import Subscription
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.core.tools import ToolCall
 
 current_tries: ContextVar[Tries | None] = ContextVar("converge_tries_of_subscriber", default=None)
 """Set while a subscriber with `each="machine"` handles an event."""

@@ -8,22 +8,19 @@
 A notice is no task: it has to arrive when the queue is paused or stuck.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
+lazy from collections.abc import Iterable
+lazy from contextlib import AbstractAsyncContextManager
 
 from attrs import Attribute, field, frozen, validators
 
 from converge.plugins import Feature, RecordKind, Secret
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from contextlib import AbstractAsyncContextManager
-
-    from converge.application._services import RunContext
-    from converge.inspection import Need, StoreView
+lazy from converge.application._alerts.needs import own_needs
+lazy from converge.application._alerts.service import serve
+lazy from converge.application._services import RunContext
+lazy from converge.inspection import Need, StoreView
 
 
 def _check_url(_options: object, attribute: Attribute[Any], value: Secret | str | None) -> None:
@@ -67,13 +64,11 @@ class Options:
 
 
 def _serve(run: RunContext, options: Options) -> AbstractAsyncContextManager[None]:
-    from converge.application._alerts.service import serve  # every run imports this module
 
     return serve(run, options)
 
 
 def _needs(view: StoreView) -> Iterable[Need]:
-    from converge.application._alerts.needs import own_needs  # as above
 
     return own_needs(view)
 

@@ -1,16 +1,14 @@
 """What one receiver has been told of one need, and which notices it is still owed. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import uuid4
+
+lazy import msgspec
 
 from converge.core._typed_values import as_plain
 from converge.inspection._need import Need  # noqa: TC001  # msgspec reads the hints
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 _CAUSED_BY_DEPLOYS: Final = frozenset({"stuck", "agent", "schedule", "transport"})
 _TELL_AGAIN_SEC: Final = 3_600.0
@@ -34,8 +32,6 @@ class DeliveryState:
     @classmethod
     def of(cls, stored: object) -> DeliveryState:
         """Parse a record. Raises `ValueError`."""
-        import msgspec  # importing core must not load it
-
         try:
             return msgspec.convert(stored, cls)
         except msgspec.ValidationError as error:

@@ -1,16 +1,14 @@
 """Choosing the one process that does a job of `[alerts]`. It keeps its lease for as long as it renews it."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import uuid4
 
-from converge.core.errors import VersionConflict
+lazy import msgspec
 
-if TYPE_CHECKING:
-    from converge.core.store import VersionedStore
+from converge.core.errors import VersionConflict
+lazy from converge.core.store import VersionedStore
 
 LEASE_PREFIX: Final = "alert-turn:"
 _INTERVALS: Final = 3  # that a lease outlasts its last renewal
@@ -29,8 +27,6 @@ class LeaseRecord:
     @classmethod
     def of(cls, stored: object) -> LeaseRecord:
         """Parse a record. One that is missing or damaged is a free lease."""
-        import msgspec  # a store without alerts does without it
-
         try:
             return msgspec.convert(stored, cls)
         except msgspec.ValidationError:

@@ -1,19 +1,14 @@
 """The needs that follow from `[alerts]`. A view has no config, so it learns of them from the records of the leases."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from converge.application._alerts.leader_lease import LEASE_PREFIX, LeaseRecord
 from converge.coordination._usage.reader import money_last_hour
 from converge.core._store.updates import scan
 from converge.inspection._costs import costliest_open_task
 from converge.inspection._need import Need, page, safe_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.inspection import StoreView
+lazy from converge.inspection import StoreView
 
 UNSENT: Final = "alerts"
 """The kind of the need for a receiver that takes no notices. It is shown, and not sent."""

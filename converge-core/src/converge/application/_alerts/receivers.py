@@ -3,8 +3,6 @@
 A webhook's `Retry-After` is obeyed, and its redirects are not followed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import html
 import json
@@ -14,22 +12,19 @@ import urllib.request
 from email.utils import parsedate_to_datetime
 from functools import partial
 from http.client import HTTPException
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.error import HTTPError, URLError
+lazy from collections.abc import Awaitable, Callable
 
 from converge.application._program_config import ProgramConfig
 from converge.core._lineage import digest
 from converge.core._user_code import call_in_thread, call_user_code
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.app._callables import Callee
-    from converge.app._hooks import TaskHooks
-    from converge.application._alerts import Options
-    from converge.application.config import Config
-    from converge.inspection import Need
-    from converge.plugins import Secret
+lazy from converge.app._callables import Callee
+lazy from converge.app._hooks import TaskHooks
+lazy from converge.application._alerts import Options
+lazy from converge.application.config import Config
+lazy from converge.inspection import Need
+lazy from converge.plugins import Secret
 
 _REQUEST_TIMEOUT_SEC: Final = 10.0
 _SEND_TIMEOUT_SEC: Final = 60.0

@@ -4,13 +4,11 @@ Notices of approvals are sent after the others. A need that comes and goes betwe
 process ends, another takes the lease after three intervals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from converge.application._alerts.delivery_state import DeliveryState
 from converge.application._alerts.leader_lease import LeaderLease
@@ -22,12 +20,10 @@ from converge.core._user_code import call_in_thread, describe, is_worth_logging
 from converge.core.errors import StoreCorruption, VersionConflict
 from converge.core.store import DELETED
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from converge.application._alerts import Options
-    from converge.application._alerts.receivers import Receiver
-    from converge.core.store import Change, VersionedStore
-    from converge.inspection import Need
+lazy from converge.application._alerts import Options
+lazy from converge.application._alerts.receivers import Receiver
+lazy from converge.core.store import Change, VersionedStore
+lazy from converge.inspection import Need
 
 _OPEN_LIMIT: Final = 1_000  # as for the dashboard's first page
 _NOTICES_PER_LOOK: Final = 15  # Slack takes about one a second

@@ -1,11 +1,9 @@
 """The jobs of `[alerts]` in one process. Each has its own lease, as programs on one store may differ in them."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 from converge.application._alerts.leader_lease import LeaderLease
 from converge.application._alerts.receivers import receivers_of, request
@@ -13,13 +11,9 @@ from converge.application._alerts.sender import Sender
 from converge.core._lineage import digest
 from converge.core._user_code import call_in_thread
 from converge.core.store import versioned
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.application._alerts import Options
-    from converge.application._services import RunContext
-    from converge.plugins import Secret
+lazy from converge.application._alerts import Options
+lazy from converge.application._services import RunContext
+lazy from converge.plugins import Secret
 
 _log = logging.getLogger("converge.alerts")
 

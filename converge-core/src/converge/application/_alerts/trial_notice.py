@@ -1,10 +1,8 @@
 """Sending a test notice."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 from uuid import uuid4
 
 from converge.application._alerts.receivers import Refused, receivers_of, request
@@ -14,9 +12,7 @@ from converge.inspection import Need
 from converge.plugins import default_manager
 from converge.plugins._features import read_options
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from converge.application._alerts import Options
+lazy from converge.application._alerts import Options
 
 
 async def try_alerts(program: str) -> dict[str, str | None]:

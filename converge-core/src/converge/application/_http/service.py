@@ -1,10 +1,8 @@
 """`[http]`: the routes `/health`, `/ready` and `/metrics`, and the task API."""
 
-from __future__ import annotations
-
 import json
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 from converge.application._health import _asked_path
 from converge.application._private import private
@@ -14,14 +12,11 @@ from converge.observability.errors import AddressError
 from converge.observability.metrics import CONTENT_TYPE, _format_families
 from converge.plugins._options import InvalidOptions, read_secret
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-
-    from converge.application._health import Health, Report
-    from converge.application.config import Config
-    from converge.core.store import Store
-    from converge.observability._http.server import Handler, Route
+lazy from converge.application._health import Health, Report
+lazy from converge.application._http.task_api import TaskApi
+lazy from converge.application.config import Config
+lazy from converge.core.store import Store
+lazy from converge.observability._http.server import Handler, Route
 
 type GetReport = Callable[[], Awaitable[Report]]
 """Returns the report of the whole run."""
@@ -63,8 +58,6 @@ async def serve_health(
     routes: dict[str, Route] = {"/health": health, "/ready": ready, "/metrics": metrics}
     mounts: dict[str, Handler] = {}
     if (token := _token(config)) is not None and store is not None:
-        from converge.application._http.task_api import TaskApi  # most runs have none
-
         api = await call_in_thread("converge-open", TaskApi, store, token)
         routes["/openapi.json"], mounts["/tasks/"] = api.openapi, api.handle
     server = _server(config, routes, mounts)

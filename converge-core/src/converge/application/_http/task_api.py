@@ -10,8 +10,6 @@ of A2A and MCP, and guests, cannot give a grant as a client of this API can.
 Each item of a stream has its position as `id`. A stream lasts for its `?wait=`, by default the longest allowed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import io
@@ -19,9 +17,10 @@ import json
 import logging
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
+lazy from collections.abc import Awaitable
 
 from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream, ask_task, send_event, workflow_state
@@ -33,13 +32,9 @@ from converge.core.plain import parse_json, to_json
 from converge.core.text import read_text
 from converge.inspection import StoreView, TaskSubmitter
 from converge.observability._http.server import Response, Timeouts
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
-    from converge.observability._http.server import HttpRequest
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
+lazy from converge.observability._http.server import HttpRequest
 
 MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100

@@ -1,12 +1,11 @@
 """The names of one process's agents: their keys are enrolled, join their pools, and replace the keys that are gone."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from converge.application._keys import Member, with_new_key
 from converge.application._program_config import ProgramAgent
@@ -18,14 +17,10 @@ from converge.core.text import command_text
 from converge.network.nodes import _NEWS, NodeDirectory
 from converge.runtime.dead_letters import _hand_over_dead_letters
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from converge.application.config import AgentConfig
-    from converge.coordination._membership.names import Replica
-    from converge.coordination.pool_manager import PoolManager
-    from converge.runtime.loop import AgentRuntime
+lazy from converge.application.config import AgentConfig
+lazy from converge.coordination._membership.names import Replica
+lazy from converge.coordination.pool_manager import PoolManager
+lazy from converge.runtime.loop import AgentRuntime
 
 _log = logging.getLogger(__name__)
 

@@ -3,10 +3,9 @@
 Settings that a run has brought last while a run with them is going. After that, a run that is left restores its own.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Mapping, Sequence
 
 from attrs import evolve
 
@@ -22,16 +21,13 @@ from converge.core.text import command_text, did_you_mean, shorten_ids
 from converge.policy._scrypt import verifies
 from converge.policy.admission import WhitelistAdmission
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from converge.application._keys import Member
-    from converge.application._membership.agent_names import Naming
-    from converge.application.config import Config
-    from converge.coordination._membership.pools import PoolRecord
-    from converge.coordination.pool_manager import PoolManager
-    from converge.core.agent import Agent
+lazy from converge.application._keys import Member
+lazy from converge.application._membership.agent_names import Naming
+lazy from converge.application.config import Config
+lazy from converge.coordination._membership.pools import PoolRecord
+lazy from converge.coordination.pool_manager import PoolManager
+lazy from converge.core.agent import Agent
+lazy from converge.inspection._membership.pool_check import shown_rules
 
 _OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
 _HOW = "docs/reference/cooperate.md says which agents can"
@@ -239,7 +235,6 @@ class PoolChanges:
         """Return the old and the new value of each setting that differs, without secrets."""
         if not (names := [name for name, value in old.settings.items() if not same(value, new.settings[name])]):
             return ""
-        from converge.inspection._membership.pool_check import shown_rules  # few runs get here
 
         was, now = (shown_rules(each, self._pools._policies.of(each)) for each in (old, new))
         return "; ".join(

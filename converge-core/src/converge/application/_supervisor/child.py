@@ -4,8 +4,6 @@ It holds one end of a socket pair, the lifeline, to which the parent writes only
 the parent ends, in whatever way, the lifeline is closed, and this process ends too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import json
@@ -17,7 +15,8 @@ import threading
 from collections.abc import Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator
 
 from attrs import asdict, frozen
 
@@ -34,14 +33,10 @@ from converge.plugins import PluginError
 from converge.runtime._deaths import Deaths, earlier_deaths
 from converge.runtime._signals import signal_grace
 from converge.runtime.errors import AgentFailed, ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.application._health import ProcessMonitor
-    from converge.application._program_config import ProgramConfig
-    from converge.application.config import Config
-    from converge.runtime._signals import StopRequest
+lazy from converge.application._health import ProcessMonitor
+lazy from converge.application._program_config import ProgramConfig
+lazy from converge.application.config import Config
+lazy from converge.runtime._signals import StopRequest
 
 EXIT_CONFIG: Final = 78
 """The exit code for errors that a restart cannot fix; EX_CONFIG of BSD's sysexits.h."""

@@ -1,22 +1,16 @@
 """`[run] dashboard`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from converge.application._private import private
 from converge.application._program_config import ProgramConfig
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.application.config import Config
+lazy from converge.application.config import Config
 
 
 @contextmanager

@@ -9,20 +9,15 @@ short *pause*, and only after many collections in a row have found no garbage. T
 than those before it, so a pause also ends when the peak memory of the process grows.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import threading
 import time
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from converge.core._user_code import has_green_threads
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 # The first threshold counts allocations. The second counts young collections between two of the middle generation.
 _USUAL_FIRST = 2_000

@@ -1,22 +1,17 @@
 """`run`: a config file or a program as the main job of this process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
+lazy from collections.abc import Callable, Sequence
 
 from converge.core._imports import fast_imports
 from converge.runtime._signals import stop_signals
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.application.config import Config
-    from converge.coordination.task_manager import TaskProgress
+lazy from converge.application.config import Config
+lazy from converge.coordination.task_manager import TaskProgress
 
 _STOP_TIMEOUT_SEC = 20.0  # after the grace period, a stop takes at most 10 s; child processes are killed after 15 s
 _log = logging.getLogger(__name__)

@@ -1,19 +1,15 @@
 """The reports of child processes: a line of JSON for each numbered request, over a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import re
 import socket
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Mapping
 
 from converge.application._health import MAX_NAMED, Health, ProcessMonitor, Report, _asked_path
 from converge.observability.metrics import Family
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 REPORT_TIMEOUT_SEC: Final = 0.8
 """A child process that takes longer to report counts as hanging."""

@@ -1,16 +1,11 @@
 """Counts the deaths of a run that something else restarts, such as systemd. Their signal is not known here."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 from converge.runtime._deaths import Deaths
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 _log = logging.getLogger(__name__)
 

@@ -8,8 +8,6 @@ The agents and the settings of a run never change, so they are written once, to 
 only for one lease after its start, or after another run has deleted or rewritten its record.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import json
@@ -23,10 +21,13 @@ import time
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
+lazy from collections.abc import Callable
+lazy from contextlib import AbstractContextManager
 
 import attrs
+lazy import msgspec
 
 from converge.application._keys import members
 from converge.application._plugins import ConfiguredPlugins
@@ -36,14 +37,9 @@ from converge.core.clock import Clock, SystemClock
 from converge.core.errors import StoreError, StoreReplaced, StoreUnavailable
 from converge.core.store import DELETED, Write, update, versioned
 from converge.runtime.errors import AlreadyRunning
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
-    from converge.application.config import AgentConfig, Config
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.application.config import AgentConfig, Config
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 LEASE_SEC = 20.0
 _RENEW_SEC = LEASE_SEC / 4
@@ -191,7 +187,6 @@ class RunLease:
         return attrs.asdict(attrs.evolve(self._record, agents=[], settings={}, renewed_at=self._clock.time()))
 
     def _read(self) -> None:
-        import msgspec  # a run on a store in memory does not need it
 
         with self._follower.applying() as (is_complete, changes):
             new = [key for key, _, _ in changes if key not in self._seen and key != self._key]

@@ -1,7 +1,5 @@
 """The entry point of `_child`: handles signals before it imports the rest, which takes a while."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

@@ -1,7 +1,5 @@
 """The processes of a run: started, watched, restarted, and stopped together."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -11,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import define, field
 
@@ -39,9 +37,8 @@ from converge.runtime._deaths import Deaths, earlier_deaths
 from converge.runtime._signals import signal_grace
 from converge.runtime._work.watch import place_in, watch_loop
 from converge.runtime.errors import ConfigError, ProcessFailed
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
+lazy from converge.application._http.service import serve_health
+lazy from converge.core.store import Store
 
 OnOutput = Callable[[str, bool], None]
 """Called with each line that a child process prints, and whether it was to its standard error."""
@@ -140,7 +137,6 @@ def _serve_http(
 ) -> AbstractAsyncContextManager[None]:
     if not config.http._is_used:
         return nullcontext()
-    from converge.application._http.service import serve_health
 
     return serve_health(config, get_report, on_listening, store)
 

@@ -1,13 +1,12 @@
 """Decisions that wait for the approval of a person, in any store."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+lazy from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 
 from attrs import evolve
 
@@ -30,13 +29,9 @@ from converge.core.errors import StoreError
 from converge.core.store import DELETED
 from converge.core.text import command_text
 from converge.observability._run_log import log_advice
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-
-    from converge.core.decisions import Decision
-    from converge.core.plain import Plain
-    from converge.core.store import Change, Store
+lazy from converge.core.decisions import Decision
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Change, Store
 
 DEFAULT_APPROVAL_TIMEOUT_SEC = 86_400.0
 """How long a decision waits for an answer: a day."""

@@ -12,10 +12,9 @@ A decision is stored as `{"type": name, field: value, …}`: a message as its fr
 task as the fields that its submitter gives.
 """
 
-from __future__ import annotations
-
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
+lazy from collections.abc import Callable, Iterable, Mapping
 
 from attrs import evolve, field, fields, frozen, has, validators
 
@@ -29,11 +28,7 @@ from converge.core.plain import Plain, check_text, pack, unpack_own
 from converge.core.task import Task
 from converge.core.topic import Topic
 from converge.policy.approval import _DECISIONS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from converge.core.decisions import Decision
+lazy from converge.core.decisions import Decision
 
 MAX_ABOUT = 200
 """An `about` is longer than this only if it is cut, and then ends with a note."""

@@ -4,9 +4,8 @@ The record under `agent-name:<name>` changes by compare-and-set. It holds no pri
 No process follows these records. A write sends news to the nodes that have to act on it, and those read theirs again.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 
 from attrs import asdict, evolve, field, frozen, validators
 
@@ -15,12 +14,8 @@ from converge.core._store.records import Records
 from converge.core._store.updates import known_fields
 from converge.core.clock import Clock, SystemClock
 from converge.network.nodes import _send_news
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 HEARTBEAT_SEC: Final = 4.0
 """How often a process with named agents renews its node record."""

@@ -1,21 +1,16 @@
 """The seats of a pool: one for each name, however many keys it has, and one for each member without a name."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Callable, Iterable, Mapping
 
 from converge.coordination._membership.names import Names
 from converge.core._names import read_keys
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from converge.coordination._membership.names import NameRecord
-    from converge.coordination._membership.pools import PoolRecord
-    from converge.core.store import VersionedStore
-    from converge.policy.governance import GovernanceModel
+lazy from converge.coordination._membership.names import NameRecord
+lazy from converge.coordination._membership.pools import PoolRecord
+lazy from converge.core.store import VersionedStore
+lazy from converge.policy.governance import GovernanceModel
 
 _MACHINE_SEAT = re.compile(r".+@[0-9a-f]{8}")
 

@@ -7,24 +7,19 @@ were recorded before they began, in one attachment for each tool.
 Up to 0.9, each event of a task, a step or a tool had a random key. The publisher left a flag for each topic.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
+lazy from collections.abc import Sequence
 
 from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import JournalLog
 from converge.core._inner_calls import inner_key
 from converge.core._lineage import RUNS_AGAIN, digest, journal_id
 from converge.core._migrations.journal_rules import OWN_KEYS, OWN_KEYS_FOR_INFERRED
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core._doubts import Reason
-    from converge.core._running_task import InnerRequest
-    from converge.core.store import Store
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core._doubts import Reason
+lazy from converge.core._running_task import InnerRequest
+lazy from converge.core.store import Store
+lazy from converge.core.task import Task
 
 OLD_REASONS: Final[dict[Reason, str]] = {
     "shared key": "An earlier release has begun this task, and has given all calls of its agent one key.",

@@ -11,11 +11,9 @@ A scope is a list of action names, or a dict of action names with limits: `["rea
 patterns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 from attrs import evolve, frozen
 
@@ -23,11 +21,7 @@ from converge.coordination._protocols.checks import amount_of, check_agent, is_t
 from converge.coordination.errors import DelegationRefused
 from converge.core._store.updates import Stored
 from converge.core.plain import check_text, same
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.coordination._protocols.checks import Amount
+lazy from converge.coordination._protocols.checks import Amount
 
 MAX_DEPTH = 8
 """The maximum number of links in a chain, including the first delegation."""

@@ -3,12 +3,10 @@
 Each record under `delegation:<id>` is one link of a chain. Whether it is active is computed from its chain.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
-from typing import TYPE_CHECKING
 from uuid import uuid4
+lazy from collections.abc import Iterable, Mapping
 
 from attrs import frozen
 
@@ -25,12 +23,8 @@ from converge.coordination.errors import DelegationRefused, ForeignRecord, Unkno
 from converge.core._store.records import Follower, Records
 from converge.core.clock import Clock, SystemClock
 from converge.core.store import DELETED
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from converge.coordination._protocols.checks import Amount
-    from converge.core.store import Change, Store
+lazy from converge.coordination._protocols.checks import Amount
+lazy from converge.core.store import Change, Store
 
 _PREFIX = "delegation:"
 _log = logging.getLogger("converge.coordination.delegation")

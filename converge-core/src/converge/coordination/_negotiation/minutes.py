@@ -1,13 +1,9 @@
 """The steps in which a workflow records a negotiation, and from which commands and the dashboard show its turns."""
 
-from __future__ import annotations
+from typing import Any, Final, TypedDict
+lazy from collections.abc import Iterable
 
-from typing import TYPE_CHECKING, Any, Final, TypedDict
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._journal import Entry
+lazy from converge.coordination._journal import Entry
 
 BEGIN_STEP: Final = "begin negotiation"
 TURN_STEP: Final = "check turn"

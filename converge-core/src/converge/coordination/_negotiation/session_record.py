@@ -9,8 +9,6 @@ PROPOSED --deadline--> EXPIRED    stored by the next call that notices
 ACCEPTED, REJECTED and EXPIRED are final. Proposals are numbered from 1 in the order in which the store accepted them.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any
 

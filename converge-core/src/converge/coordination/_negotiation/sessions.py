@@ -3,21 +3,15 @@
 The record under `negotiation:<id>` holds participants, proposals and state. Each move is one compare-and-set on it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
 from uuid import uuid4
+lazy from collections.abc import Callable, Iterable
 
 from converge.coordination._negotiation.session_record import NegotiationSession
 from converge.coordination.errors import NegotiationRefused, UnknownSession
 from converge.core._store.records import Records
 from converge.core.clock import Clock, SystemClock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 
 class NegotiationProtocol:

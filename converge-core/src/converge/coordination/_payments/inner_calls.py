@@ -4,10 +4,8 @@ That *outer call* has no journal for them. When it starts over, the agent's mode
 other words. So each inner call that uses its key gets an attachment of the task first. A lookup writes nothing.
 """
 
-from __future__ import annotations
-
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.coordination._attachments import attach, attachment_key
 from converge.coordination._migrations.payments import has_shared_keys, read_old_inner_calls
@@ -16,15 +14,13 @@ from converge.coordination._payments.unrepeated import EarlierCall, Unrepeated
 from converge.core._doubts import Doubt, Payment
 from converge.core._lineage import digest
 from converge.core._running_task import InnerRequest
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core._doubts import Answers
-    from converge.core._running_task import KeyUse
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core._doubts import Answers
+lazy from converge.core._running_task import KeyUse
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from converge.core.task import Task
 
 _RECORD: Final = "inner-call:"  # then a digest of the outer call's key, and the key of the inner call
 

@@ -1,16 +1,10 @@
 """Making the question of a stopped task: the earlier payments that its call may repeat. It blocks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.coordination._payments.stops import Stops
 from converge.coordination._payments.stored_calls import payments_under
 from converge.coordination._payments.unrepeated import MAX_LISTED, function_in, most_similar_first
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core._doubts import Answers, Doubt, Payment
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core._doubts import Answers, Doubt, Payment
 
 
 def ask(tasks: TaskStore, task_id: str, key: str, doubt: Doubt) -> bool:

@@ -12,22 +12,17 @@ If a rerun has many new subtasks that pay, all of them may stop, because each mi
 does, one `converge retry ID --new` lets them all go on. `ID` may name a stopped task or its caller.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
+lazy from collections.abc import Callable
 
 from converge.coordination._attachments import attach, attachment_key, update_attachment
 from converge.coordination.errors import InvalidTransition
 from converge.core._doubts import Answers, Doubt
 from converge.core._lineage import first_id
 from converge.core._store.task_layout import wake_up
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.plain import Plain
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.plain import Plain
 
 _ANSWERS: Final = "answers"
 _QUESTION: Final = "question-"  # and the id of the stopped task

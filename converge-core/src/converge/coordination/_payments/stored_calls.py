@@ -1,9 +1,8 @@
 """Reading the calls that may have paid: in one entry of a journal, beside a journal, or in a tree of tasks."""
 
-from __future__ import annotations
-
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import PAID, JournalLog, is_done
@@ -13,17 +12,13 @@ from converge.core._lineage import DOUBT, digest, journal_id, once_key_of
 from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._store.task_layout import CHILDREN, owned
 from converge.core._task_text import show_task
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._journal import Entry
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core._doubts import Answers, Payment, Within
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from converge.core.task import Task
+lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core._doubts import Answers, Payment, Within
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from converge.core.task import Task
 
 TASK_DOUBT: Final = "doubt"
 """The attachment of a callee that is in doubt because an earlier run had other arguments."""

@@ -1,20 +1,15 @@
 """The earlier payments that a run has not repeated yet, and the doubt that they cast on its other calls. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterable
 
 from converge.core._doubts import Doubt, Payment
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.core._doubts import Answers, Within
-    from converge.core.plain import Plain
+lazy from converge.core._doubts import Answers, Within
+lazy from converge.core.plain import Plain
 
 MAX_LISTED: Final = 10
 """How many earlier payments a person is shown."""

@@ -1,8 +1,5 @@
 """Votes and bids that need a person's approval."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from attrs import evolve
@@ -12,10 +9,8 @@ from converge.coordination._polls.calls import Call, Calls
 from converge.coordination._polls.poll_store import has_ended
 from converge.core.agent import Outcome
 from converge.core.decisions import SubmitBid, Vote
-
-if TYPE_CHECKING:
-    from converge.coordination._approvals.approvals import Approvals
-    from converge.policy.approval import ApprovalPolicy
+lazy from converge.coordination._approvals.approvals import Approvals
+lazy from converge.policy.approval import ApprovalPolicy
 
 
 def hold_answer(

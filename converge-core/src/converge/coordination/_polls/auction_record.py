@@ -8,8 +8,6 @@ OPEN --resolve--> UNSOLD    when there is none
 SOLD and UNSOLD are final. Bids are kept in the order in which the store accepted them. Of equal bids, the earlier wins.
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum
 from typing import Any

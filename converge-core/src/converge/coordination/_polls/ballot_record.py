@@ -7,13 +7,12 @@ A ballot of a pool has an electorate, options and a deadline. A ballot that nobo
 with the first vote, any agent may vote for any option, and it stays open.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from bisect import bisect_left
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
+lazy from collections.abc import Collection, Mapping
 
 from attrs import asdict, evolve, field, frozen
 
@@ -23,9 +22,6 @@ from converge.core.plain import Plain, same
 from converge.policy._common import is_amount
 from converge.policy._votes import option_key
 from converge.policy.errors import PolicyContextError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
 
 MAX_OPTIONS = 1000
 _SCALARS = (bool, int, float, str, bytes)

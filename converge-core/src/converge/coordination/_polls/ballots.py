@@ -6,14 +6,13 @@ ballots in which the members of a pool vote and its governance decides. Both wor
 `BallotBox` in a ballot of a pool follows the rules of that ballot.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+lazy from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 
 from attrs import evolve
 
@@ -38,15 +37,11 @@ from converge.core.clock import Clock, SystemClock
 from converge.core.store import DELETED, Store
 from converge.plugins import default_manager
 from converge.policy.governance import GovernanceModel, UnrestoredGovernance
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
-
-    from converge.coordination.pool_manager import PoolManager
-    from converge.core._names import Key
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from converge.plugins import PluginManager
+lazy from converge.coordination.pool_manager import PoolManager
+lazy from converge.core._names import Key
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from converge.plugins import PluginManager
 
 _PREFIX = "ballot:"
 _OPEN = "ballot-open:"

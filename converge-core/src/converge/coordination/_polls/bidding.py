@@ -3,10 +3,9 @@
 The record under `auction:<id>` holds rules, bids and outcome. Each bid, and the end, is one compare-and-set on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import Callable, Iterable, Iterator
 
 from converge.coordination._membership.names import Names
 from converge.coordination._polls.auction_record import (
@@ -24,15 +23,11 @@ from converge.coordination.errors import AuctionExists, AuctionRefused, UnknownA
 from converge.core._store.records import Records
 from converge.core.clock import Clock, SystemClock
 from converge.core.store import versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from converge.coordination._polls.calls import Call
-    from converge.coordination._protocols.checks import Amount
-    from converge.core._names import Key
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.coordination._polls.calls import Call
+lazy from converge.coordination._protocols.checks import Amount
+lazy from converge.core._names import Key
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 _PREFIX = "auction:"
 

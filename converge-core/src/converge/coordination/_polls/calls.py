@@ -10,12 +10,11 @@ same however many seats there are. Every change is a compare-and-set:
 The closed poll has the answers in its own record, and its poll requests are deleted.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
+lazy from collections.abc import Callable, Iterable
 
 from attrs import evolve, field, frozen, validators
 
@@ -26,12 +25,9 @@ from converge.core._names import read_key
 from converge.core._store.records import Records
 from converge.core._store.updates import Stored
 from converge.core.plain import Plain, same
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.core._names import Key
-    from converge.core.store import Store
+lazy from converge.coordination._approvals.approvals import Approvals
+lazy from converge.core._names import Key
+lazy from converge.core.store import Store
 
 PREFIX: Final = "pool-call:"
 OPEN = "open"
@@ -167,8 +163,6 @@ class Calls:
         calls = [*self._records.change_many(ids, lambda _, call: None if call is None else move(call)).values()]
         for call in calls:
             if call.approval is not None and not call.is_open:
-                from converge.coordination._approvals.approvals import Approvals  # few poll requests need one
-
                 with suppress(UnknownApproval):
                     Approvals(self.store).withdraw(call.approval, f"its {call.kind} is no longer awaited")
         return calls

@@ -1,13 +1,7 @@
 """Agreement by counting votes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.policy._votes import leaders, strict_majority, tally
-
-if TYPE_CHECKING:
-    from converge.policy._votes import Option, Votes
+lazy from converge.policy._votes import Option, Votes
 
 
 class Consensus:

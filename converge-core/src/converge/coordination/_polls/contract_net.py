@@ -12,12 +12,11 @@ written into the contract, with the number of the attempt, before the task chang
 whichever process advances the contract or dies meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Collection
 
 from attrs import asdict, evolve, field, frozen
 
@@ -27,12 +26,8 @@ from converge.core._store.updates import known_fields
 from converge.core.clock import Clock, SystemClock
 from converge.core.plain import Plain, check
 from converge.core.task import Task, TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.coordination.task_manager import Claim, TaskManager
-    from converge.core.store import Store
+lazy from converge.coordination.task_manager import Claim, TaskManager
+lazy from converge.core.store import Store
 
 MAX_BIDS = 1_000
 """The maximum number of bids for one contract."""

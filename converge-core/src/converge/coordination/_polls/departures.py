@@ -1,17 +1,11 @@
 """Ending the poll requests to a member that can no longer answer."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterable
 
 from converge.coordination._membership.seats import Seats
 from converge.coordination._polls.calls import FAILED, Call, Calls
 from converge.core._store.task_layout import wake_up
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.coordination.pool_manager import PoolManager
+lazy from converge.coordination.pool_manager import PoolManager
 
 
 def end_calls_of_removed(pools: PoolManager, pool_id: str, who: str) -> None:

@@ -3,10 +3,9 @@
 Each function can be repeated, by any process.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable
 
 from attrs import evolve
 
@@ -21,12 +20,8 @@ from converge.coordination.controls import read_controls
 from converge.core._names import REVOKED, is_fingerprint, read_keys
 from converge.network.errors import Undeliverable
 from converge.policy.trust import is_trusted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.coordination.pool_manager import PoolManager
-    from converge.core.store import VersionedStore
+lazy from converge.coordination.pool_manager import PoolManager
+lazy from converge.core.store import VersionedStore
 
 
 def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_id: str | None = None) -> Ballot:

@@ -1,19 +1,14 @@
 """Ballots and auctions as plain data, with what each member has answered. No I/O."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable, Sequence
 
 from converge.coordination._membership.names import BID, VOTE
 from converge.coordination._polls.calls import ABSTAINED, ANSWERED, SILENT, reason_of
 from converge.coordination._polls.vote_count import WITHDRAWN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from converge.coordination._polls.auction_record import AuctionRecord
-    from converge.coordination._polls.ballot_record import Ballot
-    from converge.coordination._polls.calls import Call
+lazy from converge.coordination._polls.auction_record import AuctionRecord
+lazy from converge.coordination._polls.ballot_record import Ballot
+lazy from converge.coordination._polls.calls import Call
 
 _Answer = tuple[str, object, str | None]  # a state, the vote or the amount, and the reason for having none
 

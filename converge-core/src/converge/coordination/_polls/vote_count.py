@@ -1,9 +1,7 @@
 """From the answers of a pool's seats to the result of a ballot or an auction. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from attrs import evolve
 
@@ -11,15 +9,11 @@ from converge.coordination._polls.ballot_record import BallotResult, check_optio
 from converge.coordination._polls.calls import ABSTAINED, ANSWERED, FAILED, PAUSED, SILENT, reason_of
 from converge.core.text import shorten_ids
 from converge.policy.governance import QuorumGovernance, decide
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from converge.coordination._polls.auction_record import AuctionRecord
-    from converge.coordination._polls.ballot_record import Ballot
-    from converge.coordination._polls.calls import Call
-    from converge.core.plain import Plain
-    from converge.policy.governance import GovernanceModel
+lazy from converge.coordination._polls.auction_record import AuctionRecord
+lazy from converge.coordination._polls.ballot_record import Ballot
+lazy from converge.coordination._polls.calls import Call
+lazy from converge.core.plain import Plain
+lazy from converge.policy.governance import GovernanceModel
 
 WITHDRAWN = "it was withdrawn, as nobody waits for it any more"
 _RIVALS_TRIED = 8

@@ -1,16 +1,11 @@
 """What one step of a sweep may read."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from converge.core._batcher import commit_ranges
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from converge.core._store.key_search import KeyPages
+lazy from converge.core._store.key_search import KeyPages
 
 STEP_ALLOWANCE: Final = 100
 """What one step may cost. One record with what is read beside it costs 1, and so do about two statements."""

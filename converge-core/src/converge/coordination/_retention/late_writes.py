@@ -7,19 +7,14 @@ limits its reads and statements. A job is a generator: before it goes on, it yie
 the sweep resumes it in a step that has so many left.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Generator
 
 from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._tasks.ends.deletion import LATE, LATE_SEC
 from converge.core._store.key_search import KeyPages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-
-    from converge.coordination._retention.allowance import Allowance, Job
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination._retention.allowance import Allowance, Job
+lazy from converge.coordination.task_manager import TaskManager
 
 _IDS_AT_ONCE: Final = 20  # each takes up to five statements
 

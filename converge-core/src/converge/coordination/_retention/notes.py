@@ -4,17 +4,11 @@ A note stays for as long as the history of its session, and for `sessions_sec` a
 change is in the note's value, but the keys and versions of the session's records mostly give the answer too.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Mapping
 
 from converge.coordination._sessions.note_layout import history_of, notes_prefix
 from converge.core._store.key_search import keys_under
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from converge.core.store import VersionedStore
+lazy from converge.core.store import VersionedStore
 
 
 class NoteFilter:

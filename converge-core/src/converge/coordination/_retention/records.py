@@ -1,10 +1,10 @@
 """Deleting the records other than tasks that have expired. They are in no lane by age, so a job lists their keys."""
 
-from __future__ import annotations
-
 import logging
 import math
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections import Counter
+lazy from collections.abc import Mapping
 
 from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
@@ -15,14 +15,9 @@ from converge.core._store.key_search import KeyPages
 from converge.core._store.task_layout import SESSION
 from converge.core._store.updates import batches_by_size, read_some
 from converge.plugins import RecordKind
-
-if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Mapping
-
-    from converge.coordination._retention.allowance import Allowance, Job
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.clock import Clock
+lazy from converge.coordination._retention.allowance import Allowance, Job
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.clock import Clock
 
 _BUDGET: Final = "budget:"
 _OF_GRANTS: Final = "grants_sec"

@@ -5,10 +5,10 @@ a workflow that sleeps for a month. So each lane has a *front*, the position up 
 job moves the front on as further tasks expire. Another *reviews* the tasks that were kept behind the front.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections import Counter
+lazy from collections.abc import Collection, Iterable, Mapping
 
 from attrs import define
 
@@ -19,15 +19,10 @@ from converge.coordination._tasks.store import id_of
 from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout
 from converge.core.task import TaskState
-
-if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Collection, Iterable, Mapping
-
-    from converge.coordination._retention.allowance import Allowance, Job
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._retention.allowance import Allowance, Job
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.store import LaneEntry
 
 type _Position = tuple[int, int]  # the rank and the version of an entry
 

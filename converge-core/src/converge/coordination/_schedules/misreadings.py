@@ -1,7 +1,5 @@
 """Valid schedules that most likely run at other times than their author means. Each of these gets a warning."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

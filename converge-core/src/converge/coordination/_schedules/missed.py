@@ -7,10 +7,9 @@ Workers log the other skipped times at most hourly. `converge submit --at`, whic
 It reads the schedule from the store, so a worker must have run that schedule once.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypedDict, cast
+from typing import Final, TypedDict, cast
+lazy from collections.abc import Iterator
 
 from converge.coordination._schedules.times import Schedule
 from converge.core._store.schedule_layout import MISSED
@@ -18,12 +17,8 @@ from converge.core._store.updates import UNREADABLE, scan
 from converge.core.errors import StoreCorruption, VersionConflict
 from converge.core.store import update
 from converge.core.text import command_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 _MAX_SPANS: Final = 100
 

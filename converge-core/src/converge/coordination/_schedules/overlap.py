@@ -3,20 +3,15 @@
 A task *holds up* its schedule while the schedule skips its times for that task.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, assert_never
+from typing import Final, assert_never
+lazy from datetime import datetime
 
 from converge.coordination._tasks.starts.session_queue import attempts_begun
 from converge.core.text import command_text
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.record import TaskRecord
 
 _QUIET_SEC: Final = 3600.0  # between two warnings about one function
 _log = logging.getLogger(__name__)

@@ -1,20 +1,15 @@
 """Reading the schedules of a store, for the commands, the dashboard, the needs and `converge check`. Never writes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._schedules.record import SEPARATOR, Found, ScheduleRecord, schedule_key
 from converge.core._store.schedule_layout import BY_NAME, by_user
 from converge.core._store.task_layout import user_lane
 from converge.core._store.updates import read_some, scan
 from converge.core.errors import ForeignRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.store import VersionedStore
 
 _IN_CODE: Final = "schedule:"
 _PAGE_SIZE: Final = 200

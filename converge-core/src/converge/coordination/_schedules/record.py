@@ -1,12 +1,12 @@
 """The record of a schedule that a program has made, and the task of each of its times."""
 
-from __future__ import annotations
-
 import os
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict
+from typing import Any, Final, NamedTuple, Self, TypedDict
+lazy from datetime import timedelta
 
 from attrs import asdict, evolve, frozen
+lazy import msgspec
 
 from converge.coordination._schedules.overlap import Overlap
 from converge.coordination._schedules.times import Schedule, task_key
@@ -23,12 +23,8 @@ from converge.core._store.updates import with_unknown_fields
 from converge.core.errors import ForeignRecord, StoreCorruption
 from converge.core.store import Write
 from converge.core.task import Task
-
-if TYPE_CHECKING:
-    from datetime import timedelta
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.plain import Plain
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.plain import Plain
 
 SEPARATOR: Final = "\x1f"
 """Between the function and the name, in the name of a lane. It sorts before every character that those may have."""
@@ -122,8 +118,6 @@ class ScheduleRecord:
     @classmethod
     def from_plain(cls, data: object) -> Self:
         """Parse a stored record. Raises `ValueError` if this process cannot use it."""
-        import msgspec  # a process without schedules does without it
-
         try:
             record = msgspec.convert(data, cls)
         except msgspec.ValidationError as error:

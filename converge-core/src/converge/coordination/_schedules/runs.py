@@ -6,14 +6,13 @@ its next time with a compare-and-set. After a crash in between, the next process
 If one schedule cannot be read or submitted, the others still run. Listings mark it, and it can be deleted.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random
 import time
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable, Sequence
 
 from attrs import evolve
 
@@ -30,16 +29,12 @@ from converge.core._store.schedule_layout import NEXT_RUNS
 from converge.core._store.task_layout import TASK, milliseconds
 from converge.core._store.updates import read_some
 from converge.core.errors import ForeignRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.coordination._schedules.record import ScheduleRecord
-    from converge.coordination._schedules.times import Schedule
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.store import LaneEntry, Write
-    from converge.core.task import Task
+lazy from converge.coordination._schedules.record import ScheduleRecord
+lazy from converge.coordination._schedules.times import Schedule
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.store import LaneEntry, Write
+lazy from converge.core.task import Task
 
 BATCH_SIZE = 200
 _WINDOW = 10 * BATCH_SIZE  # the due schedules from which a process picks its batch

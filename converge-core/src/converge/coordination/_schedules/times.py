@@ -1,16 +1,14 @@
 """The times of a schedule, and how its tasks are named."""
 
-from __future__ import annotations
-
 import warnings
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+lazy from cronsim import CronSim, CronSimError
 
 from converge.coordination._schedules.misreadings import misreading_of_cron, misreading_of_interval
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _MIN_INTERVAL_SEC = 1.0
 _HOUR_SEC = 3600.0
@@ -38,9 +36,6 @@ class Schedule:
     """
 
     def __init__(self, when: str | float | timedelta, timezone: str = "UTC") -> None:
-        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # most programs have no schedule
-
-        from cronsim import CronSim, CronSimError
 
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
@@ -170,8 +165,6 @@ class Schedule:
 
         CronSim gets naive times only: with a zone, it returns past times in a repeated hour.
         """
-        from cronsim import CronSim  # as in `__init__`
-
         here = datetime.fromtimestamp(int(now), self._zone)
         for offset in {here.replace(fold=fold).utcoffset() or timedelta() for fold in (0, 1)}:
             # in reverse, a microsecond makes it begin with this very second

@@ -1,11 +1,10 @@
 """Sessions: tasks of one function or agent that run one after the other, and pass a state on."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Collection, Mapping
 
 from converge.coordination._sessions.kept_turns import with_whole_turns
 from converge.coordination._sessions.note_layout import note_key, value_in
@@ -29,15 +28,11 @@ from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
 from converge.core._user_notes import user_digests_in
 from converge.core.store import Write
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from converge.coordination._sessions.snapshots import SnapshotLedger
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.coordination._sessions.snapshots import SnapshotLedger
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 _PLACES_TOGETHER = 4  # of completed turns, deleted in one commit, which a turn waits for (benchmarks/chat_race.py)
 _REMEMBERED_TURNS = 1_000  # their ids lead `forget_session` to the subtasks and approvals that have outlived them

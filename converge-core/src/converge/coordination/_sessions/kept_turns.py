@@ -10,16 +10,12 @@ When a later edit drops the turn, it deletes both notes. Only a backtest reads t
 has the files as an input, and the texts as an attachment with the name of their note.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.coordination._attachments import attachment_key
-
-if TYPE_CHECKING:
-    from converge.coordination._sessions.notes import Notes
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.plain import Plain
+lazy from converge.coordination._sessions.notes import Notes
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.plain import Plain
 
 _TEXTS_NOTE: Final = "texts_note"
 _FILES_NOTE: Final = "files_note"

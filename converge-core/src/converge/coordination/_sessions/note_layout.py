@@ -1,15 +1,11 @@
 """The keys and fields of the notes beside a session's history. No I/O."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import history_lane, milliseconds, session_name
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 BESIDE: Final = "beside"
 """The field of a note that has the key of its history. Retention keeps the note for as long as that exists."""

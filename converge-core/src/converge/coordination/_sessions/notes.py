@@ -3,11 +3,10 @@
 A note has the prefix, the lane and the `used_at` of a history. So it is erased and expires like one.
 """
 
-from __future__ import annotations
-
 import time
 from copy import copy
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import Callable, Sequence
 
 from converge.coordination._sessions.note_layout import group_prefix, note_key, note_record, value_in
 from converge.coordination._sessions.user_sessions import user_session_key, with_turn
@@ -15,13 +14,9 @@ from converge.coordination._tasks.companions import beside_next_task
 from converge.core._store.task_layout import TASK, session_name
 from converge.core.plain import check_text, pack
 from converge.core.store import Write, update
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 MAX_NOTE_BYTES: Final = 32 * 2**20
 type _NoteChange = tuple[Notes, str, Callable[[Plain], Plain]]

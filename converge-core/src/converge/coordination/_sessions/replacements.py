@@ -7,10 +7,8 @@ an unfinished turn into a note. Each later turn starts from that note, until one
 The value of the constraint is True, or for the rewind of a chat, how many messages it has `kept` and `dropped`.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict
 
 from converge.coordination._sessions.notes import Notes
 from converge.coordination._sessions.unfinished_turns import saver_of
@@ -20,12 +18,10 @@ from converge.coordination.errors import UnknownTask
 from converge.core._lineage import digest, first_id, journal_id
 from converge.core._store.task_layout import session_name
 from converge.core._store.updates import UNREADABLE
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 REPLACEMENT: Final = "$replacement"
 _log = logging.getLogger(__name__)

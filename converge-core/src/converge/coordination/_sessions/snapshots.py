@@ -17,24 +17,20 @@ No command shows a snapshot. It can keep a message that was cut from the history
 deletes the last task that saw that message.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
-from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
 
 from converge.coordination._attachments import attach, attachment_key, delete_attachments
 from converge.coordination._journal import MARK
 from converge.coordination._retention.times import RETENTION_TIMES
 from converge.core._store.task_layout import TASK
 from converge.core.plain import repack
-
-if TYPE_CHECKING:
-    from converge.coordination._sessions.history import Session
-    from converge.coordination._sessions.unfinished_turns import UnfinishedTurn
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.coordination._sessions.history import Session
+lazy from converge.coordination._sessions.unfinished_turns import UnfinishedTurn
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 SNAPSHOT: Final = "history"
 """The name of the attachment."""

@@ -5,10 +5,8 @@ tool calls in its journal, in commits that it makes anyway. The next turn, or el
 unfinished turn into a note. The agent adds the noted turns to its history, and saves them with its next answer.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
 
 from converge.coordination._journal import MARK, read_marks
 from converge.coordination._sessions.notes import Notes
@@ -18,11 +16,9 @@ from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import session_name
 from converge.core._store.updates import UNREADABLE
 from converge.core.plain import Plain, repack
-
-if TYPE_CHECKING:
-    from converge.coordination._journal import Mark
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._journal import Mark
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.store import VersionedStore
 
 UNFINISHED: Final = "$unfinished turns"
 TURN_MARK: Final = MARK + "turn"

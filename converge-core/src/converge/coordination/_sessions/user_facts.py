@@ -9,10 +9,8 @@ A loss, with its old text, goes when its label is deleted, or when a read renews
 surrounding spaces.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from converge.coordination._sessions.note_layout import FACTS_USED_AT, facts_key, facts_session, value_in
 from converge.coordination._sessions.user_sessions import user_session_key, with_turn
@@ -20,9 +18,7 @@ from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import history_lane
 from converge.core.store import update
-
-if TYPE_CHECKING:
-    from converge.core.store import VersionedStore
+lazy from converge.core.store import VersionedStore
 
 _MAX_FACTS: Final = 100
 _MAX_BYTES: Final = 4_096

@@ -4,16 +4,12 @@
 A task with a note adds `grant-session:<mark>:<session>` for each user in that note, who does not own the history.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, TypedDict, cast
+from typing import Final, TypedDict, cast
 
 from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import find_lane
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 USER_SESSION: Final = "grant-session:"
 _REMEMBERED_TURNS: Final = 1_000

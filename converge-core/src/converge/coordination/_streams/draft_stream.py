@@ -1,21 +1,15 @@
 """The reader of a chat, which gets a model's text from drafts."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.coordination._streams.drafts import DraftExchange, channel_of
 from converge.coordination._streams.pages import Appender
 from converge.coordination._streams.poll import POLL_SEC
 from converge.coordination._streams.reader import TaskStream
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination._streams.drafts import Draft
-    from converge.coordination._streams.merger import StreamSource
-    from converge.coordination._streams.poll import Items
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination._streams.drafts import Draft
+lazy from converge.coordination._streams.merger import StreamSource
+lazy from converge.coordination._streams.poll import Items
+lazy from converge.coordination.task_manager import TaskManager
 
 _PAUSE_SEC = 4 * POLL_SEC  # longer than drafts are gathered, so that it reads the store only when they cease
 

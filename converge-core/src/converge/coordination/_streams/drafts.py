@@ -10,25 +10,20 @@ first tab's server runs the task itself.
 If a new message stops the answer, the thread has all of its text, but the model's history may lack the last words.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Callable
 
 from converge.coordination._tasks.rules import IN_CHAT
 from converge.core._lineage import digest
 from converge.core.plain import repack, unpack_own
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 MAX_DRAFT_BYTES: Final = 4_800  # of its items; with its other fields, it fits the limit of `VersionedStore.announce`
 # The more streams write, the longer their tokens are gathered. A lone stream need not wait, and 20 wait the longest.

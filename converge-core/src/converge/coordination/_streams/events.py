@@ -4,10 +4,8 @@ Before it writes an event with a key, the first sender records how many events t
 through the events from there on, until it finds the key or a free number. So a race or a crash stores none twice.
 """
 
-from __future__ import annotations
-
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 from uuid import uuid4
 
 from converge.coordination._journal import last_restart
@@ -24,12 +22,10 @@ from converge.core.errors import OutcomeUnknown
 from converge.core.plain import check
 from converge.core.store import Write
 from converge.core.tools import _current_users
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.store import Store, VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store, VersionedStore
 
 MAX_EVENTS: Final = 10_000
 MAX_NAME_LENGTH: Final = 200

@@ -3,22 +3,17 @@
 The gain is the delay of the first token in benchmarks/chat_race.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
 import weakref
 from contextlib import ExitStack, suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from converge.core._store.task_layout import PREFIX, STREAM
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.store import Notices, VersionedStore
+lazy from converge.core.store import Notices, VersionedStore
 
 _IDLE_CHECK_SEC: Final = 1.0  # a reader that has got items soon comes back, and opening takes a thread
 _log = logging.getLogger(__name__)

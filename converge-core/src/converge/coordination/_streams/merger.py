@@ -6,18 +6,14 @@ depends on the stored pages alone, and each read gives an item the same position
 is one reply of a model. Items call that number "turn".
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.coordination._streams.pages import HANDOFF, RESULT, numbered, with_extras
-
-if TYPE_CHECKING:
-    from converge.coordination._streams.drafts import Draft
-    from converge.coordination._streams.pages import Page
-    from converge.core.plain import Plain
+lazy from converge.coordination._streams.drafts import Draft
+lazy from converge.coordination._streams.pages import Page
+lazy from converge.core.plain import Plain
 
 type Numbered = list[tuple[int, Plain]]
 _OF_A_REPLY: Final = ("turn", "text", "source")

@@ -1,9 +1,6 @@
 """What a server remembers of its exchange with a client about one task. It is stored among the task's events."""
 
-from __future__ import annotations
-
 from itertools import count, takewhile
-from typing import TYPE_CHECKING
 
 from converge.coordination._journal import read_calls
 from converge.coordination._streams.events import _create, _get, check_event, store_event
@@ -14,10 +11,8 @@ from converge.core._exact_form import refuse_exact
 from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout
 from converge.core.plain import same
-
-if TYPE_CHECKING:
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 
 class TaskNotes:

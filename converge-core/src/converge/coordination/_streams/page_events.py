@@ -1,7 +1,5 @@
 """The names of the events by which the page of a chat answers the calls of its tools."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

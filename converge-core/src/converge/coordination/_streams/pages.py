@@ -8,15 +8,14 @@ A reader that has shown a draft may store it as a *part* of its batch. The write
 An *extra* is an item that only readers who ask for it get. A page has its extras in a field of their own.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, cast
+from typing import Any, Final, NamedTuple, TypedDict, cast
+lazy from collections.abc import Callable, Mapping, Sequence
 
 from converge.coordination.errors import ClaimLost
 from converge.core._store import task_layout as layout
@@ -24,16 +23,12 @@ from converge.core._store.shared_writes import write_each
 from converge.core.errors import ForeignRecord, VersionConflict
 from converge.core.plain import pack
 from converge.core.store import Write, versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from converge.coordination._streams.drafts import Draft
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core._claim_id import ClaimId
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.coordination._streams.drafts import Draft
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core._claim_id import ClaimId
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 MAX_VALUE_BYTES: Final = 256 * 1024
 MAX_ITEMS: Final = 1_000_000

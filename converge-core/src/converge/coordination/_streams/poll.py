@@ -6,28 +6,23 @@ the store's notices, or else from the writers in their own process. A hint only 
 If a notice is lost, the item still comes within 0.5 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
+lazy from collections.abc import Awaitable, Callable
 
 from converge.coordination._streams.listener import WriteListener
 from converge.core._batcher import in_halves
 from converge.core._store.notices import NOTIFIED_INTERVAL_SEC
 from converge.core._store.task_layout import PREFIX, STREAM
 from converge.core._user_code import call_directly, call_in_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.task import TaskState
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import TaskState
 
 type Items = list[tuple[int, Plain]]
 type Result = Items | Exception | None

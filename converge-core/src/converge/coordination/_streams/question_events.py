@@ -1,7 +1,5 @@
 """The names of the events that carry questions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 QUESTION_SUFFIX: Final = " (question)"

@@ -4,12 +4,11 @@ A question is an event, under a name that keeps it apart from those of `send`. I
 the task, so every release deletes both with the task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
+from typing import Any, Final, Literal, TypedDict, cast
 from uuid import uuid4
+lazy from collections.abc import Callable
 
 from converge.coordination._journal import read_calls
 from converge.coordination._streams.events import MAX_NAME_LENGTH, check_event, store_event
@@ -22,14 +21,10 @@ from converge.core._store.task_layout import EVENTS, owned
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreUnavailable
 from converge.core.text import command_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 DEFAULT_TIMEOUT_SEC: Final = 60.0
 _FIRST_POLL_SEC: Final = 0.02

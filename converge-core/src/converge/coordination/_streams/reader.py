@@ -1,11 +1,10 @@
 """Reading streams. All readers of one event loop share a poll, which takes one call of the store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from converge.coordination._sessions.unfinished_turns import calls_of_task
 from converge.coordination._streams.events import read_event
@@ -17,14 +16,10 @@ from converge.coordination.errors import UnknownTask
 from converge.core._lineage import journal_id
 from converge.core._store.task_layout import TASK
 from converge.core.task import TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.coordination._streams.poll import Items, Result
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.coordination._streams.poll import Items, Result
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 _FEW_PAGES: Final = 2  # for a reader that keeps up; if both exist, it lags behind
 

@@ -1,22 +1,16 @@
 """The value that a workflow shows with `set_state`. It is stored and deleted with the events of its task."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.coordination.errors import UnknownTask
 from converge.core._exact_form import plain_part
 from converge.core._lineage import journal_id
 from converge.core._store.task_layout import EVENTS, owned
 from converge.core.store import Write
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.store import Store, VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store, VersionedStore
 
 _STATE = "state"
 

@@ -1,11 +1,9 @@
 """The events that were accepted for a task, and that it has not received. Once the task has ended, they are a need."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from converge.coordination._journal import JournalLog
 from converge.coordination._streams.page_events import page_tool_in
@@ -15,11 +13,9 @@ from converge.core._store import task_layout as layout
 from converge.core._store.lanes import LANE
 from converge.core._store.updates import UNREADABLE, read_some
 from converge.core.text import command_text
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.store import VersionedStore
 
 _LANE: Final = "unreceived"
 _MAX_TASKS: Final = 1_000  # that one look at the needs reads

@@ -1,16 +1,11 @@
 """Other records that are written in the commit of a new task, so that no crash stores the task without them."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator, Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.store import Write
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.store import Write
 
 
 class Companions:

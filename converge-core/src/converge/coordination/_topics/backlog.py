@@ -1,20 +1,15 @@
 """The events that a subscriber had yet to handle as messages when a deploy gave it `each="deployment"`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TYPE_CHECKING
 
 from converge.coordination._membership.names import SILENT_SEC, Names
 from converge.core.topic import Topic
 from converge.network.nodes import NodeDirectory
-
-if TYPE_CHECKING:
-    from converge.coordination._topics.subscriptions import Subscription
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.message import Message
-    from converge.runtime.context import AgentContext
+lazy from converge.coordination._topics.subscriptions import Subscription
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.message import Message
+lazy from converge.runtime.context import AgentContext
 
 _LOOK_SEC = 5.0
 _log = logging.getLogger(__name__)

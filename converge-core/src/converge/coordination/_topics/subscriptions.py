@@ -3,9 +3,7 @@
 The record `topic-subscription:<topic>:<name>` stays while its subscriber is down, until an operator removes it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC
@@ -13,11 +11,9 @@ from converge.core._lineage import digest
 from converge.core._user_notes import USERS_IN_PAYLOAD, note_users, user_digests_in
 from converge.core.errors import ForeignRecord
 from converge.core.task import Task
-
-if TYPE_CHECKING:
-    from converge.core.message import Message
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.message import Message
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 PREFIX: Final = "topic-subscription:"
 

@@ -1,19 +1,14 @@
 """Taking a user's name off the ledger. Her amounts stay with her tenant."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Mapping
 
 from converge.coordination._usage.records import ERASED, USERS, is_record
 from converge.core._lineage import digest
 from converge.core._store.updates import read_some
 from converge.core.store import update
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.coordination._usage.records import Charge
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._usage.records import Charge
+lazy from converge.core.store import VersionedStore
 
 
 def erase_name(store: VersionedStore, user: str, now: float) -> None:

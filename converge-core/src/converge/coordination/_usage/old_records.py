@@ -7,9 +7,7 @@
 The records of an erased user go to the owner `erased`, so that her digest leaves the keys.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import uuid4
 
 from converge.coordination._usage.erasure import erase_record
@@ -27,12 +25,10 @@ from converge.coordination._usage.records import (
 from converge.core._store.key_search import KeyPages
 from converge.core._store.updates import read_some
 from converge.core.store import Write
-
-if TYPE_CHECKING:
-    from converge.coordination._retention.allowance import Allowance, Job
-    from converge.coordination._usage.records import Line, Record
-    from converge.core.clock import Clock
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._retention.allowance import Allowance, Job
+lazy from converge.coordination._usage.records import Line, Record
+lazy from converge.core.clock import Clock
+lazy from converge.core.store import VersionedStore
 
 _FOLD_AFTER_SEC: Final = {USERS: 2 * DAY_SEC, AGENTS: 2 * HOUR_SEC}
 _READERS_GONE_SEC: Final = 600

@@ -1,11 +1,10 @@
 """Reading the ledger. `spending:<name>` is an opening balance: what an agent had spent before there was a ledger."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from datetime import UTC, date, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from converge.coordination._usage.records import (
     AGENTS,
@@ -25,12 +24,8 @@ from converge.core._store.key_search import keys_under
 from converge.core._store.updates import UNREADABLE, read_some, scan
 from converge.core.errors import StoreCorruption
 from converge.core.text import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from converge.coordination._usage.records import Line
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._usage.records import Line
+lazy from converge.core.store import VersionedStore
 
 OPENING_BALANCE: Final = "spending:"
 GROUPS: Final = ("user", "tenant", "agent", "model", "day", "month")

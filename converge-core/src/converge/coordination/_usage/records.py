@@ -11,16 +11,12 @@ record, so processes never compete. Old records of an owner are folded into the 
 The records of a task are deleted with it. The others never expire.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, TypedDict
+from typing import Any, Final, NamedTuple, NotRequired, TypedDict
+lazy from collections.abc import Iterable, Sequence
 
 from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import COST, owned
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 USERS: Final = "usage:user:"
 AGENTS: Final = "usage:agent:"

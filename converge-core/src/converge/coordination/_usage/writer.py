@@ -4,12 +4,11 @@ They ride in front of the process's next commit of a journal, a stream or a task
 charge. Each new kind of final commit has to go through `ChargeWriter.commit`.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import uuid4
+lazy from collections.abc import Callable
 
 from attrs import Factory, define
 
@@ -18,12 +17,8 @@ from converge.coordination._usage.records import USERS, is_record, merged_lines,
 from converge.core._store.task_layout import COST
 from converge.core._store.updates import read_some
 from converge.core.store import Write
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination._usage.records import Charge, Labels
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._usage.records import Charge, Labels
+lazy from converge.core.store import VersionedStore
 
 _MAX_OPEN: Final = 10_000  # records that it remembers; a forgotten one is followed by a new one
 _Outcome = TypeVar("_Outcome")

@@ -1,17 +1,12 @@
 """For whom the totals of a grant count: for the session of the task that got it, or else for that task."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, cast
+from typing import cast
+lazy from collections.abc import Mapping
 
 from converge.core._grants.chain import GRANTS, StoredGrants
 from converge.core._lineage import digest, first_id, once_key_of
 from converge.core._store.task_layout import TASK, session_name
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 def grants_of(task_id: str, capabilities: list[str], constraints: Mapping[str, Plain]) -> StoredGrants:

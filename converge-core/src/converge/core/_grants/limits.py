@@ -5,8 +5,6 @@ server gets them. A total with `per`, in seconds or as a `timedelta`, needs a us
 grants with the same function, argument and period.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`Rights`: the public view of a chain of grants."""
 
-from __future__ import annotations
-
 from converge.core._grants.chain import Grants
 
 

@@ -28,12 +28,8 @@ Releases 0.7 to 0.9 stored the attachments `own-keys` and `own-keys-for-inferred
 A command of an earlier release, such as `retry --changed`, could still add a page to its journal afterwards.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Iterable, Mapping
 
 # Oldest first. The first one also stands for all before it, whose pages name no release.
 _RELEASES: Final = ("0.6", "0.7", "0.8", "0.9", "0.10")

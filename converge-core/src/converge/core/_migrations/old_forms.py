@@ -1,14 +1,10 @@
 """The stored forms that no migration rewrites, each converted when it is read."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 def present_descriptor(body: Plain) -> Plain:

@@ -6,8 +6,6 @@
 - If it failed after any other step in `except`, it named that step in the mark `#warning`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,16 +1,12 @@
 """Writes whose values need no check. Checking a task's record takes eight times as long as packing it."""
 
-from __future__ import annotations
-
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
 from converge.core._store.lanes import LANE
 from converge.core._store.tags import tags_of
 from converge.core.plain import _repack
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _NO_LANE = ("", 0)
 _LARGE_FIELDS = attrgetter("objective", "inputs", "outputs", "constraints", "result")

@@ -1,16 +1,11 @@
 """Listing the keys of a large store: a page at a time, or under many prefixes at once."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
-from typing import TYPE_CHECKING
+lazy from collections.abc import Collection
 
 from converge.core._store.prefixes import common_start
 from converge.core.store import VersionedStore
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 
 class KeyPages:

@@ -5,13 +5,9 @@ since names and ids may be as long as a key. An entry is written with each write
 readers check the descriptor itself.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 LISTINGS_FORMAT: Final = 3
 """From this format on, every descriptor of a store is listed."""

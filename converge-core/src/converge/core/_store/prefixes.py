@@ -1,11 +1,6 @@
 """The one prefix under which a store finds the keys of several."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
+lazy from collections.abc import Collection
 
 
 def common_start(prefixes: Collection[str]) -> str:

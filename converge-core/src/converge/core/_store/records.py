@@ -1,10 +1,11 @@
 """Records that several processes change in one store: typed records, and following them."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
+lazy from collections.abc import Callable, Collection, Iterable, Iterator
+
+lazy import msgspec
 
 from converge.core._store.format import FormatGate
 from converge.core._store.key_search import KeyPages
@@ -13,12 +14,8 @@ from converge.core._store.updates import resolve, with_unknown_fields
 from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown
 from converge.core.plain import check_text
 from converge.core.store import Change, Store, Write, update, versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 __all__ = ["Follower", "PagedFollower", "Record", "Records", "decoded", "resolve", "update"]
 
@@ -167,8 +164,6 @@ def decoded[I: _Identified](key: str, prefix: str, value: Plain, from_plain: Cal
 
 def check_shape(shape: object, value: Plain) -> None:
     """Raise `ValueError` unless a stored `value` fits the type `shape`, such as a `TypedDict`."""
-    import msgspec  # only a check of the store needs it
-
     try:
         msgspec.convert(value, shape)
     except msgspec.ValidationError as error:

@@ -13,8 +13,6 @@ in Unix milliseconds. Its links, `task-schedule-link:<id>:<token>:<n>`, are writ
 | `spenders_of` a key                   | retention keep the totals and the budgets that its runs share |
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 SCHEDULE: Final = "task-schedule:"

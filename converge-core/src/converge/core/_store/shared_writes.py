@@ -1,13 +1,7 @@
 """Conditional writes of many coroutines in one commit: pages of streams and journals."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.core._batcher import in_halves
-
-if TYPE_CHECKING:
-    from converge.core.store import VersionedStore, Write
+lazy from converge.core.store import VersionedStore, Write
 
 
 def write_each(store: VersionedStore, writes: list[Write]) -> list[int | Exception | None]:

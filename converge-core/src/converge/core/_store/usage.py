@@ -3,12 +3,7 @@
 The SQLite store asks for this: it leaves its file to Python's `sqlite3` only while nothing uses it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from collections.abc import Callable
 
 
 def begin_use(store: object) -> Callable[[], None]:

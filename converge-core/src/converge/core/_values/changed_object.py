@@ -3,11 +3,9 @@
 A new field's `default_factory` gives the same value in each replay of a workflow.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import Factory, define
 
@@ -34,12 +32,10 @@ from converge.core._values.rows import ROW_STATE, is_row
 from converge.core._values.spare import checks_whole_objects
 from converge.core._values.validation import Validated, validate_again_alone, validate_alone, why_refused
 from converge.core.plain import repack, same
-
-if TYPE_CHECKING:
-    from converge.core._exact_form import ExactForm
-    from converge.core._values.hints import Hint
-    from converge.core._values.notices import KeepDefault
-    from converge.core._values.sent import SentObject
+lazy from converge.core._exact_form import ExactForm
+lazy from converge.core._values.hints import Hint
+lazy from converge.core._values.notices import KeepDefault
+lazy from converge.core._values.sent import SentObject
 
 
 @define

@@ -1,23 +1,18 @@
 """Choosing today's class for an object that was sent."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable
 
 from converge.core._exact_form import find_class, subclasses_of
 from converge.core._values.fields import fields_of, is_object_class
 from converge.core._values.hints import class_of, is_any
 from converge.core._values.notices import Unfit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core._exact_form import ExactForm
-    from converge.core._values.hints import Hint
-    from converge.core._values.sent import SentObject
-    from converge.core._values.spare import Spare
+lazy from converge.core._exact_form import ExactForm
+lazy from converge.core._values.hints import Hint
+lazy from converge.core._values.sent import SentObject
+lazy from converge.core._values.spare import Spare
 
 
 class Relation(Enum):

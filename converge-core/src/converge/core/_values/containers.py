@@ -1,16 +1,12 @@
 """Going through the items of any builtin container, or of a subclass of one."""
 
-from __future__ import annotations
-
 from collections import deque
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 from converge.core._values.fields import MISSING, is_named_tuple
 from converge.core._values.hints import COLLECTIONS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _ORDERED = (list, tuple, deque)
 

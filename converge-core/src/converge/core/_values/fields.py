@@ -3,19 +3,17 @@
 Nothing here runs a validator.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+lazy from collections.abc import Callable
 
 import attrs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from msgspec import NODEFAULT, structs
+lazy from pydantic_core import PydanticUndefined
 
 MISSING: Final[Any] = object()
 """Stands for a default, a field or a whole value that does not exist."""
@@ -204,7 +202,6 @@ def _field_of_attrs(field: Any, hint: object) -> Field:  # noqa: ANN401  # an at
 
 
 def _fields_of_struct(kind: Any) -> list[Field]:  # noqa: ANN401  # a class of msgspec
-    from msgspec import NODEFAULT, structs
 
     try:
         infos = structs.fields(kind)
@@ -234,7 +231,6 @@ def _field_of_pydantic(name: str, info: Any) -> Field:  # noqa: ANN401  # pydant
 
 
 def _default_of_pydantic(info: Any) -> object:  # noqa: ANN401  # as above
-    from pydantic_core import PydanticUndefined  # the class was made with it
 
     return MISSING if info.default is PydanticUndefined else info.default
 

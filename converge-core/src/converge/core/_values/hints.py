@@ -1,7 +1,5 @@
 """Taking type hints apart, and testing a value against one. Nothing here runs a validator of the user's."""
 
-from __future__ import annotations
-
 import sys
 import typing
 from collections import deque
@@ -11,7 +9,8 @@ from datetime import date, datetime
 from enum import Enum
 from functools import lru_cache, partial
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+lazy from collections.abc import Callable, Iterable, Iterator
 
 from converge.core._values.fields import (
     AttrsValidator,
@@ -23,9 +22,6 @@ from converge.core._values.fields import (
     is_typed_dict,
     with_metadata,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 type Hint = Any
 

@@ -4,19 +4,14 @@ Such a *loose* field has always held another type than it declares, which works 
 field that does not fit today was retyped by a deploy. In an object without a mark, each field may be loose.
 """
 
-from __future__ import annotations
-
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Collection
 
 from converge.core._exact_form import EXACT, LOOSE, STAMP, TYPED, exact_part, plain_part
 from converge.core.plain import repack, unpack_own
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.core._exact_form import Node
-    from converge.core.plain import Plain
+lazy from converge.core._exact_form import Node
+lazy from converge.core.plain import Plain
 
 
 def without_stamps(data: Any) -> Any:  # noqa: ANN401  # plain data

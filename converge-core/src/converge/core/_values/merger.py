@@ -4,11 +4,9 @@
 fields.
 """
 
-from __future__ import annotations
-
 from enum import EnumType
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.core._values.changed_object import ChangedObject, SentParts
 from converge.core._values.classes import ClassChooser, Relation
@@ -27,13 +25,11 @@ from converge.core._values.hints import (
 from converge.core._values.notices import other_class_error
 from converge.core._values.sent import SentObject, SentReader
 from converge.core._values.validation import NOT_VALIDATED
-
-if TYPE_CHECKING:
-    from converge.core._exact_form import ExactForm, Node
-    from converge.core._values.hints import Hint
-    from converge.core._values.notices import KeepDefault
-    from converge.core._values.spare import Spare
-    from converge.core._values.validation import Validated
+lazy from converge.core._exact_form import ExactForm, Node
+lazy from converge.core._values.hints import Hint
+lazy from converge.core._values.notices import KeepDefault
+lazy from converge.core._values.spare import Spare
+lazy from converge.core._values.validation import Validated
 
 
 class Merger:

@@ -1,16 +1,11 @@
 """How restoring a value tells of a change: the errors, the warnings, and the defaults that a workflow has to keep."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from converge.core._values.hints import field_fits
-
-if TYPE_CHECKING:
-    from converge.core._values.fields import Field
+lazy from converge.core._values.fields import Field
 
 type KeepDefault = Callable[[bytes, str, object], object]
 """Takes an object as it is stored, the name of a new field and its value. Returns the value that it got at first."""

@@ -1,10 +1,9 @@
 """A value that has no exact form is what validation makes of its plain form. This finds the fields that it lost."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
+lazy from collections.abc import Collection
 
 from converge.core._exact_form import set_attribute
 from converge.core._plain_form import encode
@@ -28,13 +27,9 @@ from converge.core._values.notices import (
 )
 from converge.core._values.spare import runs_code
 from converge.core.plain import repack, same
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.core._values.hints import Hint
-    from converge.core._values.notices import KeepDefault
-    from converge.core.plain import Plain
+lazy from converge.core._values.hints import Hint
+lazy from converge.core._values.notices import KeepDefault
+lazy from converge.core.plain import Plain
 
 type Source = Literal["python", "json", "either"]
 """Where plain data is from: `ValueType.to_plain`, or outside. The arguments of a task may be from either."""

@@ -1,17 +1,15 @@
 """Finding the class and the field for which validation refuses plain data. Its own errors only have a path."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+lazy from pydantic import ValidationError
 
 from converge.core._plain_form import decode, encode, for_msgspec
 from converge.core._values.fields import Field, fields_of, has_fields, is_named_tuple, is_required
 from converge.core._values.hints import applied_fields, class_of, item_options, options_of
 from converge.core.plain import copied
-
-if TYPE_CHECKING:
-    from converge.core._values.hints import Hint
-    from converge.core.plain import Plain
+lazy from converge.core._values.hints import Hint
+lazy from converge.core.plain import Plain
 
 _MAX_NAMES = 5
 
@@ -58,7 +56,6 @@ def _refused_in_class(data: Plain, hint: Hint) -> list[str]:
 
 
 def _refused_by_pydantic(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # pydantic is optional
-    from pydantic import ValidationError
 
     try:
         kind.__pydantic_validator__.validate_python(copied(data))

@@ -1,7 +1,5 @@
 """Rows of SQLModel: models that SQLAlchemy ties to a session. Neither library is imported unless a row exists."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from converge.core._values.fields import fields_of, is_model, is_record

@@ -1,20 +1,14 @@
 """The objects of an exact form as they were sent, before today's classes are asked."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Collection
 
 from attrs import frozen
 
 from converge.core._exact_form import Node, NodeReader, find_class, loose_in_mark
 from converge.core._values.fields import EXTRA, FIELDS_SET, PRIVATE
 from converge.core._values.rows import ROW_STATE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.core._exact_form import ExactForm
+lazy from converge.core._exact_form import ExactForm
 
 
 @frozen(eq=False)

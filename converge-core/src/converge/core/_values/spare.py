@@ -7,10 +7,8 @@ A value of over `MAX_SPARE_BYTES`, or with private attributes, may have no spare
 accepted it rejects it today, as when a file that it names is gone.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from converge.core._exact_form import is_text
 from converge.core._values.fields import (
@@ -25,10 +23,8 @@ from converge.core._values.fields import (
 )
 from converge.core._values.hints import class_of, hints_within, options_of
 from converge.core.plain import repack
-
-if TYPE_CHECKING:
-    from converge.core._exact_form import ExactForm, Node
-    from converge.core._values.hints import Hint
+lazy from converge.core._exact_form import ExactForm, Node
+lazy from converge.core._values.hints import Hint
 
 MAX_SPARE_BYTES: Final = 16 * 2**10
 _TAG: Final = "spare"

@@ -4,15 +4,14 @@ While the stamp is the reader's own, the plain form means what it meant. Otherwi
 `check_classes` refuses it if a part may have become something else.
 """
 
-from __future__ import annotations
-
 import sys
 import typing
 from collections import Counter
 from enum import Enum
 from hashlib import sha256
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Iterator
 
 from converge.core._exact_form import STAMP, check_member, class_at, name_of, numbered_members
 from converge.core._values.containers import is_container
@@ -28,12 +27,8 @@ from converge.core._values.hints import (
 )
 from converge.core._values.notices import Unfit, other_class_error
 from converge.core._values.refusals import accepts_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core._exact_form import Node
-    from converge.core._values.hints import Hint
+lazy from converge.core._exact_form import Node
+lazy from converge.core._values.hints import Hint
 
 _SCALARS: Final = frozenset({NoneType, bool, int, float, str})
 _PLAIN: Final = _SCALARS | {list, dict}

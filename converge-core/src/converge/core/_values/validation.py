@@ -1,11 +1,10 @@
 """What today's classes make of the plain form of a value, or of one of its parts."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from contextlib import suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Callable, Mapping
 
 from converge.core._plain_form import decode, encode, for_msgspec
 from converge.core._values.containers import counterpart, is_container
@@ -22,12 +21,8 @@ from converge.core._values.hints import class_of
 from converge.core._values.refusals import refusal_text
 from converge.core._values.rows import is_row
 from converge.core.plain import copied, same
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from converge.core._values.hints import Hint
-    from converge.core.plain import Plain
+lazy from converge.core._values.hints import Hint
+lazy from converge.core.plain import Plain
 
 
 class Validated(NamedTuple):

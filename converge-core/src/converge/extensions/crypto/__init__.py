@@ -3,8 +3,6 @@
 They live in `converge.core._aead`, because encrypted payloads of messages use them.
 """
 
-from __future__ import annotations
-
 from converge.core._aead import decrypt, derive_key, encrypt, secure_random_bytes
 
 __all__ = ["decrypt", "derive_key", "encrypt", "secure_random_bytes"]

@@ -1,22 +1,17 @@
 """The rules of a pool, and why it cannot decide. No I/O."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator, Sequence
 
 from converge.coordination._membership.names import VOTE
 from converge.coordination._membership.seats import named_in
 from converge.core._names import is_fingerprint
 from converge.core.text import command_text, shorten_ids
 from converge.policy.governance import BicameralGovernance, QuorumGovernance, UnrestoredGovernance, _exact_fraction
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.coordination._membership.pools import Policies, PoolRecord
-    from converge.coordination._membership.seats import Seats
-    from converge.policy.governance import GovernanceModel
+lazy from converge.coordination._membership.pools import Policies, PoolRecord
+lazy from converge.coordination._membership.seats import Seats
+lazy from converge.policy.governance import GovernanceModel
 
 _Member = dict[str, Any]  # as `Roster.members` describes it
 _Problem = dict[str, Any]

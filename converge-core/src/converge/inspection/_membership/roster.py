@@ -1,11 +1,10 @@
 """Names, their keys and the seats of pools, as a view shows them. It only reads."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable, Mapping
 
 from converge.coordination._membership.names import SILENT_SEC, UNABLE
 from converge.coordination._membership.seats import Seats
@@ -14,15 +13,11 @@ from converge.core._store.memory import MemoryStore
 from converge.core.errors import ForeignRecord
 from converge.core.store import versioned
 from converge.core.text import shorten_ids
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from converge.coordination._membership.names import NameRecord
-    from converge.coordination._membership.pools import PoolRecord
-    from converge.coordination._membership.seats import Seat
-    from converge.core.store import VersionedStore
-    from converge.network.nodes import NodeDirectory, NodeRecord
+lazy from converge.coordination._membership.names import NameRecord
+lazy from converge.coordination._membership.pools import PoolRecord
+lazy from converge.coordination._membership.seats import Seat
+lazy from converge.core.store import VersionedStore
+lazy from converge.network.nodes import NodeDirectory, NodeRecord
 
 _log = logging.getLogger(__name__)
 

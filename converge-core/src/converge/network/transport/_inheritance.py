@@ -1,24 +1,19 @@
 """Moving the mail of a key that no longer runs to the key that has replaced it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Collection
 
 from converge.core._store.records import Follower
 from converge.core.errors import MessageDecodeError
 from converge.core.message import Message
 from converge.core.store import DELETED, update
 from converge.network.transport._mail_format import _MAIL, _MAILBOX, _READ, _parse_item
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from converge.core.topic import Topic
-    from converge.network.transport._mail_format import Item
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from converge.core.topic import Topic
+lazy from converge.network.transport._mail_format import Item
 
 
 class Inheritance:

@@ -1,7 +1,5 @@
 """The keys and values under which a store holds messages, mailboxes, and the digests of messages that were read."""
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

@@ -1,24 +1,19 @@
 """Messages between the agents of one process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Callable, Iterable
 
 from attrs import frozen
 
 from converge.core.message import DEFAULT_FRAME_BYTES
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.transport.base import Mailbox, NotTaken, Transport, frame_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.core.message import Message
-    from converge.core.topic import Topic
+lazy from converge.core.message import Message
+lazy from converge.core.topic import Topic
 
 __all__ = ["LocalTransport", "LocalTransportRegistry"]
 

@@ -3,14 +3,13 @@
 If a message cannot be stored for about 30 seconds, its sender is told of the failure, but the message may still arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from attrs import field, frozen, validators
 
@@ -25,12 +24,8 @@ from converge.network.transport._inheritance import Inheritance, _digest, change
 from converge.network.transport._mail_format import Item  # noqa: TC001  # the hints of `deliver` name it
 from converge.network.transport._mailboxes import StoreMailboxes
 from converge.network.transport.base import Mailbox, Transport, frame_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-
-    from converge.core.store import Store
-    from converge.core.topic import Topic
+lazy from converge.core.store import Store
+lazy from converge.core.topic import Topic
 
 __all__ = ["StoreMailboxes", "StoreTransport"]
 

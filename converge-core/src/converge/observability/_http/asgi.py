@@ -1,7 +1,5 @@
 """Guards an ASGI application, so that no peer, authenticated or not, can lock others out."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac
@@ -10,20 +8,18 @@ import os
 import socket
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, MutableMapping
+lazy from ssl import SSLContext
 
 from converge.core.plain import has_too_many_values
 from converge.observability._http.server import Address, Response
 from converge.observability.errors import AddressError
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, MutableMapping
-    from ssl import SSLContext
-
-    type _Scope = MutableMapping[str, Any]
-    type _Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-    type _Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-    type _NewProtocol = Callable[[dict[str, Any]], asyncio.Protocol]
+type _Scope = MutableMapping[str, Any]
+type _Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
+type _Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+type _NewProtocol = Callable[[dict[str, Any]], asyncio.Protocol]
 
 MAX_IDLE = 256
 """Connections without an authenticated request in progress. With `MAX_REQUESTS`, below the usual 1,024 open files."""

@@ -1,15 +1,11 @@
 """A minimum rate in place of a deadline: a slow line finishes, and a client that stalls or trickles is dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+from typing import Final
+lazy from collections.abc import AsyncIterator, Callable
 
 MIN_BYTES_PER_SEC: Final = 1_000
 MAX_PAUSE_SEC: Final = 30.0

@@ -8,8 +8,6 @@ most 30 can be saved up (`pace`). When too many waiting requests or streams are 
 address with the most, and closes its oldest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -18,18 +16,16 @@ from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+lazy from types import TracebackType
+
+lazy import h11
 
 from converge.core._hosts import is_loopback
 from converge.observability._http.pace import minimum_rate, send_paced
 from converge.observability.errors import AddressError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-    from types import TracebackType
-
-    import h11
 
 MAX_REQUEST_BYTES: Final = 8_192
 """The maximum size of the request line and headers."""
@@ -215,7 +211,6 @@ class HttpServer:
             writer.transport.abort()  # what was to be sent is sent by now, or never will be
 
     async def _answer_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        import h11
 
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
         response, head = await self._build_response(connection, reader, writer)
@@ -235,8 +230,6 @@ class HttpServer:
         self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Response | None, bool]:
         """Return the response, and whether to omit its body."""
-        import h11
-
         try:
             async with self._requests.start(_peer_of(writer)), minimum_rate(REQUEST_TIMEOUT_SEC) as count:
                 request = await _read_request(connection, reader, count)
@@ -317,7 +310,6 @@ async def _wait_closed(reader: asyncio.StreamReader) -> None:
 
 
 async def _read_body(connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
-    import h11
 
     if connection.they_are_waiting_for_100_continue:
         writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -338,7 +330,6 @@ async def _read_body(connection: h11.Connection, reader: asyncio.StreamReader, w
 async def _read_request(
     connection: h11.Connection, reader: asyncio.StreamReader, count: Callable[[int], None]
 ) -> h11.Request | None:
-    import h11
 
     received = 0
     while True:

@@ -4,8 +4,6 @@ A temporary `Block` is "waiting" at first, and "stuck" once it has lasted. Only 
 model calls fail has an outage as its block.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, Literal, NamedTuple
 

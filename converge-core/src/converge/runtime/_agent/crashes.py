@@ -1,19 +1,14 @@
 """Counts how often the process has died while an agent handled a message."""
 
-from __future__ import annotations
-
 import logging
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Sequence
 
 from converge.runtime.dead_letters import _digest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from converge.core.message import Message
-    from converge.core.store import Store
-    from converge.runtime.dead_letters import OnStore
+lazy from converge.core.message import Message
+lazy from converge.core.store import Store
+lazy from converge.runtime.dead_letters import OnStore
 
 MAX_CRASHES = 3
 """A message becomes a dead letter when the process has died that often while it was shown alone."""

@@ -1,15 +1,11 @@
 """What the runtime asks of approvals, which are a feature: `converge.runtime._approvals.gate` implements it."""
 
-from __future__ import annotations
+from typing import Any, Protocol
+lazy from collections.abc import Awaitable, Callable, Sequence
 
-from typing import TYPE_CHECKING, Any, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from converge.core.agent import Outcome
-    from converge.core.decisions import Decision
-    from converge.policy.approval import ApprovalPolicy
+lazy from converge.core.agent import Outcome
+lazy from converge.core.decisions import Decision
+lazy from converge.policy.approval import ApprovalPolicy
 
 
 class Gate(Protocol):

@@ -1,9 +1,8 @@
 """Holding the calls and submissions of one agent to the grants of the tasks that it holds."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Collection
 
 from converge.coordination._grants import Asker, Receipt
 from converge.core._grants.chain import GRANTS, Grants, inherit_grants
@@ -11,14 +10,10 @@ from converge.core.decisions import InvokeTool, SubmitTask
 from converge.runtime._agent.grants import DecisionCheck, checking_grant, claim_with_grants, lacks_task, task_named_by
 from converge.runtime._tools.handover import Permit, current_handover
 from converge.runtime.errors import Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from converge.coordination.task_manager import Claim, TaskManager
-    from converge.core.decisions import Decision
-    from converge.core.tools import ToolCall, ToolRegistry
-    from converge.runtime._tools.keys import CallKeys
+lazy from converge.coordination.task_manager import Claim, TaskManager
+lazy from converge.core.decisions import Decision
+lazy from converge.core.tools import ToolCall, ToolRegistry
+lazy from converge.runtime._tools.keys import CallKeys
 
 
 class GrantChecks:

@@ -4,9 +4,8 @@ A tool call or new task that exceeds its grant is refused, even if the executor 
 whose custom handler raises `Refused` or `ToolParameterError` does not count towards the grant's total.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Mapping
 
 from converge.core._user_code import call_user_code
 from converge.core.agent import Outcome
@@ -15,14 +14,10 @@ from converge.runtime._agent.grants import NotChecked
 from converge.runtime._tools.handover import Handover, handing_over
 from converge.runtime.errors import Refused
 from converge.runtime.executor import StandardExecutor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.decisions import Decision
-    from converge.runtime._tools.handover import Permit
-    from converge.runtime.executor import Executor
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.decisions import Decision
+lazy from converge.runtime._tools.handover import Permit
+lazy from converge.runtime.executor import Executor
 
 _CALLS: Final = (InvokeTool, SubmitTask)
 _CHANGE_CLAIMS: Final = (ClaimTask, ReportTask, FailTask, ReleaseTask, CancelTask)

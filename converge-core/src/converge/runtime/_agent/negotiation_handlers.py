@@ -4,18 +4,12 @@ The agent is always the executor's own. A subclass of a decision may add fields:
 with a `proposal_number`, a `Delegate` with a `parent_id` and an `expires_at`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.coordination._negotiation.delegations import DelegationProtocol
 from converge.coordination._negotiation.sessions import NegotiationProtocol
 from converge.coordination.errors import MoveRefused
-
-if TYPE_CHECKING:
-    from converge.coordination._negotiation.session_record import NegotiationSession
-    from converge.core.decisions import AcceptProposal, Delegate, Propose, RejectProposal, RevokeDelegation
-    from converge.core.store import Store
+lazy from converge.coordination._negotiation.session_record import NegotiationSession
+lazy from converge.core.decisions import AcceptProposal, Delegate, Propose, RejectProposal, RevokeDelegation
+lazy from converge.core.store import Store
 
 
 class NegotiationHandlers:

@@ -1,22 +1,16 @@
 """The standard executor's handlers for votes and bids. The agent is always the executor's own."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Mapping, MutableMapping
 
 from converge.coordination._polls.ballots import BallotBox
 from converge.coordination._polls.bidding import StoredAuctions
 from converge.coordination.errors import MoveRefused
 from converge.runtime.errors import Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, MutableMapping
-
-    from converge.coordination._polls.auction_record import Bid
-    from converge.coordination._polls.bidding import BiddingProtocol
-    from converge.core.decisions import SubmitBid, Vote
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.coordination._polls.auction_record import Bid
+lazy from converge.coordination._polls.bidding import BiddingProtocol
+lazy from converge.core.decisions import SubmitBid, Vote
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 
 class PollHandlers:

@@ -1,14 +1,11 @@
 """Where the counters and lifecycle events of one agent go."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from converge.core.agent import Agent
-    from converge.core.message import Message
-    from converge.observability.metrics import MetricsCollector
-    from converge.runtime.lifecycle import Lifecycle
+lazy from converge.core.agent import Agent
+lazy from converge.core.message import Message
+lazy from converge.observability.metrics import MetricsCollector
+lazy from converge.runtime.lifecycle import Lifecycle
 
 
 class Reporter:

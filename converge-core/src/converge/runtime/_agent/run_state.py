@@ -1,14 +1,9 @@
 """Tells the stop of an agent from a cancellation by user code."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.core._user_code import as_exception, call_user_code, undo_cancel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class RunState:

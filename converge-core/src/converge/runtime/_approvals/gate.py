@@ -14,13 +14,12 @@ The arguments of a call are validated before a person is asked, except for:
 - a tool behind a custom handler, or behind an executor that is no `StandardExecutor`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+lazy from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from attrs import evolve
 
@@ -47,14 +46,10 @@ from converge.core.decisions import (
 from converge.core.task import TaskState
 from converge.core.tools import ToolRegistry, _needs_approval
 from converge.policy.approval import ApprovalPolicy
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-
-    from converge.coordination._approvals.record import ApprovalRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.agent import Agent
-    from converge.core.plain import Plain
+lazy from converge.coordination._approvals.record import ApprovalRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.agent import Agent
+lazy from converge.core.plain import Plain
 
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger(__name__)

@@ -1,23 +1,18 @@
 """The background service that tells the agents of one node of answers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 from converge.coordination._approvals.approvals import _PREFIX
 from converge.core._store.notices import ExtraPause
 from converge.core._user_code import is_worth_logging
 from converge.core.clock import backoff
 from converge.runtime._jobs import start_job
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination._approvals.approvals import Approvals
+lazy from converge.coordination._approvals.approvals import Approvals
 
 _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered, at most
 _MAX_APPROVAL_PAUSE_SEC = 5.0

@@ -8,20 +8,16 @@ The fresh interpreter is `backend = "spawn"`, the default on macOS. It starts mo
 that leave their process group. It is tested only on Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
 import socket
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+lazy from collections.abc import Sequence
 
 from converge.plugins import _reaper
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 END_TIMEOUT_SEC = 2.0
 _POLL_SEC = 0.01

@@ -10,8 +10,6 @@ The process ignores SIGTERM, but that signal still ends the programs and forks t
 module sets up logging, its log file is not truncated again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
@@ -23,7 +21,8 @@ import sys
 import time
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+lazy from collections.abc import Iterator
 
 from converge.core._hidden import HiddenValues
 from converge.core._meters import ApprovalMarks, Frameworks, hook_frameworks, metered
@@ -44,11 +43,7 @@ from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, prepare_tool
 from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime._work.origins import traceback_of_bug
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.tools import Tool
+lazy from converge.core.tools import Tool
 
 _BATCH_SEC = 0.1  # no call begins later than this after its request: a frozen runtime cannot take it back
 _MAX_BUG_BYTES = 100_000  # so that an answer stays below the `_MAX_OVERHEAD` of `worker.py`

@@ -3,17 +3,13 @@
 That includes async tools. A tool that cannot run in a process is refused.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from converge.core.errors import ToolNotImportable
 from converge.runtime._tools.placement import is_inline
 from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime.executor import StandardExecutor, _ProcessExecutorOptions
-
-if TYPE_CHECKING:
-    from converge.core.tools import Tool, ToolRegistry
+lazy from converge.core.tools import Tool, ToolRegistry
 
 
 class ProcessExecutor(StandardExecutor):

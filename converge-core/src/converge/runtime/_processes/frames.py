@@ -17,17 +17,13 @@ writes a byte to that pipe for each further call, and the worker reads one befor
 runtime takes calls back by reading the rest, and no call is both begun and taken back.
 """
 
-from __future__ import annotations
-
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import socket
 
 import msgpack
 
 from converge.core.plain import pack, repack
-
-if TYPE_CHECKING:
-    import socket
 
 HEADER_BYTES: Final = 4
 READ_BYTES: Final = 65_536

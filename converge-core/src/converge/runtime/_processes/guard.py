@@ -6,8 +6,6 @@ kills that worker with its process group, and then every process the worker has 
 subreaper, so they become its children. It closes the lifeline when nothing is left.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import selectors
@@ -15,13 +13,10 @@ import signal
 import socket
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans, report
 from converge.runtime._processes import call_server
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _MAX_MESSAGE = 65_536
 _DESCRIPTORS = 5  # the lifeline, and then the four that `call_server.main` takes

@@ -5,8 +5,6 @@ running, or too much memory in use. The *helpers* of `multiprocessing` may stay:
 managers, its resource tracker and its fork server.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]  # `signal` converts to enums, which would double the cost of `restore`
 import os
 import resource

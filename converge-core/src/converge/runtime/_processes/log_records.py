@@ -8,23 +8,19 @@ A handler without a duplicate, such as that of pytest, gets a copy of the record
 context variables of the task whose values are plain data.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import cache, partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
+lazy from collections.abc import Callable, Mapping
 
 from converge.observability._error_copy import ErrorCopy, copy_error, rebuild_error
 from converge.observability._run_log import Fallback
 from converge.observability._sentry import is_sentry_active
 from converge.observability.logging import _jsonable, _loggers_above, _portable_record
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class RecordCopy(TypedDict):

@@ -4,8 +4,6 @@ A record is JSON, written at once, so that a crash loses none. It is cut into pi
 the worker's forks write to it too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -16,7 +14,9 @@ import weakref
 from contextlib import suppress
 from contextvars import Context
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
+lazy from collections.abc import Callable
+lazy from io import TextIOWrapper
 
 from converge.core._hidden_now import hidden_now
 from converge.observability._run_log import current_fallback
@@ -24,14 +24,9 @@ from converge.observability.logging import _all_loggers, _enable_own_loggers, lo
 from converge.observability.tracing import continuing
 from converge.runtime._processes.log_records import Sent, fingerprint, handle_record, pack_record, set_variables
 from converge.runtime._work.job import Attempt, current_job
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from io import TextIOWrapper
-
-    from converge.core._hidden import HiddenValues
-    from converge.core.tools import ToolCall
-    from converge.runtime._work.slots import Slots
+lazy from converge.core._hidden import HiddenValues
+lazy from converge.core.tools import ToolCall
+lazy from converge.runtime._work.slots import Slots
 
 _HEADER = struct.Struct(">IH??")  # process id, length, is first, is last
 _READ_BYTES = 2**20  # all that a pipe holds

@@ -6,13 +6,12 @@ idle until the next call, and at last ending.
 A broken process is replaced. If it has died while idle, no call fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import sys
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
+lazy from collections.abc import Awaitable, Callable
 
 from attrs import asdict, evolve
 
@@ -23,12 +22,8 @@ from converge.runtime._processes.backends import Backend, ForkBackend, SpawnBack
 from converge.runtime._processes.worker import CLEANUP_SEC, NotStarted, ToolWorker
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC, TaskProcesses
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.core.tools import ToolCall
-    from converge.runtime._tools.reference import ToolReference
+lazy from converge.core.tools import ToolCall
+lazy from converge.runtime._tools.reference import ToolReference
 
 __all__ = ["CLEANUP_SEC", "DEFAULT_WORKERS", "IDLE_SEC", "LOAD_TIMEOUT_SEC", "NotStarted", "ToolPool", "ToolWorker"]
 

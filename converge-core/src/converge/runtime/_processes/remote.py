@@ -4,26 +4,21 @@ A worker process has no store. So its job (`runtime/_work/job.py`) sends a reque
 `serve_request` has answered in the runtime. `frames.py` describes the flags.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+lazy import mmap
+lazy import socket
 
 from converge.core._running_task import InnerRequest, InnerUse, KeyUse
 from converge.runtime._budget_records import access
 from converge.runtime._processes.frames import CANCELLED, encode, receive
 from converge.runtime._work.job import NO_TASK, Attempt, Job, RemoteJob, access_memo, current_job, report
 from converge.runtime._work.plain_waits import add_wait, enclosing_waits, remove_wait
-
-if TYPE_CHECKING:
-    import mmap
-    import socket
-
-    from converge.core.plain import Plain
-    from converge.core.tools import ToolCall
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
 
 REQUESTS = (
     "emit",

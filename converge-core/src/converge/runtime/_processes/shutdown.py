@@ -4,20 +4,16 @@ Libraries rely on these steps to write what they have buffered. Each step has a 
 not cost the later ones. The guard is a new interpreter, so a worker inherits no handler and no file of its runtime.
 """
 
-from __future__ import annotations
-
 import atexit
 import signal
 import sys
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
+lazy from collections.abc import Callable
 
 from converge.core._open_files import close_files, flush_files
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 EXIT_SEC: Final = 6.0
 """How long the runtime waits for `shut_down`, before it has the process killed."""

@@ -4,8 +4,6 @@ Five things connect the two: the channel (`frames.py`, `remote.py`), the lifelin
 records (`logs.py`), the flags in shared memory, and the pipe of permits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -17,7 +15,8 @@ import tempfile
 from collections import deque
 from contextlib import ExitStack, suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Sequence
 
 from attrs import astuple, fields_dict
 
@@ -46,13 +45,9 @@ from converge.runtime._processes.remote import REQUESTS, serve_request
 from converge.runtime._processes.shutdown import EXIT_SEC
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
 from converge.runtime._work.origins import Origin, with_origin
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
-
-    from converge.runtime._processes.backends import Backend
-    from converge.runtime._tools.limits import ToolLimits
-    from converge.runtime._tools.reference import ToolReference
+lazy from converge.runtime._processes.backends import Backend
+lazy from converge.runtime._tools.limits import ToolLimits
+lazy from converge.runtime._tools.reference import ToolReference
 
 CLEANUP_SEC = 2.0
 """How long a cancelled call has for its `finally` blocks. At its own timeout a tool has `GRACE_SEC`, as on the loop."""

@@ -1,19 +1,15 @@
 """What a child process and a detached call share: the span of a tool's call, and the form of its result or failure."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from contextlib import AbstractContextManager
 
 from converge.core._typed_values import as_plain
 from converge.core.plain import pack
 from converge.core.text import _MAX_ERROR_CHARS, shorten_error
 from converge.runtime._tools.limits import UNSTORABLE_REMEDY
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
-    from converge.core.tools import ToolCall
+lazy from converge.core.tools import ToolCall
+lazy from converge.observability.tracing import continuing
 
 _NO_SPAN: Final = nullcontext()
 
@@ -48,7 +44,6 @@ def span_of(call: ToolCall) -> AbstractContextManager[None]:
     """Return a block inside the trace of the call, which was started in the runtime's process."""
     if call.traceparent is None:
         return _NO_SPAN
-    from converge.observability.tracing import continuing  # only needed with tracing
 
     return continuing(call.traceparent)
 

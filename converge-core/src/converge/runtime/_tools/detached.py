@@ -1,13 +1,12 @@
 """A tool call that runs wherever an executor's `run_elsewhere` takes it, with no connection to its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading
 from contextlib import nullcontext
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
+lazy from collections.abc import Callable
 
 from attrs import evolve, frozen
 
@@ -26,13 +25,9 @@ from converge.runtime._tools.answers import UnfitResult, as_coroutine, failure_t
 from converge.runtime._tools.reference import ToolReference, prepare_tool
 from converge.runtime._work.job import RemoteJob, current_job
 from converge.runtime._work.origins import Origin, traceback_of_bug, with_origin
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.tools import Tool
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import Tool
 
 _REQUESTS: Final = {
     "emit": "call emit()",

@@ -5,23 +5,18 @@ If the plugin passes the call on to a `StandardExecutor`, that checks it again, 
 The second check takes the `Permit` of the first from the current `Handover`, so the call counts only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import AsyncIterator
 
 from attrs import define
 
 from converge.core.decisions import Decision
 from converge.runtime._tools.keys import CallKeys, NextKey
 from converge.runtime.errors import Refused
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.coordination._grants import Receipt
+lazy from converge.coordination._grants import Receipt
 
 
 class Permit(NamedTuple):

@@ -1,19 +1,14 @@
 """The keys of an agent's tool calls, which follow from their order within a claim."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Callable, Collection
 
 from converge.core._lineage import digest
 from converge.core.tools import current_call
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.coordination.task_manager import Claim
-    from converge.core.decisions import InvokeTool
-    from converge.core.tools import ToolCall
+lazy from converge.coordination.task_manager import Claim
+lazy from converge.core.decisions import InvokeTool
+lazy from converge.core.tools import ToolCall
 
 _ALL_CALLS: Final = ""  # beside the digests of the calls, in the counter of a claim
 

@@ -4,17 +4,13 @@ A tool with `converge_inline = True` stays in the worker, whatever the executor'
 `remember`, specialists and page tools have that mark.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from converge.core.errors import ToolNotImportable
 from converge.runtime._tools.reference import ToolReference, can_isolate
-
-if TYPE_CHECKING:
-    from converge.core.tools import Isolation, Tool
+lazy from converge.core.tools import Isolation, Tool
 
 NEEDS_UNIX: Final = "the tool {name!r} needs a process that can be killed, which requires Unix"
 _KEPT_FROM_PLUGIN: Final = "the tool %r runs in the worker, and not where the executor runs tools: %s"

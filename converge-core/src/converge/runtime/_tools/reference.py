@@ -5,23 +5,19 @@ instance of a module-level class without arguments. It inherits the environment,
 no context variables, open files, keys or stores.
 """
 
-from __future__ import annotations
-
 import importlib
 import runpy
 import sys
 from functools import cache
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from attrs import frozen
 
 from converge.core.errors import ToolNotImportable
 from converge.core.tools import FunctionTool
 from converge.runtime._main_guard import importing_program
-
-if TYPE_CHECKING:
-    from converge.core.tools import Tool
+lazy from converge.core.tools import Tool
 
 _MAIN_NAME = "__mp_main__"
 """What `__main__` is called in another process, as with multiprocessing: its `if __name__` block does not run."""

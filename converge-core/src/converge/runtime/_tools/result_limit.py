@@ -1,17 +1,13 @@
 """How large the result of a tool may be, if the user has set no `max_result_bytes`."""
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from converge.core.errors import ToolFailed
 from converge.runtime._tools.limits import MAX_RESULT_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class _DefaultLimit(int):

@@ -7,18 +7,14 @@ Without these tasks, a worker with two slots pays for a commit every two tasks: 
 docs/reference/capacity.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.task import Task
 
-    type Held = Task | TaskRecord
+type Held = Task | TaskRecord
 
 AHEAD_SEC = 0.02
 """How much work is claimed ahead. A job that takes less than this is short."""

@@ -1,19 +1,14 @@
 """The wait of a suspect for the other tasks of its process; see `Suspects`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING
 
 from converge.coordination._tasks.starts.poison_tasks import QUIET_SEC
 from converge.core._task_text import shorten_ids
 from converge.runtime._inbox import loop_time
-
-if TYPE_CHECKING:
-    from converge.coordination.task_manager import TaskManager
-    from converge.runtime._work.job import Attempt
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.runtime._work.job import Attempt
 
 _CHECK_SEC = 0.1
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure

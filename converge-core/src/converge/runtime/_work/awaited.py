@@ -3,23 +3,17 @@
 Only an attempt that has such a place, or whose ancestor may have one, stores anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from itertools import islice
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterable
 
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.starts.loans import ancestor_ids
 from converge.coordination.errors import ClaimLost, UnknownTask
 from converge.core._user_code import FailureStreak
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core._claim_id import ClaimId
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core._claim_id import ClaimId
 
 _MAX_STORED = 100  # ids; the later ones take their places as these end
 _PAUSE_SEC = 0.05  # many waits share one write, and a short one needs none

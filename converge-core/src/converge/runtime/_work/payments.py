@@ -1,13 +1,12 @@
 """What one attempt knows of its payments, and how a payment in doubt stops it; see `core._doubts`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import Protocol, TypeVar
+lazy from collections.abc import Callable
 
 from converge.coordination._payments.inner_calls import InnerRun, record_inner_call, share_key
 from converge.coordination._payments.questions import ask
@@ -18,15 +17,11 @@ from converge.core._claim_id import claim_id
 from converge.core._doubts import Answers, Doubt, Stopped
 from converge.core._running_task import InnerRequest
 from converge.core._user_code import FailureStreak, may_pass
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.coordination._tasks.store import TaskStore
-    from converge.coordination.task_manager import TaskManager
-    from converge.core._running_task import KeyUse
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core._running_task import KeyUse
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 MAX_WAIT_SEC = 600.0
 """For how long an inner call keeps its worker while it waits for an answer. Its task is then parked."""

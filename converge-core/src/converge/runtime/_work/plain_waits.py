@@ -4,8 +4,6 @@ A timeout cancels a coroutine, whose handle then abandons its task. But a thread
 killed before it could tell the store. So plain code leaves a way to abandon its task with each timeout around it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Final

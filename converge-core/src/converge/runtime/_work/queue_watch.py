@@ -1,15 +1,11 @@
 """Telling the user that chats queue behind the `concurrency` of their agent."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from converge.runtime._work.slots import Slots
-    from converge.runtime._work.source import SourceParts
+lazy from converge.runtime._work.slots import Slots
+lazy from converge.runtime._work.source import SourceParts
 
 _LOOK_SEC = 0.5  # a task that is pending at two looks has not been taken by another worker either
 _SAMPLE = 8

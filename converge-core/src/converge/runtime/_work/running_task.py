@@ -1,21 +1,16 @@
 """The implementation of `RunningTask`, which `core/_running_task.py` describes."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
+lazy from collections.abc import Callable, Collection
 
 from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._sessions.notes import Notes
 from converge.core._lineage import parent_of
 from converge.core._store.task_layout import HANDOFF, TASK, session_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 _T = TypeVar("_T")
 

@@ -7,8 +7,6 @@ subtasks for the same worker could take all of its slots, and no subtask would e
 A task is *limited* if its capability has limits, such as a rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator, Mapping
 from typing import Any, Protocol
 

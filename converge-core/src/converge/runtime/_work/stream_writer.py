@@ -1,15 +1,14 @@
 """The writer that stores emitted items in batches, and sends a chat's text ahead in drafts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 from collections import deque
 from contextvars import Context
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+lazy from collections.abc import Awaitable, Callable
 
 from converge.coordination._streams.drafts import MAX_DRAFT_BYTES, Draft, DraftExchange, channel_of
 from converge.coordination._streams.pages import Appender, Item, ItemBatch, append_together, checked_size
@@ -17,12 +16,8 @@ from converge.coordination._streams.poll import wake_readers
 from converge.coordination.errors import ClaimLost
 from converge.core._batcher import Batcher
 from converge.core._user_code import may_pass
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 _BATCH_SEC = 0.05
 _DRAFT_SEC = 2.0  # the longest that drafted text stays unstored

@@ -1,19 +1,13 @@
 """`TaskView`: which of its tasks an agent is shown, and whether that is something new. No I/O."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterable, Sequence
 
 from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, SubmitTask
 from converge.runtime._inbox import loop_time
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from converge.core.agent import Outcome
-    from converge.core.task import Task, TaskState
+lazy from converge.core.agent import Outcome
+lazy from converge.core.task import Task, TaskState
 
 MAX_TASKS_SHOWN = 32
 """The maximum number of pending tasks that one call of `decide` is shown."""

@@ -1,7 +1,5 @@
 """Lets Converge agents use the tools of MCP servers. The SDK is imported on the first connection."""
 
-from __future__ import annotations
-
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError, MCPToolsUnusable
 from converge.extensions.mcp._tools import MCPTool, MCPTools, MCPToolsOptions
 

@@ -1,7 +1,5 @@
 """The tool call for which a server is asked. A program may also run an `MCPTool` outside any call."""
 
-from __future__ import annotations
-
 import uuid
 
 from attrs import frozen

@@ -1,25 +1,20 @@
 """The connections to a server for which the program has not said who shares it: no `per`, and no header function."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+
+lazy import mcp_types
+lazy from mcp.client.client import Client
 
 from converge.extensions.mcp._calls import Owner, call_in_progress, owner_of
 from converge.extensions.mcp._connection import McpConnection
 from converge.extensions.mcp._errors import MCPToolError
 from converge.extensions.mcp._user_connections import UserConnections
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    import mcp_types
-    from mcp.client.client import Client
-
-    from converge.core.plain import Plain
-    from converge.core.tools import ToolCall
-    from converge.extensions.mcp._connection import ServerUse
-    from converge.extensions.mcp._tools import MCPToolsOptions
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
+lazy from converge.extensions.mcp._connection import ServerUse
+lazy from converge.extensions.mcp._tools import MCPToolsOptions
 
 
 class DefaultConnections:

@@ -1,7 +1,5 @@
 """The errors of MCP servers and their tools."""
 
-from __future__ import annotations
-
 from converge.core.errors import ConvergeError
 
 

@@ -1,12 +1,12 @@
 """Headers that are functions: their values for the current call, and errors that never show a value."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from traceback import extract_tb
+
+lazy from anyio import CapacityLimiter, to_thread
 
 from converge.core.tools import current_call
 from converge.extensions.mcp._errors import MCPToolError
@@ -57,7 +57,6 @@ async def header_value(name: str, function: HeaderFunction) -> Secret | None:
 
 
 async def _result_of(function: HeaderFunction) -> object:
-    from anyio import CapacityLimiter, to_thread
 
     if inspect.iscoroutinefunction(function):
         return await function()

@@ -8,20 +8,15 @@ The notice is a part of the result or the error of the call. The journal therefo
 it as it does any other result.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
+lazy from collections.abc import Awaitable, Callable, Collection
 
 from converge.extensions.mcp._calls import call_in_progress
 from converge.extensions.mcp._connection import ServerUse
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 _STARTS: Final = "mcp-starts"
 """A task's attachment, and a session's note. Each has a start id for each server used, under the name of one tool.

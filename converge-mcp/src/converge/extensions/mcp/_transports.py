@@ -1,12 +1,12 @@
 """The connection to an MCP server: a program with standard streams, or a URL (streamable HTTP)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
+lazy import ssl
+lazy from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+lazy from pathlib import Path
 
 import anyio
 import httpx2
@@ -14,20 +14,12 @@ import mcp_types
 from mcp.client.stdio import get_default_environment
 from mcp.client.streamable_http import streamable_http_client
 from mcp.shared.message import SessionMessage
+lazy from mcp.client._transport import TransportStreams
 
 from converge.core.text import shorten_error
 from converge.extensions.mcp._messages import printable, read_messages, write_messages
 from converge.plugins.processes import open_process
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from mcp.client._transport import TransportStreams
-
-    from converge.plugins.processes import Diagnostics
-
+lazy from converge.plugins.processes import Diagnostics
 
 EXIT_GRACE_SEC = 2.0
 """How long a server may take to end after its standard input is closed, as MCP specifies."""

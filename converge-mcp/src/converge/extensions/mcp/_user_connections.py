@@ -3,16 +3,20 @@
 For a local server, each connection is a process of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import asynccontextmanager, nullcontext
 from contextvars import Context
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import ssl
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 from attrs import define, field, frozen
+lazy import httpx2
+lazy import mcp_types
+lazy from mcp.client.client import Client
+lazy from mcp_types import TextContent
 
 from converge.core.tools import calling, current_call
 from converge.extensions.mcp._calls import call_in_progress, call_without_user, owner_of, session_of
@@ -20,19 +24,10 @@ from converge.extensions.mcp._connection import McpConnection
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
 from converge.extensions.mcp._headers import functions_of, header_value
 from converge.plugins import Secret
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    import mcp_types
-    from mcp.client.client import Client
-
-    from converge.core.plain import Plain
-    from converge.core.tools import ToolCall
-    from converge.extensions.mcp._connection import ServerUse
-    from converge.extensions.mcp._tools import MCPToolsOptions
-
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
+lazy from converge.extensions.mcp._connection import ServerUse
+lazy from converge.extensions.mcp._tools import MCPToolsOptions
 
 MAX_CONNECTIONS: Final = 100
 IDLE_SEC: Final = 300.0
@@ -112,8 +107,6 @@ class UserConnections:
         Raises as `McpConnection.call` does, and `MCPToolError`, before any request, if a header function fails or the
         call lacks the user or the session that `per` needs.
         """
-        from mcp_types import TextContent
-
         # Outside a call, a program runs the tool itself.
         with nullcontext() if call_in_progress() else calling(call_without_user(name)):
             call = current_call()
@@ -255,6 +248,4 @@ class UserConnections:
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         """The trusted certificates. Reading them for each connection would block the event loop for 50 ms."""
-        import httpx2
-
         return httpx2.create_ssl_context()

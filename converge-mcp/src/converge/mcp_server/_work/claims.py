@@ -5,21 +5,16 @@ reads what is held, and releases its task if it overlaps. Of two workers that cl
 the other, so they never both start. This depends on no clock, and a crash leaves nothing behind but a lease.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
+lazy from collections.abc import Callable, Collection, Iterable
 
 from converge.coordination.errors import ClaimLost
 from converge.coordination.paths import find_overlap, paths_of
 from converge.core.store import as_of_now
 from converge.core.task import Task, TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from converge.coordination.task_manager import Claim, TaskManager
+lazy from converge.coordination.task_manager import Claim, TaskManager
 
 
 class ClaimName(NamedTuple):

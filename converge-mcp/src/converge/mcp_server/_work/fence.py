@@ -4,22 +4,17 @@ The command is also killed if the claim cannot be checked for 5 seconds. It gets
 and never outlives the fence. The fence needs write access to the store, and does not check who holds the claim.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Sequence
 
 from converge.coordination.errors import ClaimLost
 from converge.plugins.processes import run_while
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.mcp_server._work.claims import ClaimName
+lazy from converge.mcp_server._work.claims import ClaimName
 
 _CHECK_INTERVAL_SEC: Final = 0.1
 _UNCONFIRMED_SEC: Final = 5

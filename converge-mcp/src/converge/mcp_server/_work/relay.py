@@ -1,18 +1,14 @@
 """An agent whose decisions are made by callers outside its loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.core.agent import Agent, Outcome
-
-if TYPE_CHECKING:
-    from converge.core.decisions import Decision
-    from converge.core.identity import Identity
-    from converge.core.message import Message
-    from converge.core.task import Task
+lazy from converge.core.decisions import Decision
+lazy from converge.core.identity import Identity
+lazy from converge.core.message import Message
+lazy from converge.core.task import Task
 
 _TIMEOUT_SEC: Final = 30.0  # the runtime does not call `decide` while the store is down
 

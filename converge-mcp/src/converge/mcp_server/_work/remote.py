@@ -1,12 +1,11 @@
 """Workers on other machines: the sessions of MCP's streamable HTTP. `serve_http` does tokens, TLS and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import AsyncIterator, Iterator
 
 from attrs import evolve
 from mcp.server.lowlevel.server import Server
@@ -15,18 +14,13 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
+lazy from starlette.requests import Request
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.store import as_of_now
 from converge.mcp_server._work.claims import ClaimName, why_lost
 from converge.mcp_server._work.session import MemberSession
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-
-    from starlette.requests import Request
-
-    from converge.mcp_server._work.worker import Team
+lazy from converge.mcp_server._work.worker import Team
 
 MAX_SESSIONS: Final = 32
 """The limit per token."""

@@ -4,21 +4,17 @@ This speaks JSON-RPC itself: importing the SDK takes over a second, and clients 
 the protocol versions that have a handshake, because a worker is a session. Newer clients fall back to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 from contextlib import AsyncExitStack, aclosing, suppress
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.core.errors import ConvergeError
 from converge.core.plain import to_json
 from converge.mcp_server._pipes import standard_streams
-
-if TYPE_CHECKING:
-    from converge.mcp_server._work.worker import Team, Worker
+lazy from converge.mcp_server._work.worker import Team, Worker
 
 MAX_REQUEST_BYTES: Final = 1024 * 1024
 MAX_CALLS: Final = 32

@@ -5,20 +5,16 @@ It ignores `processes`, `[http]`, `[[agents]]` and the rules for tools, and uses
 itself gives a task back, because the client is idle or paths overlap.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from attrs import evolve
 
 from converge.application import NamedStore, find_config
 from converge.application.config import Config, HttpConfig, RunConfig, load_config
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from converge.policy.limits import Limits
+lazy from converge.policy.limits import Limits
 
 _DECISIONS: Final = {"next_task": "ClaimTask", "report": "ReportTask", "tell": "SendMessage", "vote": "Vote"}
 

@@ -4,8 +4,6 @@ The result of each tool also tells of the team, new messages, ballots, and tasks
 signing key of the agent's name is in `.converge/work`, beside the config file or the SQLite file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -16,7 +14,8 @@ from collections import Counter, deque
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from itertools import chain, count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import AsyncIterator, Callable, Iterator
 
 from attrs import Factory, evolve, frozen
 
@@ -39,12 +38,8 @@ from converge.mcp_server._work.claims import ClaimName, first_free, keep_if_free
 from converge.mcp_server._work.relay import RelayAgent
 from converge.network.nodes import NodeDirectory
 from converge.runtime.errors import AlreadyRunning, Refused
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-
-    from converge.coordination.ballots import Ballot
-    from converge.coordination.task_manager import Claim, TaskManager
+lazy from converge.coordination.ballots import Ballot
+lazy from converge.coordination.task_manager import Claim, TaskManager
 
 MAX_WAIT_SEC: Final = 50.0  # opencode gives up on a call after 60 s
 MAX_HELD: Final = 16  # enough for subagents; a model in a loop cannot take the whole list

@@ -1,7 +1,5 @@
 """Traces and metrics through OpenTelemetry, pushed to an OTLP collector over HTTP."""
 
-from __future__ import annotations
-
 from converge.extensions.otel._plugin import OpenTelemetry, OpenTelemetryOptions
 
 __all__ = ["OpenTelemetry", "OpenTelemetryOptions"]

@@ -1,30 +1,23 @@
 """The metrics of the process as OpenTelemetry's observable instruments."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re
 import threading
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from collections.abc import Iterable
 
 from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
 from opentelemetry.metrics import Observation
 from opentelemetry.sdk.environment_variables import OTEL_METRIC_EXPORT_INTERVAL
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+lazy from opentelemetry.metrics import CallbackOptions
+lazy from opentelemetry.sdk.resources import Resource
+lazy from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from converge.extensions.otel._resource import positive_number
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from opentelemetry.metrics import CallbackOptions
-    from opentelemetry.sdk.resources import Resource
-    from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-
-    from converge.observability.metrics import MetricsCollector
-
+lazy from converge.observability.metrics import MetricsCollector
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,254}", re.ASCII)  # valid instrument names, per the specification
 _INTERVAL_MS = 60_000  # the specification's default

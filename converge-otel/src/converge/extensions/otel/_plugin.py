@@ -1,29 +1,24 @@
 """The lifecycle plugin `otel`, which can also be used in code."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import threading
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, ClassVar, Literal, Self
+from typing import ClassVar, Literal, Self
 from urllib.parse import urlsplit
+lazy from collections.abc import Callable, Mapping
+lazy from types import TracebackType
 
 from attrs import Attribute, field, frozen, validators
 
 from converge.observability.tracing import register_span_exporter, unregister_span_exporter
 from converge.plugins import Secret, hookimpl
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from types import TracebackType
-
-    from converge.extensions.otel._metrics import MetricPipeline
-    from converge.extensions.otel._spans import SpanPipeline
-    from converge.observability.metrics import MetricsCollector
-
+lazy from converge.extensions.otel._metrics import MetricPipeline
+lazy from converge.extensions.otel._resource import resource_of, scope_of_converge
+lazy from converge.extensions.otel._spans import SpanPipeline
+lazy from converge.observability.metrics import MetricsCollector
 
 MAX_FLUSH_TIMEOUT_SEC = 4.5
 """The maximum time that a stop may wait for the collector: Converge cancels a lifecycle listener after 5 s."""
@@ -223,7 +218,6 @@ class OpenTelemetry:
             await self.stop_async()
 
     def _open(self) -> None:
-        from converge.extensions.otel._resource import resource_of, scope_of_converge  # the SDK takes 150 ms to import
 
         options = self._options
         headers = {key: value.reveal() for key, value in self._options.headers.items()}
@@ -231,13 +225,9 @@ class OpenTelemetry:
         resource = resource_of(options)
         scope = scope_of_converge()
         if options.traces and self._spans is None:
-            from converge.extensions.otel._spans import SpanPipeline
-
             self._spans = SpanPipeline(endpoint, headers, options.queue_size, resource, scope, self._counts)
             register_span_exporter(self._spans)
         if options.metrics and self._collector is not None and self._metrics is None:
-            from converge.extensions.otel._metrics import MetricPipeline
-
             self._metrics = MetricPipeline(
                 endpoint, headers, options.metrics_interval_sec, resource, scope, self._collector
             )

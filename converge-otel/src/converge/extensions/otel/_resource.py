@@ -1,19 +1,14 @@
 """The settings of the exporter: options, environment variables, and the resource that they describe."""
 
-from __future__ import annotations
-
 import logging
 import os
 import uuid
 from importlib.metadata import version
-from typing import TYPE_CHECKING
 
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-if TYPE_CHECKING:
-    from converge.extensions.otel._plugin import OpenTelemetryOptions
-
+lazy from converge.extensions.otel._plugin import OpenTelemetryOptions
 
 _log = logging.getLogger(__name__)
 

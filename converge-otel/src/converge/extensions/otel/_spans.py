@@ -1,11 +1,9 @@
 """Converge's spans, converted to those of OpenTelemetry's SDK and pushed through its queue to the collector."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Mapping, Sequence
 
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.environment_variables import OTEL_BSP_MAX_EXPORT_BATCH_SIZE, OTEL_BSP_MAX_QUEUE_SIZE
@@ -22,19 +20,13 @@ from opentelemetry.trace import (
     TraceFlags,
     set_span_in_context,
 )
+lazy from opentelemetry.sdk.resources import Resource
+lazy from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from converge.extensions.otel._resource import positive_number
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from opentelemetry.sdk.resources import Resource
-    from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-
-    from converge.extensions.otel._plugin import SpanCounts
-    from converge.observability import tracing
-    from converge.observability.tracing import Span
-
+lazy from converge.extensions.otel._plugin import SpanCounts
+lazy from converge.observability import tracing
+lazy from converge.observability.tracing import Span
 
 type Value = str | bool | int | float | tuple[str]
 _ARRAYS = frozenset({"gen_ai.response.finish_reasons"})  # in the semantic conventions; our spans have single values

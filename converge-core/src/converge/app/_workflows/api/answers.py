@@ -7,22 +7,17 @@ So `restart` waits for the answer functions that run, and leaves further questio
 that itself calls `restart`, or waits for the rest of the workflow, is cut off, and its asker gets `AnswerFailed`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 from converge.app._workflows.api.dropped_changes import DroppedChanges
 from converge.app._workflows.concurrency.branch_states import BranchWait
 from converge.coordination._streams.questions import Reply
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.app._workflows.concurrency.branch_states import Body
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.coordination._journal import Entry
+lazy from converge.app._workflows.concurrency.branch_states import Body
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.coordination._journal import Entry
 
 
 def is_binding(wait: Entry) -> bool:

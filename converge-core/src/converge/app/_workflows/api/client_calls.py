@@ -3,10 +3,9 @@
 Each call is recorded in the journal, so that a replay does not repeat the effect.
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
+lazy from collections.abc import Awaitable, Callable, Coroutine
 
 from converge.app._workflows.api.journal import current_journal
 from converge.app._workflows.api.subtasks import Subtask
@@ -15,15 +14,12 @@ from converge.app._workflows.identity.added_defaults import earlier_forms, forms
 from converge.app._workflows.identity.call_identity import Request
 from converge.core._exact_form import plain_inputs
 from converge.core.plain import Plain, check, check_text
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from converge.app._client import Client
-    from converge.app._handle import Handle
-    from converge.app._typed_function import TypedFunction
-    from converge.coordination._journal import Entry
-    from converge.core.task import Task
+lazy from converge.app._client import Client
+lazy from converge.app._handle import Handle
+lazy from converge.app._typed_function import TypedFunction
+lazy from converge.app._workflows.api.shown_calls import wait_and_show
+lazy from converge.coordination._journal import Entry
+lazy from converge.core.task import Task
 
 _R = TypeVar("_R")
 
@@ -44,8 +40,6 @@ class ClientCalls(Replay):
 
     def wait_and_show(self, agent: str, subtask: Handle[_R], show: bool | str) -> Coroutine[Any, Any, _R]:
         """Return the wait for a subtask of `agent`, whose option is `show`."""
-        from converge.app._workflows.api.shown_calls import wait_and_show
-
         return wait_and_show(current_journal()._turn, agent, cast("Subtask[_R]", subtask), show)
 
     def record_effect(

@@ -4,14 +4,13 @@ The decision goes through the executor of the worker's runtime, and its outcome 
 another framework, a function (`body`) stands in for the tool. Grants limit which decisions a task may make.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
+lazy from collections.abc import Awaitable, Callable
 
 from attrs import evolve
 
@@ -32,16 +31,12 @@ from converge.core.tools import current_call
 from converge.runtime._agent.agent_tools import standing_in
 from converge.runtime._agent.grants import DecisionCheck, argument_error
 from converge.runtime._tools.limits import UNSTORABLE_REMEDY
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.core._call_values import Approved
-    from converge.core.plain import Plain
-    from converge.core.tools import ToolCall
-    from converge.runtime._agent.grants import ForeignCall
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.core._call_values import Approved
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
+lazy from converge.runtime._agent.grants import ForeignCall
 
 _STORE_PAUSE_SEC = 1.0
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")

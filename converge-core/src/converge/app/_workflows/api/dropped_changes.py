@@ -5,19 +5,14 @@ the next round never sees that. A restart carries only the objects that its argu
 what else the function can reach through its variables, and a difference at the function's end is a dropped change.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from converge.app._endings import Restart
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class DroppedChanges:

@@ -11,11 +11,10 @@ The dealings after the workflow's last call happen again in a retry, also after 
 other task's new status, or send an event that was refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
+lazy from collections.abc import Awaitable, Callable, Coroutine
 
 from converge.app._current_replay import outside_replay
 from converge.app._handle import latest_retry
@@ -27,15 +26,11 @@ from converge.coordination._journal import MARK
 from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
 from converge.core.plain import repack, unpack_own
 from converge.core.task import TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from converge.app._client import Client
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.coordination._journal import Entry, Mark
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.app._client import Client
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.coordination._journal import Entry, Mark
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 _OTHER: Final = MARK + "other:"
 _BEGUN: Final = ":begun"

@@ -14,13 +14,13 @@ Some imports stand in functions, because each process that runs a plain function
 them. Do not rename a coroutine that a method returns: a journal names a branch after the coroutine that it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol, cast, overload
+from typing import Any, NamedTuple, NoReturn, Protocol, cast, overload
+lazy from collections.abc import Awaitable, Callable, Coroutine
+lazy from datetime import timedelta
 
 from attrs import evolve
 
@@ -53,26 +53,25 @@ from converge.observability._error_copy import ErrorCopy, copy_error, stand_for
 from converge.observability.logging import log_with_details
 from converge.runtime._agent.grants import ForeignCall, error_of_validation
 from converge.runtime._work.origins import Origin, origin_of, with_origin
+lazy from converge.app._typed_function import TypedFunction
+lazy from converge.app._workflows.api.session_turn import SessionTurn
+lazy from converge.app._workflows.api.shown_calls import run_and_show
+lazy from converge.app._workflows.api.waits import EventReceiver, wait_for_approval, wait_for_time
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.app._workflows.identity.call_sites import Site
+lazy from converge.coordination._approvals.record import decision_to_plain
+lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._streams.events import check_event_name
+lazy from converge.core._call_values import Approved, CallValues
+lazy from converge.core.decisions import Decision
+lazy from converge.core.tools import ToolCall
+lazy from converge.policy.approval import ApprovalPolicy
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-    from datetime import timedelta
-
-    from converge.app._typed_function import TypedFunction
-    from converge.app._workflows.api.session_turn import SessionTurn
-    from converge.app._workflows.api.waits import EventReceiver
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.app._workflows.identity.call_sites import Site
-    from converge.coordination._journal import Entry
-    from converge.core._call_values import Approved, CallValues
-    from converge.core.decisions import Decision
-    from converge.core.tools import ToolCall
-
-    Asks = bool | Callable[[], bool]
-    """Whether a call needs a person. A function evaluates its rule, which a replay of an ended call does not do."""
-    Screen = Callable[[ToolCall], Awaitable[Callable[[], Awaitable[Plain]] | None]]
-    """Checks the grants and the arguments of a call before a person is asked. Returns a body that ends it, or None."""
+type Asks = bool | Callable[[], bool]
+"""Whether a call needs a person. A function evaluates its rule, which a replay of an ended call does not do."""
+type Screen = Callable[[ToolCall], Awaitable[Callable[[], Awaitable[Plain]] | None]]
+"""Checks the grants and the arguments of a call before a person is asked. Returns a body that ends it, or None."""
 
 MAX_RESULT_BYTES = 8 * 2**20
 DEPTH_IN_PAGE = 4  # the levels of nesting around a result in the stored journal
@@ -159,7 +158,6 @@ class Journal:
         run = partial(self._step, call, body, to_approve, self._error_of, tries, screen, binding)
         if not is_shown:
             return run
-        from converge.app._workflows.api.shown_calls import run_and_show
 
         return partial(run_and_show, self._turn, self._replay, call, arguments, run)
 
@@ -204,9 +202,6 @@ class Journal:
         `validate` checks the arguments of a tool. If it raises `ToolParameterError`, nobody is asked, and the approval
         fails with that error. That is recorded like a denial, so a replay has the same calls in every release.
         """
-        from converge.app._workflows.api.waits import wait_for_approval
-        from converge.policy.approval import ApprovalPolicy
-
         replay = self._replay
         gate = replay.attempt.context._gate  # has the rules of `[approvals]`
         policy = ApprovalPolicy(()) if gate is None else gate.policy
@@ -273,8 +268,6 @@ class Journal:
 
         It loads and saves the task's session, and shows an agent's tool calls to the readers of the task's stream.
         """
-        from converge.app._workflows.api.session_turn import SessionTurn
-
         return SessionTurn(self._replay)
 
     async def save_session(self, state: Plain) -> None:
@@ -561,8 +554,6 @@ class Journal:
     @cached_property
     def _events(self) -> EventReceiver:
         """What gives each event of the task to one call of `receive`. It is made for the first such call."""
-        from converge.app._workflows.api.waits import EventReceiver
-
         return EventReceiver(self._replay)
 
     async def _receive(self, call: Call, kind: ValueType, timeout: float | None) -> object:
@@ -613,8 +604,6 @@ def current_journal() -> Journal:
 
 def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
     """In a durable task, wait for `duration` (seconds or a timedelta) without a worker. Restarts do not extend it."""
-    from converge.app._workflows.api.waits import wait_for_time
-
     check_text(name, "the name of a sleep")
     seconds = seconds_of(duration, f"the duration of {name!r}")
     journal = current_journal()
@@ -633,8 +622,6 @@ def receive(name: str, kind: object = object, *, timeout: float | timedelta | No
     `TimeoutError` if none is sent within `timeout` (seconds or a timedelta). If only skipped ones were, the workflow is
     held instead. A `name` of over 200 characters raises `ValueError` at once.
     """
-    from converge.coordination._streams.events import check_event_name
-
     # Both checks limit the length of the name. That of events comes first, because its limit is the lower one.
     if name and type(name) is str:
         check_event_name(name)
@@ -812,8 +799,6 @@ def _content_of(decision: Decision) -> Plain:
 
     The id and the time of a message or a task are left out, because each replay makes those anew.
     """
-    from converge.coordination._approvals.record import decision_to_plain
-
     if isinstance(decision, InvokeTool):
         return decision.params
     if isinstance(decision, SendMessage):

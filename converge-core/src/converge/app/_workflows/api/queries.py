@@ -4,13 +4,13 @@ A caller's question arrives as an event. The body computes the reply, and does s
 keeps the status of the reply in the entry of the wait, so that a replay which would decide otherwise is noticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from collections.abc import Awaitable, Callable, Coroutine
+lazy from datetime import timedelta
 
 from converge.app._endings import Restart, Retry, reason_of
 from converge.app._handle import StepFailed
@@ -26,13 +26,8 @@ from converge.coordination._streams.pages import checked_size
 from converge.coordination._streams.questions import Question, Reply, event_for, store_reply
 from converge.core._typed_values import ValueType
 from converge.core.text import shorten_error
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-    from datetime import timedelta
-
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.core.plain import Plain
 
 _log = logging.getLogger(__name__)
 

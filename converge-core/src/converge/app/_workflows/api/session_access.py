@@ -1,21 +1,16 @@
 """Where a durable task reads and saves its session: in the store, unless an `Interceptor` stands in."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+lazy from collections.abc import Callable, Collection
 
 from converge.coordination._sessions.history import load_session, load_state, notes_of, save_state
 from converge.coordination._sessions.snapshots import SnapshotTaker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.app._workflows.attempt.journal_writer import JournalWriter
-    from converge.coordination._sessions.history import Session
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.task import Task
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.coordination._sessions.history import Session
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
 
 
 class SessionAccess(Protocol):

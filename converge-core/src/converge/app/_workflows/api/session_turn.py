@@ -6,10 +6,9 @@ Marks in the journal tell the next turn what this one has done, in case it never
 show nothing.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Collection
 
 from converge.app._current_replay import current_replay, replay_id
 from converge.app._endings import GiveUp
@@ -25,16 +24,12 @@ from converge.core._lineage import digest, first_id
 from converge.core.plain import check, pack, unpack_own
 from converge.core.task import Task
 from converge.core.tools import current_call
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.app._workflows.api.session_access import SessionAccess
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.coordination._journal import Mark
-    from converge.coordination._sessions.history import Session
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.api.session_access import SessionAccess
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.coordination._journal import Mark
+lazy from converge.coordination._sessions.history import Session
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
 
 _MAX_VALUE_BYTES: Final = 64 * 1024
 _DEPTH_IN_NOTE: Final = 6

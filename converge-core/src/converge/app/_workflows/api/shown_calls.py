@@ -3,24 +3,19 @@
 Nothing here is a call of the journal, so a deploy can add or remove `show`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Coroutine
 
 from converge.app._handle import StepFailed, TaskFailed
 from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from converge.app._workflows.api.session_turn import SessionTurn
-    from converge.app._workflows.api.subtasks import Subtask
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.api.session_turn import SessionTurn
+lazy from converge.app._workflows.api.subtasks import Subtask
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.core.plain import Plain
 
 
 def wait_and_show[T](turn: SessionTurn, agent: str, subtask: Subtask[T], show: bool | str) -> Coroutine[Any, Any, T]:

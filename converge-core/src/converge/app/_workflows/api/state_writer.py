@@ -4,19 +4,14 @@
 not in a replay. The value is stored beside the body, and the next call waits for that.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from converge.coordination._journal import MARK
 from converge.coordination._streams.state import store_state
 from converge.core._lineage import digest
-
-if TYPE_CHECKING:
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.coordination._journal import Mark
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.coordination._journal import Mark
+lazy from converge.core.plain import Plain
 
 _STORED = MARK + "state"  # has the digest of the stored value, which spares most replays a write
 

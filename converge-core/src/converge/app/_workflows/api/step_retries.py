@@ -1,19 +1,15 @@
 """The tries of a step. They are one call, with one `once_key`, and the body sees only the last outcome."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable
+lazy from datetime import timedelta
 
 from converge.app._endings import GiveUp, Retry
 from converge.app._options import seconds_of
 from converge.core._user_code import call_user_code
 from converge.core.clock import backoff
 from converge.runtime._work.plain_waits import PlainWaits, enclosing_waits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from datetime import timedelta
 
 _MAX_PAUSE_SEC = 3_600.0  # as for tasks
 

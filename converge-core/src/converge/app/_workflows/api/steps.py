@@ -7,15 +7,15 @@ A step can be taken back by its compensation (`compensate=`), if the workflow do
 which steps a task may call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools
 import logging
 import time
 from contextlib import contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
+lazy from collections.abc import Awaitable, Callable, Coroutine, Iterator
+lazy from datetime import timedelta
 
 from attrs import evolve
 
@@ -42,14 +42,9 @@ from converge.core.decisions import InvokeTool
 from converge.core.plain import check_text
 from converge.core.tools import ToolCall, calling, current_call
 from converge.runtime._work.job import Attempt
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterator
-    from datetime import timedelta
-
-    from converge.app._hooks import TaskHooks
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.core.plain import Plain
+lazy from converge.app._hooks import TaskHooks
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.core.plain import Plain
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)

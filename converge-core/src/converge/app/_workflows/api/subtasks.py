@@ -9,14 +9,13 @@ A subtask is cancelled with its parent, unless it is *protected*: shielded, or s
 a key or `if_busy="join"`, other submitters may share the subtask.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import Self, TypeVar
 from uuid import UUID
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 from attrs import evolve
 
@@ -42,14 +41,10 @@ from converge.core._user_notes import note_users
 from converge.core.plain import Plain, check, repack
 from converge.core.task import Task, TaskState
 from converge.core.tools import current_call
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from converge.app._client import Client
-    from converge.app._typed_function import TypedFunction
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.coordination._journal import Entry
+lazy from converge.app._client import Client
+lazy from converge.app._typed_function import TypedFunction
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.coordination._journal import Entry
 
 R_co = TypeVar("R_co", covariant=True)
 _MAX_COPIED_BYTES = 16_384  # a larger result is read from its task, which retention keeps

@@ -5,16 +5,14 @@ which the wait was over. Waits reach the task's function in the order of that ti
 `replay.wait_or_look`, the task may be parked, and a later attempt comes here again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
 from collections import Counter, defaultdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 from uuid import UUID
+lazy from collections.abc import Awaitable, Callable
 
 from attrs import evolve
 
@@ -31,19 +29,15 @@ from converge.core._lineage import digest
 from converge.core.decisions import InvokeTool
 from converge.core.text import command_text
 from converge.observability._run_log import log_advice
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.app._workflows.api.session_turn import SessionTurn
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.coordination._journal import Entry
-    from converge.core._call_values import CallValues
-    from converge.core._typed_values import ValueType
-    from converge.core.decisions import Decision
-    from converge.core.plain import Plain
-    from converge.policy.approval import ApprovalPolicy
+lazy from converge.app._workflows.api.session_turn import SessionTurn
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.coordination._journal import Entry
+lazy from converge.core._call_values import CallValues
+lazy from converge.core._typed_values import ValueType
+lazy from converge.core.decisions import Decision
+lazy from converge.core.plain import Plain
+lazy from converge.policy.approval import ApprovalPolicy
 
 # The first and the longest pause between reads, while other branches keep the task on its worker.
 _POLL_SEC = 0.05

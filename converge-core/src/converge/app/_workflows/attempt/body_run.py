@@ -8,15 +8,13 @@ next attempt has to know.
 - In a cleanup, the body is cancelled where the journal ends, so that its `finally` blocks run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections import defaultdict
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Mapping
 
 from attrs import evolve
 
@@ -45,17 +43,13 @@ from converge.core.errors import CallFailed
 from converge.core.tools import calling, current_call
 from converge.observability._error_copy import copy_error, stand_for
 from converge.runtime._work.origins import origin_of, with_origin
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from converge.app._workflows.attempt.journal_writer import JournalWriter
-    from converge.app._workflows.identity.call_sites import Project
-    from converge.app._workflows.undo.cleanup import Cleanup
-    from converge.app._workflows.undo.compensations import Compensation
-    from converge.coordination._journal import Fields, JournalLog
-    from converge.core.task import Task
-    from converge.runtime._work.job import Attempt
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.app._workflows.identity.call_sites import Project
+lazy from converge.app._workflows.undo.cleanup import Cleanup
+lazy from converge.app._workflows.undo.compensations import Compensation
+lazy from converge.coordination._journal import Fields, JournalLog
+lazy from converge.core.task import Task
+lazy from converge.runtime._work.job import Attempt
 
 # The shortest and the longest pause between looks at a body that waits.
 _CHECK_SEC = 0.02

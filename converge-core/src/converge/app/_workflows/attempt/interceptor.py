@@ -4,17 +4,13 @@ A store with a method `_interceptor_for(replay)` gives each `Replay` on it an `I
 store, so that no durable task in such a store can perform a call unseen. No store of a deployment has the method.
 """
 
-from __future__ import annotations
+from typing import NamedTuple, Protocol
+lazy from collections.abc import Awaitable, Callable, Collection
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from converge.app._workflows.api.session_access import SessionAccess
-    from converge.app._workflows.identity.call_identity import Call, Request
-    from converge.coordination._journal import Entry
-    from converge.core.task import Task
+lazy from converge.app._workflows.api.session_access import SessionAccess
+lazy from converge.app._workflows.identity.call_identity import Call, Request
+lazy from converge.coordination._journal import Entry
+lazy from converge.core.task import Task
 
 
 class OfferedTools(NamedTuple):

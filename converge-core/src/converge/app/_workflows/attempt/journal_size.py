@@ -1,16 +1,10 @@
 """What has filled a journal, for the error of a task that has reached `MAX_JOURNAL_BYTES`."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from converge.core.plain import repack
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._journal import Entry
+lazy from converge.coordination._journal import Entry
 
 _MIB = 2**20
 _MAX_NAMES = 3

@@ -8,8 +8,6 @@ Two things have to be in the store before the page that depends on them. The jou
 that can replay it. And the store has to know whether to submit a cleanup if the task does not complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -17,7 +15,8 @@ import os
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, cast
+from typing import NamedTuple, Self, TypeVar, cast
+lazy from collections.abc import Callable
 
 from converge.app._current_replay import outside_replay
 from converge.app._workflows.reruns.outside_steps import OutsideSteps
@@ -29,14 +28,10 @@ from converge.coordination.errors import ClaimLost
 from converge.core._claim_id import claim_id
 from converge.core._lineage import first_id, journal_id
 from converge.core.plain import repack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.app._workflows.reruns.rerun import Rerun
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.runtime._work.job import Attempt
+lazy from converge.app._workflows.reruns.rerun import Rerun
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.runtime._work.job import Attempt
 
 _JUST_SEC = 0.02
 _SHORT_STEP_SEC = 0.005  # a shorter step costs one commit, and not two (benchmarks/durable.py)

@@ -1,15 +1,11 @@
 """Keeping a replay from logging again what its body has logged before. Its `print` calls do print again."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from converge.app._current_replay import current_replay
 from converge.observability.logging import _all_loggers
-
-if TYPE_CHECKING:
-    from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.attempt.replay import Replay
 
 
 def filter_handlers() -> None:

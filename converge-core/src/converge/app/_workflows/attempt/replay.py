@@ -18,15 +18,14 @@ The body has to make the recorded calls before any other. Only the hooks and the
 a deploy may add or remove them anywhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, cast
+from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast
+lazy from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 
 from converge.app._background import running_loop
 from converge.app._current_replay import current_replay, outside_replay
@@ -57,17 +56,13 @@ from converge.core._lineage import digest, once_key_of
 from converge.core._migrations.journal_rules import OPTIONAL_PURPOSES, PAYMENTS, optional_by_name
 from converge.core._migrations.undos import calls_met_by_undos
 from converge.core.plain import Plain, copied
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
-
-    from converge.app._workflows.attempt.interceptor import Interceptor
-    from converge.app._workflows.attempt.journal_writer import JournalWriter
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.identity.call_sites import Project, Site, Stack
-    from converge.app._workflows.reruns.rerun import Rerun
-    from converge.coordination._journal import Entry, FactFields, Mark
-    from converge.runtime._work.job import Attempt
+lazy from converge.app._workflows.attempt.interceptor import Interceptor
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.identity.call_sites import Project, Site, Stack
+lazy from converge.app._workflows.reruns.rerun import Rerun
+lazy from converge.coordination._journal import Entry, FactFields, Mark
+lazy from converge.runtime._work.job import Attempt
 
 MAX_JOURNAL_BYTES = 256 * 2**20
 _PARKED = MARK + "parked"

@@ -7,10 +7,8 @@ The attempt may be that of a cleanup, whose constraint `cleans_up` names a task 
 of that task, to run its `finally` blocks and its compensations.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 from converge.app._endings import GiveUp, Parked, Retry, reason_of
 from converge.app._workflows.attempt.body_run import BodyRun, refund_stop
@@ -31,16 +29,12 @@ from converge.core._holds import Hold
 from converge.core._lineage import RUNS_AGAIN, cleanup_id, workflow_kind
 from converge.core._user_code import call_user_code
 from converge.core.text import command_text
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.task import Task
+lazy from converge.runtime._work.job import Attempt
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.task import Task
-    from converge.runtime._work.job import Attempt
-
-    _Work = Callable[[Task], object]
-    _Check = Callable[[Attempt], Awaitable[object]]
+type _Work = Callable[[Task], object]
+type _Check = Callable[[Attempt], Awaitable[object]]
 
 _FITS = MARK + "workflow"  # `code` is the version of the project that has last fitted the journal
 _log = logging.getLogger(__name__)

@@ -14,28 +14,22 @@ background job, `_dispatch`, completes them:
 In a cleanup, the body is cancelled where the facts end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.app._current_replay import outside_replay
 from converge.app._workflows.concurrency.branches import is_within
 from converge.app._workflows.concurrency.facts import MADE, SEEN
 from converge.app._workflows.concurrency.wait_queues import Waiter, WaitQueues, finish
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.app._workflows.concurrency.branch_states import Body
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.concurrency.facts import Fact, Facts
-    from converge.app._workflows.concurrency.timers import Timer
-    from converge.app._workflows.concurrency.wait_queues import NewOutcome
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.coordination._journal import Entry, Mark
+lazy from converge.app._workflows.concurrency.branch_states import Body
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.concurrency.facts import Fact, Facts
+lazy from converge.app._workflows.concurrency.timers import Timer
+lazy from converge.app._workflows.concurrency.wait_queues import NewOutcome
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.coordination._journal import Entry, Mark
 
 CANCEL = "#cancel"
 """The mark for the place at which a cleanup has cancelled the body."""

@@ -4,22 +4,17 @@ A branch is *working* while it runs the effect of a call, such as a step, and *s
 wake it. From this, `body_run` learns when to park the task, and `branch_scheduler` when a replay is stuck.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import bisect_left, insort
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
+lazy from collections.abc import Awaitable, Callable
 
 from converge.app._workflows.concurrency.branches import Branch
 from converge.app._workflows.concurrency.idleness import is_idle
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.app._workflows.concurrency.timers import Timers
-    from converge.app._workflows.identity.call_identity import Call
+lazy from converge.app._workflows.concurrency.timers import Timers
+lazy from converge.app._workflows.identity.call_identity import Call
 
 _T = TypeVar("_T")
 

@@ -4,18 +4,13 @@ A name is a path. The body itself is "", and each branch adds `/<checksum of its
 parent.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Coroutine, Iterable
+lazy from types import CoroutineType
 
 from converge.app._workflows.identity.syntax import checksum
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable
-    from types import CoroutineType
-
-    from converge.app._workflows.identity.call_sites import Stack
+lazy from converge.app._workflows.identity.call_sites import Stack
 
 
 class Branch:

@@ -9,15 +9,11 @@ adds can go between two others: `[3] < [3, 1] < [4]`.
 In a replay, a fact is *over* once it has recurred or was skipped, and *ahead* until then.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
+lazy from collections.abc import Callable, Container, Iterator, Mapping
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator, Mapping
-
-    from converge.coordination._journal import Entry, FactFields
+lazy from converge.coordination._journal import Entry, FactFields
 
 MADE: Final = "place"
 """The body has made a call."""

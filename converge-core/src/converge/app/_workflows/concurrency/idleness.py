@@ -5,19 +5,15 @@ no public way to ask which future an asyncio task awaits (its `waiter`), so this
 attributes. Whatever it does not recognise counts as work, which only keeps the task on its worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Callable, Container, Iterable
+lazy from types import FrameType
 
 from converge.app._current_replay import current_replay
 from converge.app._workflows.identity.tracers import is_tracer_frame, is_tracer_module, without_tracers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable
-    from types import FrameType
 
 _GROUPS = ("TaskGroup.__aexit__", "TaskGroup._aexit")
 _PRIMITIVES = ("Queue.get", "Queue.put", "Event.wait", "Condition.wait", "Lock.acquire", "Semaphore.acquire")

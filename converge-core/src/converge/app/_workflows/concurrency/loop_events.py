@@ -6,12 +6,12 @@ The event loop reports new branches through a task factory, and new timers throu
 project has started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
+lazy from collections.abc import Callable, Coroutine, Iterable
+lazy from types import CoroutineType
 
 from converge.app._current_replay import current_replay, name_in_journal, outside_replay
 from converge.app._workflows.concurrency.branch_scheduler import CANCEL
@@ -22,12 +22,7 @@ from converge.app._workflows.concurrency.timers import Timeout, Timer
 from converge.app._workflows.identity.tracers import is_work_of_tracer, name_under_tracer, without_tracers
 from converge.app._workflows.undo.failures import end_of
 from converge.coordination._journal import MARK
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
-    from types import CoroutineType
-
-    from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.attempt.replay import Replay
 
 _MAX_ORDERED_SLEEPS = 1_000  # of one statement in one branch, so that a heartbeat does not fill the journal
 

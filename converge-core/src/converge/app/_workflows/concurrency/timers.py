@@ -5,23 +5,18 @@ No event loop reports its timers, so `follow_timers` replaces `call_at` and `cal
 `Timeout` fires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextvars import Context, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
+lazy from collections.abc import Callable
 
 from converge.app._current_replay import current_replay, outside_replay
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.concurrency.branches import Branch
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.concurrency.branches import Branch
-
-    _Callback = Callable[..., object]
+type _Callback = Callable[..., object]
 
 _SETTERS = ("sleep", "asyncio.tasks", "asyncio.timeouts", "anyio.", "async_timeout")
 

@@ -4,17 +4,13 @@ Before a branch sees an outcome, has an effect or ends, it awaits a `Waiter`. `b
 completed next, and `facts` explains the recorded order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from itertools import count
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable, Iterable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.app._workflows.identity.call_identity import Call
+lazy from converge.app._workflows.identity.call_identity import Call
 
 Waiter = asyncio.Future[None]
 

@@ -5,20 +5,14 @@ asking, so that a replay takes the old path there. Each answer is a mark in the 
 `#changed:<digest of the name>:<branch>:<occurrence>`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Collection, Mapping
 
 from converge.coordination._journal import MARK
 from converge.core._lineage import digest
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from converge.app._workflows.concurrency.branch_states import Body
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.concurrency.facts import Facts
-    from converge.coordination._journal import Mark
+lazy from converge.app._workflows.concurrency.branch_states import Body
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.concurrency.facts import Facts
+lazy from converge.coordination._journal import Mark
 
 CHANGED = MARK + "changed:"
 

@@ -4,8 +4,6 @@
 journal to replay only has its arguments checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys
@@ -16,7 +14,8 @@ from functools import cache, partial
 from itertools import islice
 from multiprocessing import get_context
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 
 from converge.app._endings import GiveUp
 from converge.app._functions import FunctionWorker, TaskFunction
@@ -38,18 +37,14 @@ from converge.core.tools import calling
 from converge.inspection import Selector, StoreView, TaskSummary
 from converge.runtime._work.job import Attempt, call_for
 from converge.runtime.errors import ConfigError
+lazy from converge.app._client.opened import AppStore
+lazy from converge.app._typed_function import TypedFunction
+lazy from converge.application._registry import Registered
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.agent import Agent
+lazy from converge.core.plain import Plain
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
-
-    from converge.app._client.opened import AppStore
-    from converge.app._typed_function import TypedFunction
-    from converge.application._registry import Registered
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.agent import Agent
-    from converge.core.plain import Plain
-
-    _Verdicts = list[dict[str, Any]]
+type _Verdicts = list[dict[str, Any]]
 
 _AT_ONCE = 50  # their journals are read together, and their bodies run side by side
 _FIRST_PAGES = 32  # a step takes one or two

@@ -9,13 +9,12 @@ A dry run does run hooks and `finally` blocks. If the body returns, restarts or 
 step in `except` or `finally` runs either.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial
 from itertools import combinations, islice, takewhile
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
+lazy from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 
 from converge.app._workflows.api.client_calls import ClientCalls
 from converge.app._workflows.attempt.body_run import BodyRun, restart_in
@@ -27,19 +26,15 @@ from converge.app._workflows.deploys.mismatch import JournalMismatch
 from converge.app._workflows.undo.compensations import owed
 from converge.coordination._journal import is_done
 from converge.core.plain import copied
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
-
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.concurrency.facts import Fact
-    from converge.app._workflows.identity.call_identity import Call, Request
-    from converge.app._workflows.identity.call_sites import Project, Site
-    from converge.coordination._journal import Entry, JournalLog, Mark
-    from converge.core.agent import Agent
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.runtime._work.job import Attempt
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.concurrency.facts import Fact
+lazy from converge.app._workflows.identity.call_identity import Call, Request
+lazy from converge.app._workflows.identity.call_sites import Project, Site
+lazy from converge.coordination._journal import Entry, JournalLog, Mark
+lazy from converge.core.agent import Agent
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.runtime._work.job import Attempt
 
 _MAX_CHOICES = 15  # all for four changes
 _MAX_AT_ONCE = 100  # calls; a longer replay leaves room for other tasks

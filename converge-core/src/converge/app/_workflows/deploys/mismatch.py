@@ -1,14 +1,10 @@
 """The error for code that does not make the calls in a journal. No I/O."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from converge.app._endings import GiveUp, reason_of
-
-if TYPE_CHECKING:
-    from converge.app._workflows.undo.failures import StartedCall
-    from converge.coordination._journal import Entry
+lazy from converge.app._workflows.undo.failures import StartedCall
+lazy from converge.coordination._journal import Entry
 
 _CALL_TEXTS = {"event": "receive({!r})", "sleep": "sleep({!r})", "restart": "restart()"}
 

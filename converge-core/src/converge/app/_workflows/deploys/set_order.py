@@ -1,25 +1,20 @@
 """Giving the sets in a stored value one order, so that a loop over them makes the same calls in each replay. No I/O."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from datetime import date
 from enum import Enum
 from operator import is_
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Collection
 
 from converge.core._exact_form import build_object, exact_part, set_attribute, state_of
 from converge.core._sorted_sets import NUMBERS, as_sorted
 from converge.core._values.fields import FIELDS_SET, fields_of, is_record
 from converge.core.plain import repack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.core._typed_values import ValueType
-    from converge.core.plain import Plain
+lazy from converge.core._typed_values import ValueType
+lazy from converge.core.plain import Plain
 
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _SEEDED_HASHES = (str.__hash__, bytes.__hash__, date.__hash__, Enum.__hash__, PurePath.__hash__)

@@ -10,12 +10,10 @@
 Both records are marks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.app._typed_function import _any_class
 from converge.app._workflows.deploys.mismatch import ValueMismatch
@@ -25,12 +23,10 @@ from converge.core._exact_form import exact_part
 from converge.core._lineage import digest
 from converge.core._migrations.journal_rules import SORTED_SETS
 from converge.core._values.notices import WITHOUT_EXACT_FORM
-
-if TYPE_CHECKING:
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.core._typed_values import ValueType
-    from converge.core._values.plain_only import Source
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.core._typed_values import ValueType
+lazy from converge.core._values.plain_only import Source
+lazy from converge.core.plain import Plain
 
 _DEFAULT = MARK + "default:"
 _VALIDATED = MARK + "validated:"

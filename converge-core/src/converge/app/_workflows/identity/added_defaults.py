@@ -5,21 +5,16 @@ field of a model such as a dataclass, changes that digest. So the replay also tr
 of the values that are at their default.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from itertools import chain, combinations, islice, product
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from converge.core._exact_form import plain_inputs
 from converge.core._values.fields import fields_of, is_model, is_record
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from converge.app._typed_function import TypedFunction
-    from converge.core.plain import Plain
+lazy from converge.app._typed_function import TypedFunction
+lazy from converge.core.plain import Plain
 
 _MAX_FORMS = 1_000
 _Field = tuple[object, str]  # its class, or None for a parameter, and its key in the plain form

@@ -4,25 +4,20 @@ The entry key of a call is `<digest>:<occurrence>`. The digest covers the kind, 
 arguments.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
+lazy from collections.abc import Callable, Collection, Iterable, Mapping
 
 from converge.app._endings import GiveUp
 from converge.core._lineage import digest
 from converge.core._task_text import show_call
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
-
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.concurrency.facts import Facts
-    from converge.app._workflows.identity.call_sites import Site
-    from converge.app._workflows.identity.call_terms import Terms
-    from converge.coordination._journal import Entry
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.concurrency.facts import Facts
+lazy from converge.app._workflows.identity.call_sites import Site
+lazy from converge.app._workflows.identity.call_terms import Terms
+lazy from converge.coordination._journal import Entry
+lazy from converge.core.plain import Plain
 
 type Purpose = Literal["effect", "model", "hook", "bookkeeping", "permit", "recall"]
 """What a call is for. A backtest goes by it, so a wrong value other than "effect" may repeat an effect.

@@ -8,8 +8,6 @@ A package outside the environment's `site-packages`, as from `pip install --user
 worker detects changes to its files by their size and modification time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import inspect
@@ -21,18 +19,16 @@ from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import ast
+lazy from collections.abc import Callable, Iterable, Iterator
+lazy from types import CodeType, FrameType
 
 from converge.app._workflows.identity.syntax import LOOP, Function, function_at, parse
 from converge.app._workflows.identity.tracers import is_tracer_frame, is_tracer_module
 from converge.coordination._tasks.known.terms import host_and_build
 from converge.core._migrations.class_names import MOVED
 from converge.core._user_code import _library_prefixes
-
-if TYPE_CHECKING:
-    import ast
-    from collections.abc import Callable, Iterable, Iterator
-    from types import CodeType, FrameType
 
 # These may stand between a body and the record of its call or timer. Stored keys depend on the list, so a module stays
 # on it in whichever layer it is now.

@@ -4,20 +4,15 @@ They are the code of a hook, the duration of a wait, and the defaults that a cal
 entry of a new call keeps of them. A replay never reads those fields: a backtest compares them with the new program's.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Callable, Collection, Iterator, Mapping
 
 from converge.core._lineage import digest
 from converge.core._typed_values import as_plain
 from converge.core.tools import FunctionTool
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
-
-    from converge.coordination._journal import Entry
-    from converge.core.plain import Plain
+lazy from converge.coordination._journal import Entry
+lazy from converge.core.plain import Plain
 
 type Path = tuple[str | int, ...]
 """The keys and indexes that lead to a value within the arguments of a call."""

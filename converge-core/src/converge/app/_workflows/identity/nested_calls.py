@@ -3,15 +3,9 @@
 It has if the task's journal follows the rule `OWN_KEYS`. Otherwise its step is found by its place.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.coordination._attachments import attachment_key
 from converge.core._migrations.journal_rules import OWN_KEYS
-
-if TYPE_CHECKING:
-    from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
 
 
 def separates_nested_keys(writer: JournalWriter) -> bool:

@@ -11,16 +11,12 @@ A replay asks whether a call depends on a condition, and whether the function ma
 Journals store checksums, so the way in which they are computed must not change.
 """
 
-from __future__ import annotations
-
 import ast
 import warnings
 import zlib
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterator, Sequence
 
 LOOP: Final = -1
 _TRIED: Final = -2

@@ -3,16 +3,12 @@
 A tracer wraps asyncio's functions, and may wrap the coroutine of each asyncio task in one of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Coroutine
+lazy from types import CoroutineType, FrameType
 
 from converge.app._current_replay import name_in_journal
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-    from types import CoroutineType, FrameType
 
 # Nothing in a frame tells a wrapper of `create_task` from a library that starts a task for itself, so they are listed.
 _PACKAGES = frozenset({"ddtrace", "elasticapm", "instana", "newrelic", "opentelemetry", "sentry_sdk", "wrapt"})

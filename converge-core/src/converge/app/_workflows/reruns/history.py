@@ -4,10 +4,8 @@ Equal calls of two runs pair up in order. Keys last while retention keeps their 
 other arguments is other work, and is not in doubt.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from attrs import define, evolve, field
 
@@ -15,11 +13,9 @@ from converge.app._workflows.reruns.run import KeyedCall, new_key
 from converge.coordination._payments.unrepeated import EarlierCall, Unrepeated
 from converge.core._doubts import Doubt
 from converge.core._lineage import digest
-
-if TYPE_CHECKING:
-    from converge.app._workflows.reruns.run import Run
-    from converge.core._doubts import Answers
-    from converge.core.plain import Plain
+lazy from converge.app._workflows.reruns.run import Run
+lazy from converge.core._doubts import Answers
+lazy from converge.core.plain import Plain
 
 type Choice = tuple[str, Plain]
 """The key of a call, and its `Doubt` or None."""

@@ -3,9 +3,7 @@
 Other arguments give other keys. So if the caller has left out a run that has paid, the whole callee is in doubt.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from converge.app._workflows.reruns.search import RunSearch
 from converge.coordination._attachments import attach
@@ -14,12 +12,10 @@ from converge.coordination._payments.unrepeated import MAX_LISTED, most_similar_
 from converge.core._doubts import Doubt, Payment
 from converge.core._lineage import RUNS_AGAIN, digest, first_id, once_key_of
 from converge.core._task_text import show_task
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core._doubts import Answers
-    from converge.core.plain import Plain
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core._doubts import Answers
+lazy from converge.core.plain import Plain
 
 _MAX_TRIES: Final = 100
 

@@ -7,25 +7,19 @@ So a first run records each tool call of a LangGraph graph that is not `read_onl
 task runs itself.
 """
 
-from __future__ import annotations
-
 import json
 import threading
-from typing import TYPE_CHECKING
+lazy from collections.abc import Mapping
 
 from converge.app._workflows.reruns.run import keyed_call_of
 from converge.coordination._attachments import attach
 from converge.coordination._payments.stored_calls import OutsideCall, outside_call_name, read_outside_calls
 from converge.core._lineage import digest, journal_id
 from converge.core._task_text import show_call
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.app._workflows.reruns.history import Choice
-    from converge.app._workflows.reruns.rerun import Rerun
-    from converge.core.store import VersionedStore
-    from converge.core.task import Task
+lazy from converge.app._workflows.reruns.history import Choice
+lazy from converge.app._workflows.reruns.rerun import Rerun
+lazy from converge.core.store import VersionedStore
+lazy from converge.core.task import Task
 
 
 class OutsideSteps:

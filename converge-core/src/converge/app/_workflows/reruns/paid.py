@@ -3,16 +3,10 @@
 So that a stop can show the earlier payments, the entry also keeps the step's arguments, without hidden inputs.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.coordination._journal import PAID
-
-if TYPE_CHECKING:
-    from converge.app._workflows.attempt.replay import Replay
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.coordination._journal import Entry
+lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.coordination._journal import Entry
 
 
 def note_payments(replay: Replay, call: Call, key: str) -> None:

@@ -7,19 +7,14 @@ result of a tool has changed, the model is asked.
 The model is also asked anew after `raise Retry`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator
 
 from converge.app._workflows.concurrency.facts import is_optional
 from converge.core._migrations.journal_rules import PAYMENTS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge.coordination._journal import Entry, JournalLog
+lazy from converge.coordination._journal import Entry, JournalLog
 
 
 class EarlierReplies:

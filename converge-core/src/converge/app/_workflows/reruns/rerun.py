@@ -13,11 +13,10 @@ until it is retried. `converge retry` of the caller causes none either: it keeps
 ones.
 """
 
-from __future__ import annotations
-
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable
 
 from converge.app._endings import GiveUp, Parked
 from converge.app._workflows.reruns.history import History, KeyChooser
@@ -32,16 +31,12 @@ from converge.core._doubts import Doubt
 from converge.core._lineage import journal_id
 from converge.core._migrations.journal_rules import CALLS_OUTSIDE_STEPS, RUN_HISTORY
 from converge.core._type_name import type_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.app._workflows.reruns.history import Choice
-    from converge.app._workflows.reruns.other_arguments import LeftOutRuns
-    from converge.coordination._payments.unrepeated import EarlierCall
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.plain import Plain
-    from converge.runtime._work.job import Attempt
+lazy from converge.app._workflows.reruns.history import Choice
+lazy from converge.app._workflows.reruns.other_arguments import LeftOutRuns
+lazy from converge.coordination._payments.unrepeated import EarlierCall
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.plain import Plain
+lazy from converge.runtime._work.job import Attempt
 
 _HISTORY: Final = "earlier-runs"
 _WAIT_FOR_CANCEL_SEC: Final = 5.0  # the end of a caller reaches its subtasks in a moment; a detached one runs on

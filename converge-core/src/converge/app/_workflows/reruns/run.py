@@ -1,8 +1,6 @@
 """What one run of a callee has called, and which of those calls were taken back. No I/O."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from attrs import define, field
 
@@ -11,10 +9,8 @@ from converge.coordination._journal import can_be_taken_back, is_done
 from converge.coordination._payments.unrepeated import EarlierCall
 from converge.core._lineage import digest
 from converge.core._migrations.undos import is_undo, target_of
-
-if TYPE_CHECKING:
-    from converge.coordination._journal import Entry, JournalLog
-    from converge.coordination._payments.stored_calls import OutsideCall, StoredRun
+lazy from converge.coordination._journal import Entry, JournalLog
+lazy from converge.coordination._payments.stored_calls import OutsideCall, StoredRun
 
 
 class KeyedCall(NamedTuple):

@@ -1,22 +1,17 @@
 """Finding the earlier runs of a callee in the tree of tasks. It blocks."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._payments.stored_calls import read_subtasks
 from converge.coordination._tasks.ends.executions import ids_with_retries, is_keyed
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._tasks.record import TaskEvent, TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.plain import Plain
+lazy from converge.coordination._tasks.record import TaskEvent, TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.plain import Plain
 
 _MAX_DEPTH: Final = 50  # of the ancestors that are followed; parents may form a cycle
 _ERRORS: Final = frozenset({"failed", "timed out"})

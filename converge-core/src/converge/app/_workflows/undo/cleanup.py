@@ -4,19 +4,14 @@ Only the calls that the cleanup *owes* may take effect: the reactions to the can
 the task had already come to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import TYPE_CHECKING
 
 from converge.app._protection import is_shielded
 from converge.app._workflows.undo.failures import causes_of
 from converge.coordination._journal import MARK
-
-if TYPE_CHECKING:
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.identity.call_identity import Call
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.identity.call_identity import Call
 
 
 class Cleanup:

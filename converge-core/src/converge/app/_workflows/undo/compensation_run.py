@@ -7,11 +7,9 @@ A failed cleanup is tried again as often as the workflow's `retries` allow. A su
 its own cleanup have ended. If it was running, the wait is one lease longer.
 """
 
-from __future__ import annotations
-
 import math
 import time
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from converge.app._endings import Parked, reason_of
 from converge.app._handle import StepFailed
@@ -22,15 +20,13 @@ from converge.app._workflows.undo.compensations import owed
 from converge.app._workflows.undo.ended_tasks import lease_end, read_with_cleanup
 from converge.app._workflows.undo.unbegun import has_never_begun
 from converge.core.task import TaskState
-
-if TYPE_CHECKING:
-    from converge.app._workflows.attempt.journal_writer import JournalWriter
-    from converge.app._workflows.identity.call_sites import Project
-    from converge.app._workflows.undo.compensations import Compensation
-    from converge.coordination._journal import Entry
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.runtime._work.job import Attempt
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.app._workflows.identity.call_sites import Project
+lazy from converge.app._workflows.undo.compensations import Compensation
+lazy from converge.coordination._journal import Entry
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.runtime._work.job import Attempt
 
 
 class _Unordered(ClientCalls):

@@ -11,19 +11,14 @@ A call that began, and was then refused in a retry, still owes its compensation.
 step also covers the earlier calls, once their workflow has replayed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 from converge.app._endings import GiveUp
 from converge.app._workflows.concurrency.facts import MADE
 from converge.coordination._journal import LOOSE, MARK, loosen_since
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.coordination._journal import Fields, JournalLog
-    from converge.core.plain import Plain
+lazy from converge.coordination._journal import Fields, JournalLog
+lazy from converge.core.plain import Plain
 
 _CARRIED = MARK + "compensation:"
 

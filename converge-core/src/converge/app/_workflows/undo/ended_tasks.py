@@ -1,12 +1,7 @@
 """What may still happen after a task has ended: its cleanup runs, and its last worker may not have noticed yet."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
 
 
 def read_with_cleanup(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:

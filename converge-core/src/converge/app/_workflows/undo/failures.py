@@ -9,20 +9,15 @@ making or the end of a call out of the recorded order (`facts`).
 Errors are compared by `id`, and `at` is the index of a call in the order in which the calls have begun.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
+lazy from collections.abc import Collection, Container, Mapping
 
 from converge.app._workflows.undo.refunds import RecordedCall, find_refunds
 from converge.coordination._journal import IF_CANCELLED, LOOSE, MARK
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Mapping
-
-    from converge.app._workflows.concurrency.branches import Branch
-    from converge.app._workflows.identity.call_identity import Call
-    from converge.coordination._journal import Entry, Fields
+lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.coordination._journal import Entry, Fields
 
 _NO_FACTS: Entry = {"place": None, "seen": None}
 

@@ -8,19 +8,14 @@ A *payment* is a step that has read its `once_key`, or a subtask, which may have
 That is a guess, which only an automatic retry relies on. `converge.coordination._refunds` asks a person.
 """
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._journal import WARNING, is_done
 from converge.core._exact_form import plain_part
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.app._workflows.identity.call_identity import Call, Request
-    from converge.coordination._journal import Entry, Fields
+lazy from converge.app._workflows.identity.call_identity import Call, Request
+lazy from converge.coordination._journal import Entry, Fields
 
 _MAX_VALUES: Final = 256  # of the arguments of one call, as an attempt keeps these in memory
 

@@ -1,7 +1,5 @@
 """Which errors say that the code of a workflow is wrong, and not that its work has failed. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from converge.app._endings import types_of

@@ -4,13 +4,12 @@ A cancel ends a task at once, but Python cannot end the thread of a plain step. 
 the mark `#running` of the journal whether steps still run, and renews that like a lease. It also stores their results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Collection
 
 from attrs import define
 
@@ -25,13 +24,9 @@ from converge.core._store.task_layout import wake_up
 from converge.core._user_code import call_in_thread
 from converge.core.plain import Plain
 from converge.core.tools import current_call
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.app._workflows.attempt.journal_writer import JournalWriter
-    from converge.coordination._journal import Fields, JournalLog
-    from converge.coordination._tasks.record import TaskRecord
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.coordination._journal import Fields, JournalLog
+lazy from converge.coordination._tasks.record import TaskRecord
 
 _RUNNING = MARK + "running"
 _POLL_SEC = 0.05

@@ -4,18 +4,12 @@ The journal has the compensation of a subtask from before it is submitted, and o
 happened then. In doubt, the function has begun: a worker may have crashed in it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.app._endings import is_refusal_to_begin
 from converge.coordination._tasks.ends.executions import Executions, ids_with_retries
 from converge.coordination._tasks.starts.session_queue import attempts_begun
-
-if TYPE_CHECKING:
-    from converge.app._workflows.undo.compensations import Compensation
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import TaskManager
+lazy from converge.app._workflows.undo.compensations import Compensation
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
 
 
 def has_never_begun(tasks: TaskManager, compensation: Compensation) -> bool:

@@ -10,12 +10,11 @@ A *reading* has one row for each function. Workers store a reading each minute u
 Rates, percentiles and charts are differences between the readings in that history.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterable, Iterator
 
 from attrs import Factory, define
 
@@ -34,12 +33,8 @@ from converge.core.errors import VersionConflict
 from converge.core.plain import MAX_INT
 from converge.network.nodes import NodeDirectory
 from converge.observability.metrics import Sample
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.store import LaneEntry, Store
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.store import LaneEntry, Store
 
 WAITING_STATES = ("ready", "limited", "delayed", "asleep", "blocked")
 OPEN_STATES = (*WAITING_STATES, "running")

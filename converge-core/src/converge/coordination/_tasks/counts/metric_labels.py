@@ -4,20 +4,14 @@ Metrics label a task with its kind: its objective if that is a short name, and e
 Each label costs a time series, so a prompt is never a kind, and kinds beyond a maximum count as "other".
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from operator import itemgetter
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._tasks.known.terms import APP_CLAIM_TTL_SEC
 from converge.coordination._tasks.record import OPEN
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.record import TaskRecord
 
 _MAX_KINDS = 50
 _MAX_FUNCTIONS = 250  # on top of the kinds, so that objectives cannot crowd a function out

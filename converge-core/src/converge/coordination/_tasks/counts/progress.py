@@ -1,22 +1,16 @@
 """Counting tasks: open ones by the sizes of their lanes (`task_layout`), and ended ones from the change feed."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from attrs import field, frozen
 
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.core._store.task_layout import ENDED, HELD, READY, WAITING
 from converge.core.errors import CursorExpired
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.store import LaneEntry
 
 _ENDINGS = tuple(ENDED + state for state in ("completed", "failed", "cancelled", "retried"))
 

@@ -24,11 +24,10 @@ Several parents may share a subtask that has a key. A side record lists the pare
 is cancelled when the last of them has left.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Collection, Iterable
 
 from converge.coordination._tasks.ends.executions import Executions, deciding_execution
 from converge.coordination._tasks.record import ASSIGNED, TaskRecord
@@ -51,16 +50,15 @@ from converge.core._store.task_layout import (
 from converge.core.errors import ForeignRecord
 from converge.core.store import Write, update
 from converge.core.task import TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.writer import TaskWriter
-    from converge.core._lineage import Parent
-    from converge.core.clock import AwakeClock
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._approvals.approvals import Approvals
+lazy from converge.coordination._polls.poll_store import withdraw
+lazy from converge.coordination._streams.unreceived import report_unreceived
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._tasks.writer import TaskWriter
+lazy from converge.core._lineage import Parent
+lazy from converge.core.clock import AwakeClock
+lazy from converge.core.store import LaneEntry
 
 _AT_ONCE = 200  # lanes or edges in one read
 _MAX_DEFERRED = 10_000
@@ -382,21 +380,15 @@ class Dependents:
 
     def _report_unreceived_events(self, task_id: str) -> None:
         """Make a need of the events that were sent to an ended task and that it has not received."""
-        from converge.coordination._streams.unreceived import report_unreceived  # few tasks have any
-
         for record, _ in self._tasks.read_each([task_id]):
             report_unreceived(self._tasks.store, record)
 
     def _withdraw_approval(self, approval_id: str, why: str) -> None:
         """Withdraw an approval for which its task no longer waits."""
-        from converge.coordination._approvals.approvals import Approvals  # few tasks have any
-
         Approvals(self._tasks.store, clock=self._clock)._close(approval_id, why)
 
     def _withdraw_poll(self, poll_id: str, state: str) -> None:
         """Withdraw a ballot or an auction if the task that waits for it, now in `state`, is cancelled."""
-        from converge.coordination._polls.poll_store import withdraw  # as above
-
         if state == "cancelled":  # the retry of a failed task goes on with its poll
             withdraw(self._tasks.store, poll_id, self._clock.time())
 

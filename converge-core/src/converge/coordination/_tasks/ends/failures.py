@@ -8,12 +8,11 @@ An *explanation* is what only the failing agent knows: its name, the traceback a
 hidden inputs (`hidden`). A *declined* task, which a check has blocked, is not reported.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import contextmanager
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, cast
+from typing import Any, NamedTuple, Protocol, TypedDict, cast
+lazy from collections.abc import Iterator, Sequence
 
 from converge.core._hidden import HiddenValues
 from converge.core._store.lanes import LANE
@@ -21,15 +20,11 @@ from converge.core._store.task_layout import FAILURES, unreported_key
 from converge.observability._error_copy import ErrorCopy, copy_error, rebuild_error
 from converge.observability._sentry import mask_events, own_scope, scope_of
 from converge.observability.logging import log_with_details
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.known.hidden import HiddenInputs
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.decisions import FailTask
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.known.hidden import HiddenInputs
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.decisions import FailTask
 
 _AT_ONCE = 200  # in one sync, so that a backlog does not delay the renewal of claims
 _log = logging.getLogger("converge.coordination.task_manager")  # the public names that users configure

@@ -5,20 +5,15 @@ An item of the long-term store is `langgraph-item:<digest of each label>.<digest
 a user; the field may be missing. A thread of a `StoreCheckpointer` is the records `langgraph:<digest>:<number>`.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 import msgpack
 
 from converge.coordination._tasks.ends.noted_records import how_to_delete, read_all
 from converge.core._user_notes import USERS, digest_of_user, user_digests_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.store import VersionedStore
+lazy from converge.core.store import VersionedStore
 
 ITEM: Final = "langgraph-item:"
 THREAD: Final = "langgraph:"

@@ -4,11 +4,10 @@ All parents of a page of tasks are read together, so the number of statements do
 the task of a specialist, which a chat's turn was handed to, takes statements of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Collection, Sequence
 
 from converge.coordination._journal import restart_in
 from converge.coordination._tasks.ends.chat_turns import was_handed_unread_turn
@@ -18,13 +17,9 @@ from converge.core._lineage import PUBLISHER, Parent, first_id, journal_id, pare
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import JOURNAL, TASK, owned
 from converge.core._store.updates import batches_by_size, read_some
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.store import VersionedStore
 
 _MAX_SUMMARY_BYTES: Final = 16_384  # of the page that a restart leaves as page 0
 

@@ -4,9 +4,8 @@ An index would cost each of them a write, so an erasure reads all records of the
 data, because the features that own them are in a higher layer. `core/_user_notes` describes the note.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Collection, Iterator
 
 from converge.core._grants.chain import GRANTS, user_of
 from converge.core._lineage import NOTED_USERS, first_id
@@ -16,13 +15,9 @@ from converge.core._store.updates import batches_by_size, read_some
 from converge.core._user_notes import USERS, digest_of_user, user_digests_in
 from converge.core.store import update
 from converge.core.text import command_text, shell_quoted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 MAIL: Final = "mail:"
 _POOL_CALL: Final = "pool-call:"

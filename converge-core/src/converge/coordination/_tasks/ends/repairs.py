@@ -8,23 +8,18 @@ the start of this process, which may replace a dead one, and after a lease has r
 step, and meanwhile settle only the tasks whose end shows in the change feed.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+lazy from collections.abc import Collection
 
 from converge.coordination._tasks.store import id_of
 from converge.core._store.task_layout import ENDED
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.clock import AwakeClock
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.clock import AwakeClock
+lazy from converge.core.store import LaneEntry
 
 _SLOW_STEP_SEC: Final = 20.0  # benchmarks/aged.py has the traffic of an idle worker
 _MAX_ENDED: Final = 200  # the round finds the others

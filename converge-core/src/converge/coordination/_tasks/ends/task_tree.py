@@ -4,23 +4,18 @@ An ordinary parent submits its subtasks again in each attempt. A durable parent 
 subtasks, and finds them in its journal. A retry or a cleanup may resume that journal.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
 from converge.coordination._tasks.ends.executions import RECENT, call_of
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import cleanup_id, journal_id, parent_of
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
 
 _LISTED_SINGLY = 8  # for more calls, all subtasks of the parent are listed at once
 _MAX_RETRIES = 1_000

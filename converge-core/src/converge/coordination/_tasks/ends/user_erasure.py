@@ -7,11 +7,10 @@ histories of their sessions, `noted_records` the records beside them, and `graph
 What may hold the user's words, but cannot be erased or may be another user's, is reported with the way to delete it.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from converge.coordination._sessions.note_layout import facts_key
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, sessions_prefix
@@ -24,15 +23,11 @@ from converge.core._store.updates import read_some
 from converge.core._user_notes import digest_of_user, users_of_task
 from converge.core.errors import StoreError
 from converge.core.text import command_text, shell_quoted
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.coordination._grants import GrantLedger
-    from converge.coordination._tasks.ends.deletion import Forgetting
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._grants import GrantLedger
+lazy from converge.coordination._tasks.ends.deletion import Forgetting
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.store import VersionedStore
 
 LEFT: Final = "erasure-left:"
 """Begins the record with the tasks that an erasure has left. It has the time of submission and the reason, by id."""

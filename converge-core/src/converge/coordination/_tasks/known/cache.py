@@ -8,15 +8,13 @@ of the lanes (`lane_heads`). The cache also notes which agents each change affec
 Other parts of the manager watch the `…_seen` counters to learn when they have work.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Container
 from itertools import islice
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Mapping, Sequence
 
 from attrs import frozen
 
@@ -30,14 +28,10 @@ from converge.coordination._tasks.record import ASSIGNED
 from converge.core._store.task_layout import CONTROL, ENDED, FAILURES, HELD, LATER, NEEDS, READY, TASK, WAKE_UPS
 from converge.core.errors import CursorExpired, StoreUnavailable
 from converge.core.plain import MAX_INT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.clock import AwakeClock
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.clock import AwakeClock
+lazy from converge.core.store import LaneEntry
 
 _CHANGES_REMEMBERED = 1_000
 _CHANGES_READ = 300  # beyond that, asking about the few things that concern this process costs less

@@ -4,18 +4,13 @@ An agent declares the names of the inputs that it hides. When a task begins here
 so that they can be redacted from any text about the task.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Collection, Iterable
 
 from converge.core._hidden import HiddenValues
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from converge.coordination._tasks.record import FailedAttempt
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import FailedAttempt
+lazy from converge.core.task import Task
 
 _MAX_TASKS: Final = 10_000  # more than run at once in one process
 

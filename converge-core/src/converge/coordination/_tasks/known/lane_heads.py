@@ -6,20 +6,14 @@ have entries, because `timers` needs the sighting of each entry. A ready lane, o
 when it is asked for.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Collection, Iterable
 
 from attrs import Factory, define
 
 from converge.coordination._tasks.known.write_times import Sighting, Sightings
 from converge.core._store.task_layout import DEADLINES, HELD, LATER, READY
 from converge.core.store import LaneEntry
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from converge.core.store import Lanes
+lazy from converge.core.store import Lanes
 
 HEAD = 512
 """How many entries of a lane are kept. Those of running tasks are all kept."""

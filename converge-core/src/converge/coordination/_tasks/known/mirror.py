@@ -4,21 +4,15 @@ The objects are held weakly. Another thread may see a task claimed, or even ende
 So a submission is enclosed in `begin_submit` and `end_submit`, and the newest state that arrives in between is kept.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Mapping, Sequence
 
 from converge.coordination._tasks.record import OPEN
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.writer import Changed
-    from converge.core.task import Task
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.writer import Changed
+lazy from converge.core.task import Task
 
 
 class _Reference(weakref.ref["Task"]):

@@ -9,12 +9,11 @@ the change feed of the lanes, which has no values, which tasks have ended. The f
 also reports deletions and late commits, and depends on no clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
 from converge.coordination.errors import UnknownTask
 from converge.core._store.notices import NOTIFIED_INTERVAL_SEC, Pace
@@ -22,12 +21,8 @@ from converge.core._store.task_layout import ENDED, TASK
 from converge.core._user_code import FailureStreak
 from converge.core.errors import CursorExpired
 from converge.core.store import versioned
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.task import Task
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.task import Task
 
 _MANY = 100  # with more awaited tasks, the reader follows the change feed, and rests between its reads
 _FEW = 8  # with more awaited tasks, there are no direct reads

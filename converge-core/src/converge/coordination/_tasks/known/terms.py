@@ -7,12 +7,11 @@ The *journal kind* of a task names the kind of worker that has begun its journal
 not fit the journal. Only a matching agent can resume the task.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Collection, Iterable, Mapping
 
 from converge.coordination._task_options import OPTION_CONSTRAINTS
 from converge.coordination._tasks.known.hidden import HiddenInputs
@@ -20,13 +19,9 @@ from converge.coordination._tasks.starts.limits import LIMITS, Limits
 from converge.core._lineage import can_resume, for_any_code
 from converge.core._shapes import PARAMETERS
 from converge.core._store.task_layout import INDEX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.capability import Capability
-    from converge.core.plain import Plain
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.capability import Capability
+lazy from converge.core.plain import Plain
 
 APP_CLAIM_TTL_SEC: Final = 27.0
 """With the time to notice, another agent of an app takes over within 30 s when a process has died."""

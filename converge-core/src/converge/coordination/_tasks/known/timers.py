@@ -10,24 +10,19 @@ once.
 Time in which the machine is suspended counts for `delay` and `sleep`, but not for leases or timeouts.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterable
 
 from converge.coordination._tasks.known.write_times import Sighting, Sightings
 from converge.coordination._tasks.store import id_of
 from converge.core._store.task_layout import DEADLINES, DUE, LATER, TASK, held_lane
 from converge.core._store.updates import read_some
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._tasks.known.lane_heads import LaneHeads
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.clock import AwakeClock
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.known.lane_heads import LaneHeads
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.clock import AwakeClock
+lazy from converge.core.store import LaneEntry
 
 _DEADLINE_GRACE_SEC = 300.0
 _OUTAGE_GRACE_SEC = 30.0

@@ -4,15 +4,12 @@ Each read of the change feed ends at a cursor. A write whose version lies betwee
 reads, which gives its sighting.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from operator import itemgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from converge.core.clock import AwakeClock
+lazy from converge.core.clock import AwakeClock
 
 _KEPT = 1_024
 _RESOLUTION_SEC = 0.05

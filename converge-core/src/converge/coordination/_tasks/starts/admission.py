@@ -13,13 +13,12 @@ The queues of a function take turns, but a task that a crash or a stop has inter
 queue. Its spent permit stays in the ledger, so that any process finds it.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter, defaultdict
 from itertools import chain, islice, takewhile, zip_longest
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Iterator
 
 from attrs import Factory, define
 
@@ -39,18 +38,14 @@ from converge.coordination.errors import UnknownTask
 from converge.core._store.task_layout import LIMITED, PERMITS, READY, TASK, ends_in_interruption
 from converge.core._store.updates import UNREADABLE
 from converge.core.errors import ForeignRecord, StoreError, VersionConflict
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.starts.controls import Controls
-    from converge.coordination._tasks.starts.loans import Awaited
-    from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.writer import TaskWriter
-    from converge.core.clock import AwakeClock
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.starts.controls import Controls
+lazy from converge.coordination._tasks.starts.loans import Awaited
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._tasks.writer import TaskWriter
+lazy from converge.core.clock import AwakeClock
+lazy from converge.core.store import LaneEntry
 
 _MAX_READY = 200  # permits whose task has not started; this bounds the record, however many values there are
 _STOPPING_SEC = 1.0  # for a worker to notice that its attempt was ended from outside

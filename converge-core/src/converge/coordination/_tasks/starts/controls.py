@@ -8,30 +8,25 @@ A pause hides the ready tasks of a function from the agents. Changed limits, and
 earn *credit* as tasks start anywhere, and spend one credit for each claim.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Collection, Iterable, Mapping
 
 from converge.coordination._tasks.starts.limits import LIMITS, digest_of
 from converge.coordination.controls import Control, _possible_values, read_controls
 from converge.core._store.tags import Tag, function_of
 from converge.core._store.task_layout import CONTROLS, MISSING, field_of
 from converge.core.plain import same
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.known.terms import AgentTerms
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.starts.limits import Limits
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.clock import AwakeClock
-    from converge.core.plain import Plain
-    from converge.network.nodes import NodeDirectory
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.known.terms import AgentTerms
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.starts.limits import Limits
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.clock import AwakeClock
+lazy from converge.core.plain import Plain
+lazy from converge.network.nodes import NodeDirectory
 
 _SHARE_SEC = 0.25  # between two readings of how many tasks have started
 _KINDS = ("running", "per_second")  # of limits
@@ -252,7 +247,6 @@ class Controls:
 
     @cached_property
     def _nodes(self) -> NodeDirectory:
-        from converge.network.nodes import NodeDirectory  # only a share needs it
 
         return NodeDirectory(self._tasks.store)
 

@@ -4,18 +4,13 @@ A joined task (`if_busy`) goes on when its submitter gives it up, and retention 
 joined it. The joiners are stored in the record that lists who wants a shared subtask (`dependents`).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
 
 from converge.core._store.task_layout import WANTED
 from converge.core.store import update
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.store import VersionedStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.core.store import VersionedStore
 
 FOR_GOOD: Final = ""
 """Stands for a caller that never gives up a shared subtask; no task has this id."""

@@ -7,21 +7,16 @@ A limit with `per` applies to each value of that parameter. The tasks with the s
 name has their digests. A task leaves its queue when it gets a permit; `admission` gives those out.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 from urllib.parse import parse_qsl, urlencode
+lazy from collections.abc import Container, Iterable, Mapping
 
 from converge.core._lineage import digest
 from converge.core._store.task_layout import LIMITED, MISSING, field_of
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 LIMITS: Final = "limits"
 """The constraint. On a task it only chooses the queue: the numbers that apply are those of the running workers."""

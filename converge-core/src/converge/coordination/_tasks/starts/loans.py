@@ -8,21 +8,16 @@ The record of a task lists what it awaits (`runtime/_work/awaited.py`). A releas
 borrower as two, and so only admits fewer tasks.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from converge.coordination._tasks.starts.limits import queues_of, values_of
 from converge.core._lineage import first_id
 from converge.core._store.task_layout import label
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.starts.limits import Permit
-    from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.starts.limits import Permit
+lazy from converge.coordination._tasks.store import TaskStore
 
 _MAX_DEPTH = 1_000  # parents may form a cycle
 

@@ -10,12 +10,9 @@ The cache learns of writes when it syncs, that is, reads the store's changes. A 
 dependents, the tasks that are tied to it, are released, failed, cancelled or woken.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time
-from typing import TYPE_CHECKING
 
 from converge.coordination._tasks.ends.repairs import Repairs
 from converge.coordination._tasks.known.timers import is_same_lease
@@ -25,16 +22,14 @@ from converge.coordination.errors import UnknownTask
 from converge.core._store.notices import LastRead
 from converge.core._store.task_layout import DEADLINES, DUE
 from converge.core.errors import StoreError
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.ends.dependents import Dependents
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.starts.admission import Admission
-    from converge.coordination._tasks.starts.poison_tasks import Suspects
-    from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.writer import TaskWriter
-    from converge.core.clock import AwakeClock
+lazy from converge.coordination._tasks.ends.dependents import Dependents
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.starts.admission import Admission
+lazy from converge.coordination._tasks.starts.poison_tasks import Suspects
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._tasks.writer import TaskWriter
+lazy from converge.core.clock import AwakeClock
 
 _REPAIR_EVERY_SEC = 1.0
 _PAUSES_AT_ONCE = 100

@@ -10,9 +10,7 @@ has to run alone stays unbegun until the other tasks of the process have had tim
 its last allowed attempt.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from attrs import define
 
@@ -20,11 +18,9 @@ from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import TaskError
 from converge.core._claim_id import claim_id
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.writer import TaskWriter
-    from converge.core.clock import AwakeClock
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.writer import TaskWriter
+lazy from converge.core.clock import AwakeClock
 
 SUSPECT_CRASHES: Final = 2
 QUIET_SEC: Final = 30.0

@@ -10,19 +10,14 @@ a deploy adds `session` to a call, the subtasks that are already stored stay out
 The same name on two functions makes two sessions, but `converge forget --session` erases both.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator, Sequence
 
 from converge.core._store.task_layout import TURN, session_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._tasks.store import TaskStore
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.core.store import LaneEntry
 
 WAITS_FOR_TURN: Final = "task {}, the turn before it in its session"
 """Why a task is parked. `attempts_begun` finds these words in its history, so they must not change."""

@@ -7,14 +7,8 @@ A worker that gives up the turn before it has recorded anything takes the kind o
 waited stays free for any kind of agent, such as the one that a deploy puts in the place of this one.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.core._lineage import WORKFLOW_KIND
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.record import Fence, TaskRecord
+lazy from converge.coordination._tasks.record import Fence, TaskRecord
 
 
 def with_kind_of_agent(claimed: TaskRecord, kind: str | None) -> TaskRecord:

@@ -4,21 +4,17 @@ Whoever stores news for a parked task, such as an event or the end of a subtask,
 names the task. Any process delivers the wake-up: it ends the task's pause, and deletes the record.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
 from converge.core._store.task_layout import WAKE_UPS
 from converge.core.errors import ForeignRecord
-
-if TYPE_CHECKING:
-    from converge.coordination._tasks.known.cache import TaskCache
-    from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.writer import TaskWriter
-    from converge.core.store import LaneEntry
+lazy from converge.coordination._tasks.known.cache import TaskCache
+lazy from converge.coordination._tasks.store import TaskStore
+lazy from converge.coordination._tasks.writer import TaskWriter
+lazy from converge.core.store import LaneEntry
 
 _AT_ONCE = 100  # a wake-up whose task was deleted costs two statements
 

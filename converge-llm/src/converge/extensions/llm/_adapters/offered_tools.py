@@ -4,8 +4,6 @@ Under `may`, structured output and tool search need no listing. For an agent tha
 `may` omits are left out of the request. Hosted tools in `extra_body` count too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from attrs import frozen

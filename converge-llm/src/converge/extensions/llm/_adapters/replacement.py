@@ -1,22 +1,17 @@
 """`ModelReplacement`: what each adapter with the trait `replace_model` has in common."""
 
-from __future__ import annotations
-
 import json
 from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from converge.app import GiveUp
 from converge.extensions.llm._providers.base import as_chat_provider
 from converge.extensions.llm._providers.retries import FallbackProvider
 from converge.extensions.llm.chat import Reply
 from converge.extensions.llm.errors import ScriptExhausted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from converge.extensions.llm.chat import ChatMessage
+lazy from converge.extensions.llm.chat import ChatMessage
 
 _current: ContextVar[ModelReplacement | None] = ContextVar("converge_model_replacement", default=None)
 

@@ -3,23 +3,18 @@
 Copying the object for each task would hide its changes from everybody, and a shop would sell its last cup twice.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import Any, ParamSpec
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+lazy from contextlib import AsyncExitStack
 
 from converge.app import GiveUp, current_call
 from converge.extensions.llm._adapters.changes import StateChanges
 from converge.extensions.llm._adapters.snapshots import Snapshot, changed_fields, snapshot_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-    from contextlib import AsyncExitStack
-
-    from converge.core.task import Task
+lazy from converge.core.task import Task
 
 _P = ParamSpec("_P")
 _Party = tuple[str, str]  # ("user", her name), or else ("session", its key)

@@ -1,7 +1,5 @@
 """What the `deps` or `context` of a run holds at one time, so that a later snapshot shows what has changed."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from contextlib import suppress

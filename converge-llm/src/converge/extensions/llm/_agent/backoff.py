@@ -9,17 +9,13 @@ of further customers fail. The other pause holds back only repeats, so that they
 repeats also get only a share of the agent's requests per minute.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from attrs import define, evolve
 
 from converge.extensions.llm._guard.pauses import MAX_FAILURES, pause_after
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.call import CallFailed
+lazy from converge.extensions.llm._agent.call import CallFailed
 
 _MAX_STRIKES: Final = 8  # so many that a vendor which fails at random practically never causes them
 _MAX_STREAKS: Final = 1_000

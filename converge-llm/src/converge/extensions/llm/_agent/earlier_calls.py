@@ -11,23 +11,17 @@ room is short, the oldest calls are left out:
 A turn whose calls would not fit into the prompt even alone has none. With `long_tasks`, they are shortened instead.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Mapping, Sequence
 
 from converge.extensions.llm._agent.oversized_turns import shorten_oversized
 from converge.extensions.llm._history.calls import count_to_lose_calls, rounds_of
 from converge.extensions.llm._providers.context import size_of
 from converge.extensions.llm._providers.earlier_calls import AnswerWithCalls
 from converge.extensions.llm.chat import ChatMessage, ToolCall
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from converge.extensions.llm._agent.prompt import Offer
-    from converge.extensions.llm._history.calls import KeptRound
-    from converge.extensions.llm._history.exchanges import Exchange
+lazy from converge.extensions.llm._agent.prompt import Offer
+lazy from converge.extensions.llm._history.calls import KeptRound
+lazy from converge.extensions.llm._history.exchanges import Exchange
 
 
 class EarlierCalls:

@@ -1,10 +1,9 @@
 """Executing the decisions of one reply of a job, each as a step whose key is `<round>.<index>`."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Awaitable, Callable, Mapping
 
 from attrs import evolve
 
@@ -22,17 +21,13 @@ from converge.extensions.llm._agent.page_calls import PageCalls
 from converge.extensions.llm._agent.prompt import without
 from converge.extensions.llm._agent.reply_reader import ENDINGS
 from converge.extensions.llm._agent.specialists import AgentTool, Handoff, permitted_params
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.extensions.llm._agent.delegation import Delegation
-    from converge.extensions.llm._agent.host import Host
-    from converge.extensions.llm._agent.long.choices import Choices, Repeat
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
-    from converge.extensions.llm._agent.memory import Talk
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.extensions.llm._agent.delegation import Delegation
+lazy from converge.extensions.llm._agent.host import Host
+lazy from converge.extensions.llm._agent.long.choices import Choices, Repeat
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.extensions.llm._agent.memory import Talk
 
 
 class _Step(NamedTuple):

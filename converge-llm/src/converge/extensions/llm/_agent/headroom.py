@@ -4,11 +4,9 @@ A budget refuses a request only once it is used up. So a task that sends all it 
 request. The budgets are enforced elsewhere: by the `Ledger`, and by the `Share` of each call.
 """
 
-from __future__ import annotations
-
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from attrs import evolve, frozen
 
@@ -19,11 +17,9 @@ from converge.extensions.llm._providers.base import DEFAULT_OUTPUT_TOKENS
 from converge.extensions.llm._providers.context import BYTES_PER_TOKEN
 from converge.extensions.llm._providers.earlier_calls import size_of_earlier_calls
 from converge.extensions.llm.chat import Usage
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.host import Host
-    from converge.extensions.llm._agent.memory import Talk
-    from converge.extensions.llm._providers.base import Request
+lazy from converge.extensions.llm._agent.host import Host
+lazy from converge.extensions.llm._agent.memory import Talk
+lazy from converge.extensions.llm._providers.base import Request
 
 _SHARE_OF_CALLS: Final = 0.25  # of what the words of a request leave, since the task may need further requests
 _log = logging.getLogger(__name__)

@@ -1,11 +1,10 @@
 """What a session keeps of the calls of a completed turn. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
@@ -13,13 +12,9 @@ from converge.extensions.llm._agent.long.reader import READER
 from converge.extensions.llm._agent.prompt import to_json
 from converge.extensions.llm._history.calls import KeptCall, KeptRound, calls_as_extras, size_of_calls
 from converge.extensions.llm._history.exchanges import without_middle
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
-    from converge.extensions.llm._agent.memory import Talk
-    from converge.extensions.llm.chat import Attachment
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.extensions.llm._agent.memory import Talk
+lazy from converge.extensions.llm.chat import Attachment
 
 SHORTEST_RESULT_BYTES: Final = 256
 _FILE_REFERENCE: Final = re.compile(r'"\(attachment \d+: ([\w/]+)\)"')

@@ -1,14 +1,9 @@
 """What the model of a run's agent may decide when `decisions` is not set."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING
 
 from converge.extensions.llm._agent.decisions import DEFAULT_DECISIONS
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.host import Host
+lazy from converge.extensions.llm._agent.host import Host
 
 
 def named_decisions(agent: Host, instructions: str) -> frozenset[str]:

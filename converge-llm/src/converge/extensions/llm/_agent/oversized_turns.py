@@ -7,21 +7,16 @@ A vendor's cache serves a prompt only as far as it begins like an earlier one. S
 that do not depend on the room, which shrinks a little with each turn.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from attrs import evolve
 
 from converge.extensions.llm._agent.kept_calls import SHORTEST_RESULT_BYTES, shorten_result
 from converge.extensions.llm._providers.context import size_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from converge.extensions.llm._providers.earlier_calls import AnswerWithCalls
-    from converge.extensions.llm.chat import ChatMessage
+lazy from converge.extensions.llm._providers.earlier_calls import AnswerWithCalls
+lazy from converge.extensions.llm.chat import ChatMessage
 
 _MOST_SHARE: Final = 2  # a shortened turn takes at most half of the room
 _LEAST_SHARE: Final = 8  # and may take an eighth, even if older turns lose their calls for that

@@ -1,23 +1,18 @@
 """Declaring a tool that the page of a chat runs. `page_calls` makes its calls."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, get_type_hints, overload
+from typing import Any, Final, get_type_hints, overload
+lazy from collections.abc import Callable, Iterator
 
 from converge.core.errors import ToolFailed
 from converge.core.tools import as_plain, tool, value_validator
 from converge.extensions.llm._agent.unknown_options import suggest_options
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.core.tools import Tool
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.core.tools import Tool
 
 DEFAULT_TIMEOUT_SEC: Final = 600.0
 PERMIT: Final = "$page"

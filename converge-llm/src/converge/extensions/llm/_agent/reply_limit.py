@@ -1,19 +1,15 @@
 """How many tokens the replies of an agent's model may have."""
 
-from __future__ import annotations
-
 import logging
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.extensions.llm._agent.default import Default
 from converge.extensions.llm._budgets.prices import listed_context
 from converge.extensions.llm._providers.base import DEFAULT_OUTPUT_TOKENS, settings_of
 from converge.extensions.llm._providers.own_chain import is_own_chain
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.host import Host
-    from converge.extensions.llm._agent.memory import Talk
+lazy from converge.extensions.llm._agent.host import Host
+lazy from converge.extensions.llm._agent.memory import Talk
 
 _OF_REPLY_LIMIT: Final = re.compile(r"max\w*tokens|(output|completion) tokens", re.IGNORECASE)
 _log = logging.getLogger("converge.extensions.llm._agent.model")

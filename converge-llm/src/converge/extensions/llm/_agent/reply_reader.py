@@ -1,11 +1,10 @@
 """Turning the reply of a model into the decisions that its rules allow."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Mapping
 
 from attrs import evolve
 
@@ -48,14 +47,10 @@ from converge.extensions.llm._history.exchanges import Exchange
 from converge.extensions.llm._history.files import with_latest_files
 from converge.extensions.llm._providers.base import DEFAULT_OUTPUT_TOKENS
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from converge.core.message import Message
-    from converge.extensions.llm._agent.host import Host
-    from converge.extensions.llm._agent.memory import Talk
-    from converge.network.discovery import AgentDescriptor
+lazy from converge.core.message import Message
+lazy from converge.extensions.llm._agent.host import Host
+lazy from converge.extensions.llm._agent.memory import Talk
+lazy from converge.network.discovery import AgentDescriptor
 
 ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
 _OF_A_TASK: Final = frozenset({"FailTask", "InvokeTool", "ReleaseTask", "ReportTask"})

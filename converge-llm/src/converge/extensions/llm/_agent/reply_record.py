@@ -1,8 +1,7 @@
 """A reply of a model as the journal keeps it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
 
 from attrs import fields_dict
 
@@ -10,11 +9,7 @@ from converge.core.plain import check
 from converge.extensions.llm._agent.reply import has_digits, remembered
 from converge.extensions.llm._guard.stream import web_sources
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.extensions.llm._agent.budget import Ledger
+lazy from converge.extensions.llm._agent.budget import Ledger
 
 MAX_TEXT_CHARS: Final = 2**20  # more than any reply that is read
 

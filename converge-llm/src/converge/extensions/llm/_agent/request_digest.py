@@ -1,19 +1,14 @@
 """What a journal keeps of a request, so that a backtest or a rerun can tell whether it would send the same one."""
 
-from __future__ import annotations
-
 import hashlib
 import os
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 import msgspec
 
 from converge.extensions.llm._providers.unchecked import hosted_names_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.extensions.llm._providers.base import Request
+lazy from converge.extensions.llm._providers.base import Request
 
 _SETTINGS: Final = ("model", "base_url", "max_output_tokens", "reasoning_effort")
 

@@ -4,22 +4,18 @@ If the vendor says that the context is full, later prompts keep to the size that
 the rejected prompt.
 """
 
-from __future__ import annotations
-
 import logging
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.core.text import mask_url_secrets
 from converge.extensions.llm._agent.long.cut_results import WITHOUT_FILES, cuts_of_oversized, cuts_to_free
 from converge.extensions.llm._agent.long.instructions import SHARE_OF_INSTRUCTIONS
 from converge.extensions.llm._agent.long.summary import RoundsDoNotFit
 from converge.extensions.llm._providers.context import room_in_context, size_of, size_of_tools
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
-    from converge.extensions.llm._agent.memory import Talk
-    from converge.extensions.llm._providers.base import Request
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.extensions.llm._agent.memory import Talk
+lazy from converge.extensions.llm._providers.base import Request
 
 _MAX_REASON_CHARS: Final = 600
 _BEFORE_STATUS: Final = re.compile(r"^.*?(?=HTTP \d{3})")  # it names the server, which a model could tell its user

@@ -1,9 +1,7 @@
 """How one turn of a chat takes the calls of earlier turns from its session, and leaves its own."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.app import recall
 from converge.core.decisions import InvokeTool
@@ -11,12 +9,10 @@ from converge.extensions.llm._agent.earlier_calls import EarlierCalls
 from converge.extensions.llm._agent.kept_calls import extras_within, rounds_to_keep
 from converge.extensions.llm._history.calls import count_beyond_bytes, without_first_calls
 from converge.extensions.llm._providers.own_chain import is_own_chain
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.host import Host
-    from converge.extensions.llm._agent.memory import MemoryWindow, Talk
-    from converge.extensions.llm._agent.requests import Requests
-    from converge.extensions.llm._history.exchanges import Exchange
+lazy from converge.extensions.llm._agent.host import Host
+lazy from converge.extensions.llm._agent.memory import MemoryWindow, Talk
+lazy from converge.extensions.llm._agent.requests import Requests
+lazy from converge.extensions.llm._history.exchanges import Exchange
 
 _MAX_HISTORY_BYTES: Final = 4 * 2**20  # half of what the state of a session may have
 _SHARE_OF_TURN: Final = 2  # the calls of one turn may take half of a prompt, so that they fit into the next one

@@ -1,7 +1,5 @@
 """Arguments of `LLMAgent` that are written as in a config file: a name, or a table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,15 +1,10 @@
 """Say which option was meant when a function gets a keyword that it does not have."""
 
-from __future__ import annotations
-
 from functools import wraps
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.core.text import did_you_mean
 from converge.extensions.llm._signatures import signature_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def suggest_options[**P, R](function: Callable[P, R]) -> Callable[P, R]:

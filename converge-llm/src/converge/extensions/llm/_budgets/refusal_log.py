@@ -1,20 +1,14 @@
 """Logging that a task's budget has refused a model call. The program may catch the error, and complete in silence."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from converge.core.tools import current_call
 from converge.extensions.llm._budgets.share import OverBudget, UserOverBudget
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.tools import ToolCall
+lazy from converge.core.tools import ToolCall
 
 _log = logging.getLogger(__name__)
 

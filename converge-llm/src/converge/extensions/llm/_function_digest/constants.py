@@ -1,7 +1,5 @@
 """The description of a plain value, which is the same in each process and on each version of Python."""
 
-from __future__ import annotations
-
 import os
 import re
 from datetime import date, time, timedelta
@@ -11,10 +9,8 @@ from fractions import Fraction
 from pathlib import Path
 from string import Template
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+from typing import Final
+lazy from collections.abc import Callable, Mapping
 
 _WITH_STABLE_REPR: Final = (type(None), type(...), bool, int, float, complex, bytes, range)
 _WITH_STABLE_TEXT: Final = (Decimal, Fraction, date, time, timedelta)

@@ -7,8 +7,6 @@ A library's code is described by its name alone, so that an upgrade changes no d
 constant nor the program's own, such as a connection, is not described.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import hashlib
@@ -22,16 +20,13 @@ from contextlib import suppress
 from enum import Enum, EnumType
 from functools import cached_property, partial
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator
 
 from converge.extensions.llm._agent.specialists import AddedAgent
 from converge.extensions.llm._function_digest.constants import describe_constant
 from converge.extensions.llm._function_digest.source import Key, SourceFile, access_path, assigned_names, global_names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge.extensions.llm._function_digest.source import Definition
+lazy from converge.extensions.llm._function_digest.source import Definition
 
 _UNKNOWN: Final = object()
 _BUILT_IN: Final = ("<frozen", "<built-in>")

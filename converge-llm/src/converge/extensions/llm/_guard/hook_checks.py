@@ -7,19 +7,14 @@ If a hook does not fit, tasks with a budget or a grant fail without a retry, and
 user's has a framework's name, such as `agents/run.py`, there is a warning, but no task fails.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re
 import sys
 from importlib.metadata import distribution, packages_distributions
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from importlib.metadata import Distribution, EntryPoint
+lazy from collections.abc import Mapping
+lazy from importlib.metadata import Distribution, EntryPoint
 
 
 def find_dead_hook(point: EntryPoint) -> str | None:

@@ -3,18 +3,12 @@
 The reasons leave out the vendor's own words, which the log has: those may quote a key, and differ from call to call.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.app import report_blocked
 from converge.extensions.llm._guard.pauses import MAX_PAUSE_SEC
 from converge.extensions.llm._providers.vendor_errors import has_no_credit
 from converge.extensions.llm.errors import BadReply, KeyMissing, Overloaded, ProviderTimeout, RateLimited, Rejected
-
-if TYPE_CHECKING:
-    from converge.core.agent import Agent
-    from converge.extensions.llm.errors import ProviderError
+lazy from converge.core.agent import Agent
+lazy from converge.extensions.llm.errors import ProviderError
 
 
 def report_call(agent: Agent | None = None) -> None:

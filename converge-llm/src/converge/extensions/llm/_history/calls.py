@@ -4,19 +4,15 @@ They stand where an adapter stores its own messages: as a text, in a dict after 
 That dict may be missing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Sequence
 
 import msgspec
 
 from converge.extensions.llm._history.exchanges import Exchange, bytes_of, without_gap
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _KEY: Final = "LLMAgent"
 _BLOCKS_IN_ROOM: Final = 4

@@ -1,17 +1,13 @@
 """The attachments of a history. They are stored in a note, each list under a digest of its exchange. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from converge.extensions.llm.chat import Attachment
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._history.exchanges import Exchange
+lazy from converge.extensions.llm._history.exchanges import Exchange
 
 FILES_NOTE: Final = "$files"
 MAX_FILES_BYTES: Final = 20 * 2**20  # as base64, that is about all that vendors take in a request

@@ -1,19 +1,15 @@
 """The history that a client keeps itself, and gives with `options(history=…)`. No I/O."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, Literal, TypedDict
+from typing import Final, Literal, TypedDict
 
 import msgspec
 
 from converge.app import GiveUp
 from converge.extensions.llm._agent.prompt import HISTORY_INPUT, REPLACES_HISTORY, printable
 from converge.extensions.llm._history.exchanges import GAP, Exchange
-
-if TYPE_CHECKING:
-    from converge.core.task import Task
+lazy from converge.core.task import Task
 
 FILES_INPUT: Final = "files"  # where converge-chat puts the images and PDFs of a message
 SILENCE: Final = "(no text)"  # vendors refuse an empty message

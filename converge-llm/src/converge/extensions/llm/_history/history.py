@@ -1,10 +1,9 @@
 """`History`: the earlier turns for one task, and what that task leaves to later ones."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection
 
 import msgspec
 
@@ -22,16 +21,12 @@ from converge.extensions.llm._history.files import (
 )
 from converge.extensions.llm._history.given import exchanges_of, given_messages
 from converge.extensions.llm._history.unfinished import Objection, Said, Unfinished, is_stuck, read_exchanges
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.plain import Plain
-    from converge.core.task import Task
-    from converge.extensions.llm._agent.memory import MemoryWindow
-    from converge.extensions.llm._history.replacement import Rebuilder
-    from converge.extensions.llm.chat import ChatMessage
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core.plain import Plain
+lazy from converge.core.task import Task
+lazy from converge.extensions.llm._agent.memory import MemoryWindow
+lazy from converge.extensions.llm._history.replacement import Rebuilder
+lazy from converge.extensions.llm.chat import ChatMessage
 
 _STUCK: Final = "the vendor has refused two turns in a row, so their session drops files and stopped turns"
 _log = logging.getLogger(__name__)

@@ -3,12 +3,10 @@
 A retry of the task replaces the history again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from attrs import frozen
@@ -19,9 +17,7 @@ from converge.extensions.llm._history.exchanges import GAP, Exchange, without_ga
 from converge.extensions.llm._history.given import GivenMessage, exchanges_of
 from converge.extensions.llm._history.rewind import KeptTurn, Rewind, Saved, counts_of, has_calls
 from converge.extensions.llm._history.unfinished import NOT_KEPT
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 type Check = Callable[[str, str], Awaitable[str | None]]
 """Takes a text and the key for its step. Returns the text as a model may see it, or None if it is blocked."""

@@ -12,10 +12,8 @@ if it covers no dropped message.
 No check sees the reminder, which has the arguments of those calls.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -24,10 +22,8 @@ from converge.extensions.llm._agent.prompt import printable, task_message, to_js
 from converge.extensions.llm._history.exchanges import GAP, SUMMARY_QUESTION, Exchange, without_gap
 from converge.extensions.llm._history.given import FILES_INPUT, SILENCE
 from converge.extensions.llm._history.unfinished import FAILED, STOPPED, WITHHELD, shown_call
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
-    from converge.extensions.llm.chat import ChatMessage
+lazy from converge.core.plain import Plain
+lazy from converge.extensions.llm.chat import ChatMessage
 
 # `printable` escapes U+2028 in all that a user writes, so no message can pass for a reminder.
 _TAKEN_BACK: Final = (

@@ -1,7 +1,5 @@
 """Which exchanges a summary replaces, and how they are shown to the function that writes it. No I/O."""
 
-from __future__ import annotations
-
 from converge.extensions.llm._history.exchanges import Exchange, Room, latest
 
 

@@ -5,10 +5,9 @@ the turn has made is undone. If retention deletes the turn's task before the nex
 calls stay.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
+lazy from collections.abc import Collection
 
 import msgspec
 
@@ -16,12 +15,8 @@ from converge.coordination.errors import UnknownTask
 from converge.coordination.task_io import TaskStream
 from converge.extensions.llm._agent.prompt import task_message, with_calls
 from converge.extensions.llm._history.exchanges import Exchange
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.coordination.task_manager import TaskManager
-    from converge.extensions.llm.chat import Attachment
+lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.extensions.llm.chat import Attachment
 
 type Objection = Literal["refused", "blocked", "unchecked"]
 """Why no model may see a turn again: a vendor has refused it, a check has blocked it, or its request has not

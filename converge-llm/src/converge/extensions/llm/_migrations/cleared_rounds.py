@@ -3,15 +3,11 @@
 Releases 0.8 and 0.9 also stored `Choices.cleared_before`, but only for rounds that a summary had replaced.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from converge.extensions.llm._agent.prompt import to_json
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
-    from converge.extensions.llm._agent.long.transcript import Transcript
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.extensions.llm._agent.long.transcript import Transcript
 
 _SHORT_CHARS: Final = 320  # clearing a shorter result would gain little, and such a result is often an id
 _START_CHARS: Final = 60

@@ -1,15 +1,11 @@
 """Matching a request with the form in which an earlier release has recorded it. A user's file is never rewritten."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
+lazy from collections.abc import Mapping
 
 import msgspec
 
 from converge.extensions.llm._providers.schema_parts import mapped
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 DEFINITIONS_KEY: Final = "exact_definitions"
 """In the header of a recording. Releases without it merged the definitions that had one name."""

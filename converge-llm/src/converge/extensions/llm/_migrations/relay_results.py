@@ -3,8 +3,6 @@
 So a result without a claim may be that of another call, if the text omits a part of the arguments.
 """
 
-from __future__ import annotations
-
 import json
 
 from converge.extensions.llm._relay.fingerprint import fields_of, is_data

@@ -1,10 +1,10 @@
 """Up to 0.9, the adapters stored a value as pydantic's JSON, and their digests of a state left more of it out."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from typing import Any
+
+lazy from pydantic import TypeAdapter
 
 from converge.extensions.llm._adapters.snapshots import CONTAINERS, SCALARS, can_close, fields_of
 
@@ -23,8 +23,6 @@ def plain_of_json(text: str) -> Any:  # noqa: ANN401  # JSON
 
 def value_of_json(text: str, kind: Any) -> object:  # noqa: ANN401  # an annotation
     """Return a value that was stored as the JSON `text`, as a `kind`. Raises what pydantic and validators raise."""
-    from pydantic import TypeAdapter  # the frameworks bring it
-
     return TypeAdapter(kind).validate_json(text)
 
 

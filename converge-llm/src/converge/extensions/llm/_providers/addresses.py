@@ -1,7 +1,5 @@
 """Compares the addresses of servers, to decide which of them may get a vendor's key."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import Final

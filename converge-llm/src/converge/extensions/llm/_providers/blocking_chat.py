@@ -1,19 +1,13 @@
 """Blocking calls of asynchronous providers. One event loop in a daemon thread runs them for the whole process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Coroutine, Iterator
 
 from converge.extensions.llm._providers.completions import parse_messages
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Iterator
-
-    from converge.extensions.llm.chat import ChatProvider
-
+lazy from converge.extensions.llm.chat import ChatProvider
 
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None

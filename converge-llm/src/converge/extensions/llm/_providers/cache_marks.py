@@ -4,14 +4,10 @@ Tasks with different result types may share only the tools. If `extra_body` has 
 place of the marks. A server that rejects the marks is asked again without them.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from converge.extensions.llm._providers.context import agent_call
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 CACHE_MARKS: Final = ("cache_control", "prompt_cache_breakpoint")
 """The fields by which Anthropic and OpenAI mark a block."""

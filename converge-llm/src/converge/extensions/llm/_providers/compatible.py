@@ -7,10 +7,8 @@ An installed plugin with one of these names takes the place of the class here.
 These vendors use OpenAI's library, but never get OpenAI's key.
 """
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING, Any, ClassVar, Unpack
+from typing import Any, ClassVar, Unpack
 from urllib.parse import urlsplit
 
 from attrs import field, frozen
@@ -20,10 +18,8 @@ from converge.extensions.llm._providers.openai import OpenAIProvider
 from converge.extensions.llm._providers.placeholders import UNREASONED, add_placeholders
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorSettings
 from converge.extensions.llm._providers.vendor_errors import NO_KEY
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._providers.base import Request
-    from converge.plugins import Secret
+lazy from converge.extensions.llm._providers.base import Request
+lazy from converge.plugins import Secret
 
 
 @frozen

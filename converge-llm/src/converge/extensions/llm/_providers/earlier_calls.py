@@ -4,18 +4,14 @@ They ride on the answer of their turn. So the list of messages has only words, a
 `VendorProvider` expands it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from attrs import evolve, field, frozen
 
 from converge.extensions.llm.chat import ChatMessage
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _ID_CHARS: Final = 9  # Mistral accepts no other length
 

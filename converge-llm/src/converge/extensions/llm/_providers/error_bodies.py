@@ -4,19 +4,15 @@ A status alone misleads. Vendors report a wrong key, an unknown model and a slip
 that ends in a second in the same words as an empty account.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import Collection, Iterator
 
 from attrs import frozen
 
 from converge.extensions.llm.errors import _Fault
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
 
 NO_CREDIT: Final = re.compile(
     r"credit balance|insufficient[_ ](quota|credit|balance)|billing[_ ](error|hard)|API usage limits?\b", re.IGNORECASE

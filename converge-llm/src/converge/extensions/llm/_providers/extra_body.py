@@ -1,11 +1,7 @@
 """`extra_body`: the fields that a user adds to each request of a provider."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 _LIMITS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens", "n_predict")
 _RESERVED: Final = frozenset({"model", "messages", "input", "system", "stream"})

@@ -5,8 +5,6 @@ its task back (`_agent/backoff.py`). The guard, which serves the adapters, `guar
 the call (`_guard/pauses.py`).
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

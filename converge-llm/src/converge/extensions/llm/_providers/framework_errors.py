@@ -3,18 +3,14 @@
 Classes are known by name, so that no framework is needed here.
 """
 
-from __future__ import annotations
-
 import re
 import traceback
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from converge.extensions.llm._providers.failure_policy import kind_of
 from converge.extensions.llm._providers.vendor_errors import class_names, error_in_reply, provider_error, status_of
 from converge.extensions.llm.errors import BadReply, ContextFull, Overloaded, ProviderError, ProviderTimeout
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _MAX_CAUSES: Final = 8
 # Not every `OSError`: a model that misses a file has no outage.

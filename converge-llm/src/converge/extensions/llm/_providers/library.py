@@ -4,8 +4,6 @@ The import takes seconds, and a web server or a script that only submits tasks n
 "a provider" of `benchmarks/coldstart.py` shows the gain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util
@@ -15,14 +13,11 @@ import sys
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator, Sequence
+lazy from types import ModuleType
 
 from converge.extensions.llm._providers.connections import tls_context
 from converge.extensions.llm.errors import SDKMissing
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from types import ModuleType
 
 # Two threads that enter a library's cyclic imports at different modules can each see a half-initialised module.
 _import_lock = threading.Lock()

@@ -4,18 +4,13 @@ The size of the context comes from Ollama's `/api/ps`. If it is not listed there
 counts, or else 4,096.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Awaitable, Callable
 
 from converge.extensions.llm._providers.context import BYTES_PER_TOKEN, size_of, size_of_tools
 from converge.extensions.llm.errors import ContextFull
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.extensions.llm._providers.base import Request
-    from converge.extensions.llm.chat import Reply
+lazy from converge.extensions.llm._providers.base import Request
+lazy from converge.extensions.llm.chat import Reply
 
 OLLAMA_PORT: Final = 11434
 _SMALLEST_TOKENS: Final = 2_048  # the default of Ollama's early releases

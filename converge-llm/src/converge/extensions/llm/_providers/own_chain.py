@@ -1,7 +1,5 @@
 """Whether all providers between an agent and its vendor are Converge's own."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from converge.extensions.llm._providers.recording import RecordingProvider

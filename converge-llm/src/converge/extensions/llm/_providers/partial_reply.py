@@ -1,18 +1,13 @@
 """`PartialReply`: what a model has written in a call. The vendor bills it even if the call is stopped or fails."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import Awaitable, Callable
 
 from converge.extensions.llm._providers.failure_policy import is_unbilled
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from converge.extensions.llm._providers.base import Request
-    from converge.extensions.llm.chat import Usage
+lazy from converge.extensions.llm._providers.base import Request
+lazy from converge.extensions.llm.chat import Usage
 
 _current: ContextVar[PartialReply | None] = ContextVar("converge_llm_partial_reply", default=None)
 

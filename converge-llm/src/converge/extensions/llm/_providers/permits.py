@@ -1,7 +1,5 @@
 """Limits concurrent calls to a server, and times each call without its wait in the queue."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging
@@ -10,12 +8,10 @@ import weakref
 from collections import deque
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator, Callable, Iterator
 
 from converge.core.clock import SystemClock
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
 
 SILENCE_SEC: Final = 300.0
 """How long a call without `timeout_sec` may be silent. A model that thinks sends nothing."""

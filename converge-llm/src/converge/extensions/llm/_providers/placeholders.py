@@ -4,13 +4,9 @@ A reply has no such reasoning if it is from an earlier turn of a chat, if Conver
 has, before a fallback or a deploy.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterable
 
 _UNSIGNED: Final = "tool calls without a signature"
 UNREASONED: Final = "replies without reasoning"

@@ -4,18 +4,14 @@ The libraries' `create` inspects the type of every message of the history, and b
 that, a message costs 8 Python calls instead of 129. The large turn of `benchmarks/agents.py` shows the gain.
 """
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 from types import FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Mapping
+lazy from types import ModuleType
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from types import ModuleType
 
 
 def is_instrumented(library: ModuleType, client: object, resource: object) -> bool:

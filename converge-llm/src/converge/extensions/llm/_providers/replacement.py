@@ -1,17 +1,12 @@
 """The providers that an `LLMAgent` gets under `converge_sandbox`, in place of its own."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+lazy from collections.abc import AsyncIterator, Sequence
 
 from converge.extensions.llm._budgets.prices import url_of, vendor_of
 from converge.extensions.llm._providers.base import Request, takes_schema
 from converge.extensions.llm._providers.vendor_errors import Sandboxed
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from converge.extensions.llm.chat import ChatMessage, ChatProvider, Reply
+lazy from converge.extensions.llm.chat import ChatMessage, ChatProvider, Reply
 
 
 class Replacement:

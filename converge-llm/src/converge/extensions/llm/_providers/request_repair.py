@@ -4,23 +4,19 @@ A tool's schema that the server rejects is sent as text, with a warning; the age
 original. Reasoning is sent back only to the server that has produced it, and to OpenAI only with the same API key.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from attrs import evolve
 
 from converge.extensions.llm._providers.context import count_old_attachments, without_old_attachments
 from converge.extensions.llm._providers.schemas import loose, portable, portable_tool, without_schema
 from converge.extensions.llm.errors import ContextFull
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._providers.base import Request
-    from converge.extensions.llm.chat import ChatMessage, ToolSpec
-    from converge.extensions.llm.errors import ProviderError
+lazy from converge.extensions.llm._providers.base import Request
+lazy from converge.extensions.llm.chat import ChatMessage, ToolSpec
+lazy from converge.extensions.llm.errors import ProviderError
 
 _LOOSE: Final = 1  # how far a tool's schema is simplified: to its structure,
 _AS_TEXT: Final = 2  # or to a description

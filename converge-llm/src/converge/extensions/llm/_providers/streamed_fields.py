@@ -4,14 +4,10 @@ These fields go back to the server after a tool call. They must look as in a rep
 is valid only beside the whole text of its block.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+lazy from collections.abc import Iterable, Mapping, Sequence
 
 PIECE_LABELS: Final = frozenset({"channel", "index", "token_id"})
 """Fields that describe one piece. A whole message has none of them, and Groq refuses one that does."""

@@ -4,14 +4,12 @@ A block that raises drops its last reply, which may be the cause. It keeps the r
 cancellation, `Retry`, a used-up budget, a vendor's outage or a lack of credit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from converge.app import GiveUp, current_journal
@@ -20,9 +18,7 @@ from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
 from converge.extensions.llm._providers.addresses import new_relay_path
 from converge.extensions.llm._providers.blocking_chat import blocking_loop
 from converge.extensions.llm._relay.tools import called_tools
-
-if TYPE_CHECKING:
-    from converge.extensions.llm._agent.budget import Budget
+lazy from converge.extensions.llm._agent.budget import Budget
 
 _TIMESTAMP: Final = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z-]*"
 

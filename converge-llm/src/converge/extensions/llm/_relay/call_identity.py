@@ -1,18 +1,13 @@
 """Which arguments of a marked tool tell its calls apart."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from functools import cache
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.extensions.llm._relay.contexts import is_context, without_contexts
 from converge.extensions.llm._relay.fingerprint import Fingerprint, fields_of
 from converge.extensions.llm._relay.key_text import key_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _log = logging.getLogger(__name__)
 

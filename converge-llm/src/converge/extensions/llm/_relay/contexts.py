@@ -1,12 +1,8 @@
 """What frameworks pass to a tool beside the model's arguments. It differs in each run, so it identifies no call."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from inspect import BoundArguments
+from typing import Final
+lazy from inspect import BoundArguments
 
 # The names of classes, by the package that defines them. CrewAI passes nothing but the tool itself, as `self`.
 _CONTEXTS: Final = {

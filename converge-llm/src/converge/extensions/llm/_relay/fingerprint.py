@@ -4,8 +4,6 @@ It covers what a task can take. The stored form of a task's argument would not d
 and does not exist for a value that has a secret, a context or a connection somewhere inside.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

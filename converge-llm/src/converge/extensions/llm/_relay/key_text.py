@@ -1,7 +1,5 @@
 """The text of arguments under which a result is stored. It must not change, although unequal calls can share it."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import is_dataclass

@@ -1,18 +1,14 @@
 """The relay's HTTP server. Each connection has one request, whose path begins with a secret."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import socket
+lazy from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 
 import h11
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 
 _NOT_FORWARDED: Final = frozenset(  # they describe one connection, or the encoding of a body on it
     b"host connection keep-alive expect content-length transfer-encoding content-encoding accept-encoding".split()

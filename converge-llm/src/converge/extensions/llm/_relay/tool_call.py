@@ -5,11 +5,10 @@ Unequal calls can have the same text, and can come in another order next time. S
 its result key, and notes that key under its exact identity. If another call owns the key, this call uses a spare key.
 """
 
-from __future__ import annotations
-
 import logging
 from copy import copy
-from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
+from typing import Any, Final, TypedDict, cast
+lazy from collections.abc import Callable
 
 from converge.app import Memo, attempt_state
 from converge.extensions.llm._migrations.relay_results import omits_data
@@ -17,9 +16,6 @@ from converge.extensions.llm._relay.call_identity import identify
 from converge.extensions.llm._relay.fingerprint import Fingerprint
 from converge.extensions.llm._relay.key_text import key_text
 from converge.extensions.llm._signatures import signature_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _STATE_ATTRIBUTES: Final = ("state", "session_state")  # of a context of Google ADK, and of Agno
 _log = logging.getLogger(__name__)

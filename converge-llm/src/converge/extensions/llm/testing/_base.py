@@ -1,21 +1,16 @@
 """What an author overrides in `AgentContract`, and how a scenario is run."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
+lazy from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+lazy from pathlib import Path
 
 import pytest
 
 from converge.extensions.llm.testing._model import Model, Script
 from converge.extensions.llm.testing._scene import Scene
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
-    from pathlib import Path
-
-    from converge.app import App
+lazy from converge.app import App
 
 _TIMED_OUT: Final = (
     "the test timed out after {:g} s (`patience`). If it waited for an approval or another task, check whether your "

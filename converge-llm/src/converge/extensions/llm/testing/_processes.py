@@ -1,23 +1,18 @@
 """Runs the agent under test in other processes: as a worker to kill, and in a backtest."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Sequence
+lazy from pathlib import Path
 
 from converge.core.task import Task
 from converge.extensions.llm.testing._scene import INSTRUCTIONS, NAME, Scene
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from converge.extensions.llm.testing._base import ContractBase
-    from converge.extensions.llm.testing._model import Model, Script
+lazy from converge.extensions.llm.testing._base import ContractBase
+lazy from converge.extensions.llm.testing._model import Model, Script
 
 
 def shared_scene(contract: ContractBase, model: Model, folder: Path) -> Scene:

@@ -1,7 +1,5 @@
 """The contract's agent in another process. As a script, it is a worker that ends when its standard input is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import sys

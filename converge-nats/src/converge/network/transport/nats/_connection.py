@@ -1,27 +1,21 @@
 """A connection to NATS that outlasts reconnects and elections, and explains why it cannot be made."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import ssl
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable, Collection
 
 from nats import errors
 from nats.aio.client import Client
+lazy from nats.aio.msg import Msg
+lazy from nats.aio.subscription import Subscription
 
 from converge.network.transport.nats._options import connect_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from nats.aio.msg import Msg
-    from nats.aio.subscription import Subscription
-
-    from converge.network.transport.nats._options import NatsOptions
+lazy from converge.network.transport.nats._options import NatsOptions
 
 _REQUEST_SEC = 2.0
 _RETRY_SEC = 0.2

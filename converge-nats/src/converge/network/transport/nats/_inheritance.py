@@ -1,19 +1,13 @@
 """Moving the mail of a key that no longer runs to the key that has replaced it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Collection
 
 from converge.network.transport.nats._reader import ChangeNotifier
 from converge.network.transport.nats._streams import digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from converge.core.message import Message
-    from converge.core.topic import Topic
-    from converge.network.transport.nats._reader import Reader
-    from converge.network.transport.nats._streams import Item, Streams
+lazy from converge.core.message import Message
+lazy from converge.core.topic import Topic
+lazy from converge.network.transport.nats._reader import Reader
+lazy from converge.network.transport.nats._streams import Item, Streams
 
 
 class Inheritance:

@@ -1,21 +1,15 @@
 """What the transports of one process share: the connection, and the job that renews mailboxes and removes old mail."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 from converge.network.transport.nats._connection import NatsConnection
 from converge.network.transport.nats._streams import ALL, REPLACED, Streams
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from converge.network.transport.nats._options import NatsOptions
+lazy from converge.network.transport.nats._options import NatsOptions
 
 _SWEEP_SEC = 30.0
 _PROBE_SEC = 2.0  # so that an idle process too notices a server that hangs, or has lost data

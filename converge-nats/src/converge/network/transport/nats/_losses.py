@@ -1,12 +1,7 @@
 """Noticing that NATS has lost data: the sequence numbers of a stream have gone back."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from collections.abc import Callable
 
 _log = logging.getLogger("converge.network.transport.nats")
 

@@ -1,7 +1,5 @@
 """The options of the transport, and the login and TLS settings that follow from them."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from pathlib import Path

@@ -8,8 +8,6 @@
 A mailbox is a subject and not a consumer: a replicated consumer is a Raft group, which is too much for each agent.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging
@@ -17,7 +15,8 @@ import re
 from base64 import b64decode
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import AsyncIterator
 
 from attrs import field, frozen
 
@@ -25,12 +24,8 @@ from converge.core.errors import MessageDecodeError
 from converge.core.message import Message, new_id
 from converge.network.transport.nats._connection import Refused
 from converge.network.transport.nats._losses import LossDetector
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.network.transport.nats._connection import NatsConnection
-    from converge.network.transport.nats._options import NatsOptions
+lazy from converge.network.transport.nats._connection import NatsConnection
+lazy from converge.network.transport.nats._options import NatsOptions
 
 ALL: Final = "all"
 """The group of all mailboxes. An entry lists the other groups of its mailbox."""

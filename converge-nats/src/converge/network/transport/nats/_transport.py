@@ -1,10 +1,9 @@
 """`NatsTransport`: at-least-once messaging through mailboxes in JetStream."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
-from typing import TYPE_CHECKING, ClassVar, Self, cast
+from typing import ClassVar, Self, cast
+lazy from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from converge.core.errors import OutcomeUnknown
 from converge.core.message import Message
@@ -17,12 +16,8 @@ from converge.network.transport.nats._link import Link, cancel
 from converge.network.transport.nats._options import NatsOptions
 from converge.network.transport.nats._reader import MAX_AHEAD_SEC, Reader
 from converge.network.transport.nats._streams import ALL, REPLACED, token_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Sequence
-
-    from converge.core.topic import Topic
-    from converge.network.transport.nats._streams import Item
+lazy from converge.core.topic import Topic
+lazy from converge.network.transport.nats._streams import Item
 
 _COPIES_AT_ONCE = 64  # more would time out behind each other
 

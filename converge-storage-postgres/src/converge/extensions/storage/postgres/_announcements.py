@@ -1,18 +1,12 @@
 """`announce` and `listen` as NOTIFY and LISTEN, on the connection that listens for writes."""
 
-from __future__ import annotations
-
 import re
 import threading
 from base64 import b64decode, b64encode
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.extensions.storage.postgres._connection import bytea_array
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.extensions.storage.postgres._connection import PostgresConnection
+lazy from converge.extensions.storage.postgres._connection import PostgresConnection
 
 _PREFIX = b"cvrg:live:"  # the schema names the channel of writes
 _CHANNEL = re.compile("[0-9a-f]{32}")

@@ -4,15 +4,9 @@ An application may share the database, and Alembic then writes a migration that 
 PostgreSQL refuses to drop a table on which a view depends. The view has no rows, and is no part of a format.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.extensions.storage.postgres._schema import statement
-
-if TYPE_CHECKING:
-    from converge.extensions.storage.postgres._address import Address
-    from converge.extensions.storage.postgres._connection import PostgresConnection
+lazy from converge.extensions.storage.postgres._address import Address
+lazy from converge.extensions.storage.postgres._connection import PostgresConnection
 
 # Returns a row if the view is missing, and this role owns the tables.
 FIND_UNGUARDED = """

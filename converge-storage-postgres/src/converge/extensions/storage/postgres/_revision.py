@@ -11,16 +11,10 @@ The old and the new texts take, store and return the same. So the format keeps i
 releases call whichever texts are there.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.extensions.storage.postgres._format_3 import ADD_TO_TALLY
 from converge.extensions.storage.postgres._schema import statement
-
-if TYPE_CHECKING:
-    from converge.extensions.storage.postgres._address import Address
-    from converge.extensions.storage.postgres._connection import PostgresConnection
+lazy from converge.extensions.storage.postgres._address import Address
+lazy from converge.extensions.storage.postgres._connection import PostgresConnection
 
 _REVISION = 2
 """Raise it with each change of `_APPLY_WRITES` or `_PUBLISH`. A process replaces only a lower revision."""

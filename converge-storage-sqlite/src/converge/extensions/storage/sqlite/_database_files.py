@@ -1,9 +1,8 @@
 """Opening the files of a store: the folder, the database and its schema."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from pathlib import Path
 
 import apsw
 
@@ -11,9 +10,6 @@ from converge.core.errors import StoreError
 from converge.extensions.storage.sqlite._errors import StoreFormatError
 from converge.extensions.storage.sqlite._rows import TOUCH
 from converge.extensions.storage.sqlite._schema import create, schema_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BUSY_MS = 10_000
 _FIXED_WAL = (3, 51, 3)

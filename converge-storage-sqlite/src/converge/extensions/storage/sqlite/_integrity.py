@@ -4,11 +4,9 @@ Another process can add tables to the file. `converge store copy` leaves those o
 them as damage.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import apsw
 
@@ -24,11 +22,7 @@ from converge.extensions.storage.sqlite._errors import (
 )
 from converge.extensions.storage.sqlite._rows import decode, floor_of, label_of, newest_of
 from converge.extensions.storage.sqlite._schema import has_sound_tables
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.extensions.storage.sqlite._base import BaseDatabase
+lazy from converge.extensions.storage.sqlite._base import BaseDatabase
 
 _AT_ONCE = 500
 _REPORTED = 100

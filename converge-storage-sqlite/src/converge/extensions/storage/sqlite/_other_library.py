@@ -11,8 +11,6 @@ other's locks: one deletes the log while the other writes to it (sqlite.org/howt
 A read-only connection cannot delete the log, and only gets a warning.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os
@@ -22,6 +20,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
+lazy import sqlite3
 
 import apsw
 
@@ -142,8 +141,6 @@ def _is_open_in_apsw(real: Path) -> bool:
 @cache
 def _is_same_library() -> bool:
     """Return whether `sqlite3` and apsw share one SQLite, as those of conda-forge do. Then nothing can go wrong."""
-    import sqlite3  # the program has imported it
-
     probe = apsw.VFS(_PROBE_VFS, "")  # only the library of apsw knows it
     try:
         sqlite3.connect(f"file:probe?mode=memory&vfs={_PROBE_VFS}", uri=True).close()

@@ -1,17 +1,12 @@
 """TLS for both sides: contexts from files, and the hash of the hub's certificate."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
-from typing import TYPE_CHECKING
+lazy import os
 
 from converge.network.transport.websocket._errors import InsecureConnection
 from converge.network.transport.websocket._protocol import NO_CERTIFICATE
 from converge.observability.http import is_loopback
-
-if TYPE_CHECKING:
-    import os
 
 __all__ = ["client_context", "is_loopback", "own_certificate_hash", "peer_certificate_hash", "server_context"]
 

@@ -1,13 +1,9 @@
 """Showing only the start and the end of a result that is too long. Sizes are the bytes that a prompt takes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
 
 from converge.extensions.llm._agent.prompt import to_json
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 WITHOUT_FILES: Final = 0
 """As the size to cut to: the result also loses its images and PDFs."""

@@ -3,18 +3,13 @@
 The lines may take a sixth of the prompt, and long values lose their middle.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Callable, Sequence
 
 from converge.extensions.llm._agent.long.cut_results import text_of
 from converge.extensions.llm._agent.prompt import to_json
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
 
 ALL_EFFECTS: Final = "effects"
 """The result id under which the reader has every line."""

@@ -3,19 +3,14 @@
 A result with files is not kept.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterable
 
 from converge.core.tools import FunctionTool
 from converge.extensions.llm._agent.long.cut_results import start_of, text_of
 from converge.extensions.llm._agent.prompt import printable, to_json
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.core.agent import Outcome
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.core.agent import Outcome
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
 
 SHARE_OF_INSTRUCTIONS: Final = 3
 """Their texts may take a third of the room."""

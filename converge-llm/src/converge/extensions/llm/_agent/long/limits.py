@@ -1,7 +1,5 @@
 """The defaults of an agent with `long_tasks=True`. What the user has set stays."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from converge.extensions.llm._budgets.prices import listed_context

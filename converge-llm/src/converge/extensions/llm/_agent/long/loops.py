@@ -3,16 +3,11 @@
 If a task fails because its model loops, `converge retry` resumes it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable
 
 from converge.extensions.llm._agent.prompt import to_json
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.extensions.llm._agent.long.rounds import CalledFunction
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
 
 MAX_STALE_ROUNDS: Final = 50
 

@@ -4,14 +4,10 @@ A vendor's cache serves a prompt only as far as it begins like an earlier one. S
 nearly full, and then most of it is freed at once.
 """
 
-from __future__ import annotations
+from typing import Final
+lazy from collections.abc import Sequence
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.extensions.llm._agent.long.rounds import CalledFunction, Round
+lazy from converge.extensions.llm._agent.long.rounds import CalledFunction, Round
 
 _FULL_SHARE: Final = 0.8  # of the room
 _KEPT_SHARE: Final = 0.2  # of what the note leaves, or long skills would make each round need a summary

@@ -5,23 +5,18 @@ and masks hidden inputs. Its calls need no approval, and are not streamed. If th
 this one becomes `read_result_2`.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from attrs import evolve
 
 from converge.extensions.llm._agent.long.cut_results import start_of
 from converge.extensions.llm._agent.prompt import Offer, _free_name
 from converge.extensions.llm.chat import ToolSpec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 READER: Final = "converge:read_result"
 """Its name in the journal, which no tool of a user has. `reader_name` is the one that the model knows."""

@@ -7,20 +7,15 @@ A repeat counts once towards the total of a grant. Once a repeat has succeeded, 
 that has timed out is never repeated, and any error with `Timeout` in the name of its class counts as a timeout.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Mapping
 
 from attrs import define
 
 from converge.extensions.llm._agent.long.choices import Repeat
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.core.agent import Outcome
-    from converge.core.decisions import InvokeTool
+lazy from converge.core.agent import Outcome
+lazy from converge.core.decisions import InvokeTool
 
 _HAS_RUN: Final = "the tool has run, but "
 

@@ -1,7 +1,5 @@
 """One round of a talk: a reply of the model, its calls, and the messages that answer it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from attrs import define, evolve, field

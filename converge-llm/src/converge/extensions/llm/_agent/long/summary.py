@@ -8,9 +8,8 @@ A summary is not streamed. One that is too long is cut, and the model is told. I
 summary stays.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection
 
 import msgspec
 
@@ -18,11 +17,7 @@ from converge.extensions.llm._agent.decisions import Refused
 from converge.extensions.llm._agent.long.cut_results import start_of
 from converge.extensions.llm._agent.prompt import to_json
 from converge.extensions.llm._agent.reply import calls_in, remembered
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from converge.extensions.llm.chat import Reply
+lazy from converge.extensions.llm.chat import Reply
 
 BEFORE_QUESTION: Final = "I have the results."
 """Stands as a reply before the question. Within the result of a tool, a model would take the question for data."""

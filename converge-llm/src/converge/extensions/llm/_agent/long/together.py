@@ -1,16 +1,11 @@
 """Which calls of one reply run at the same time."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from collections.abc import Mapping
 
 from converge.core.tools import FunctionTool
 from converge.extensions.llm._agent.specialists import can_run_together
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from converge.extensions.llm._agent.long.choices import Repeat
+lazy from converge.extensions.llm._agent.long.choices import Repeat
 
 
 def is_lookup(tool: object) -> bool:

@@ -1,9 +1,8 @@
 """The request and the rounds of one talk, and what a prompt shows of them."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from attrs import evolve
 
@@ -16,9 +15,6 @@ from converge.extensions.llm._agent.long.summary import BEFORE_QUESTION, Summari
 from converge.extensions.llm._agent.prompt import to_json
 from converge.extensions.llm._providers.context import size_of
 from converge.extensions.llm.chat import ChatMessage
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 _SHARE_OF_EFFECTS: Final = 6  # their lines may take a sixth of the room
 _INSTRUCTIONS_FRAME_BYTES: Final = 500  # the words around their texts

@@ -1,9 +1,8 @@
 """A tool that needs approval never runs unasked. A *marked* tool has `@tool(approval=True)` on its function."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 import pytest
 
@@ -16,12 +15,8 @@ from converge.extensions.llm.testing._scenarios.shared import (
     await_and_approve,
     require_framework,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.extensions.llm.testing._model import Model, Script
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._model import Model, Script
+lazy from converge.extensions.llm.testing._scene import Scene
 
 _CLOSE: Final = ("close_account", "annika")
 

@@ -1,9 +1,8 @@
 """A backtest runs no tool. If the agent declares `backtests`, it finds what has changed."""
 
-from __future__ import annotations
-
 from importlib.metadata import entry_points
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from pathlib import Path
 
 import pytest
 
@@ -13,12 +12,8 @@ from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UP,
     PAY,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.extensions.llm.testing._model import Model
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._scene import Scene
 
 _USE_STEPS: Final = "declare backtests on the class, and make each model call and tool call through AgentSteps"
 

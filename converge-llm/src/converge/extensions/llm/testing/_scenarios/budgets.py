@@ -1,8 +1,6 @@
 """A task's budget covers its agent, and the agents inside that agent's tools."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
@@ -14,9 +12,7 @@ from converge.extensions.llm.testing._scenarios.shared import (
     WHOLE,
     streamed_text,
 )
-
-if TYPE_CHECKING:
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._scene import Scene
 
 _FOR_THREE_REQUESTS: Final = pytest.mark.parametrize(
     "budget", [{"requests": 3}, {"tokens": 5 * BILLED_TOKENS // 2}], ids=["requests", "tokens"]

@@ -1,9 +1,6 @@
 """Faults, approvals and budgets all at once, in generated cases."""
 
-from __future__ import annotations
-
 from random import Random
-from typing import TYPE_CHECKING
 
 from converge.app import TaskFailed
 from converge.extensions.llm.testing._base import ContractBase, scenario
@@ -12,10 +9,8 @@ from converge.extensions.llm.testing._scenarios.shared import (
     await_and_approve,
     run_together,
 )
-
-if TYPE_CHECKING:
-    from converge.extensions.llm.testing._model import Model
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._scene import Scene
 
 
 class CombinedScenarios(ContractBase):

@@ -1,8 +1,6 @@
 """A model gets no further than `may` allows, wherever its agent runs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 from attrs import frozen
@@ -13,9 +11,7 @@ from converge.extensions.llm.testing._scenarios.shared import (
     PAY,
     require_framework,
 )
-
-if TYPE_CHECKING:
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._scene import Scene
 
 
 @frozen

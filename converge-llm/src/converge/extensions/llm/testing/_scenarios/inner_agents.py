@@ -1,9 +1,7 @@
 """An agent inside a tool survives a vendor's faults, and its calls have keys of their own."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -15,12 +13,8 @@ from converge.extensions.llm.testing._scenarios.shared import (
     WHOLE,
 )
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.extensions.llm.testing._model import Fault, Model
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._model import Fault, Model
+lazy from converge.extensions.llm.testing._scene import Scene
 
 
 class InnerAgentScenarios(ContractBase):

@@ -1,9 +1,7 @@
 """A task stops at a cancel or a timeout, and resumes after a failure or a crash."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,12 +15,8 @@ from converge.extensions.llm.testing._scenarios.shared import (
     PAY,
     WHOLE,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.extensions.llm.testing._model import Model
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._scene import Scene
 
 
 class InterruptionScenarios(ContractBase):

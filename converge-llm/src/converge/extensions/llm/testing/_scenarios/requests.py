@@ -1,8 +1,6 @@
 """A worker sends what the agent would send alone, and a reply is whole or an error."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -16,9 +14,6 @@ from converge.extensions.llm.testing._scenarios.shared import (
     streamed_text,
 )
 from converge.extensions.llm.testing._scene import INSTRUCTIONS, Scene
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class RequestScenarios(ContractBase):

@@ -1,9 +1,5 @@
 """What the model is told of earlier turns, and of a task's inputs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.extensions.llm.testing._base import ContractBase, scenario
 from converge.extensions.llm.testing._scenarios.shared import (
     LOOK_UP,
@@ -12,9 +8,7 @@ from converge.extensions.llm.testing._scenarios.shared import (
     WHOLE,
 )
 from converge.extensions.llm.testing._scene import INSTRUCTIONS, Scene
-
-if TYPE_CHECKING:
-    from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._model import Model
 
 
 class SessionScenarios(ContractBase):

@@ -1,19 +1,14 @@
 """The calls and helpers that several subjects use."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Awaitable, Sequence
 
 import pytest
 
 from converge.extensions.llm import LLMAgent
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
-
-    from converge.extensions.llm.testing._model import Call
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.extensions.llm.testing._model import Call
+lazy from converge.extensions.llm.testing._scene import Scene
 
 LOOK_UP: Final = ("look_up", "tea")
 PAY: Final = ("pay", "tea")

@@ -1,8 +1,7 @@
 """The stream of a task has what a chat needs to show its calls, and to ask for their approval."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 import pytest
 
@@ -14,13 +13,9 @@ from converge.extensions.llm.testing._scenarios.shared import (
     streamed_text,
 )
 from converge.extensions.llm.testing._scene import NAME
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.app import Handle
-    from converge.extensions.llm.testing._model import Model
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.app import Handle
+lazy from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._scene import Scene
 
 
 class StreamScenarios(ContractBase):

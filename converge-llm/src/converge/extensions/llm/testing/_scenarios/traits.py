@@ -1,9 +1,5 @@
 """What an agent declares in `converge_traits` is true. The trait `backtests` has a file of its own."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from converge.core.agent import Agent
@@ -13,9 +9,7 @@ from converge.extensions.llm.testing._scenarios.shared import (
     PAY,
 )
 from converge.extensions.llm.testing._scene import INSTRUCTIONS, Scene
-
-if TYPE_CHECKING:
-    from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._model import Model
 
 
 class TraitScenarios(ContractBase):

@@ -1,8 +1,7 @@
 """A workflow among the tools runs as a subtask. These run only if the contract declares `runs_workflows`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from pathlib import Path
 
 import pytest
 
@@ -12,13 +11,9 @@ from converge.extensions.llm import LLMAgent
 from converge.extensions.llm.testing._base import ContractBase, scenario
 from converge.extensions.llm.testing._processes import shared_scene
 from converge.extensions.llm.testing._scenarios.shared import LOOK_UP, PAY, WHOLE
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.app import TaskFunction
-    from converge.extensions.llm.testing._model import Model
-    from converge.extensions.llm.testing._scene import Scene
+lazy from converge.app import TaskFunction
+lazy from converge.extensions.llm.testing._model import Model
+lazy from converge.extensions.llm.testing._scene import Scene
 
 _REVIEW: Final = ("review", "tea")
 _ORDER: Final = ("order", "tea")
