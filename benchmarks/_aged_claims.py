@@ -1,26 +1,20 @@
 """Two workers run steps all through a pass of retention over an aged store, a little way from their database."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 from _aged_jobs import CONVERGE, ShiftedClock
 from _aged_store import AGE_DAYS, DAY, PROGRAM
 from _figures import Figure, Measurement
 from latency import delayed, wait_for
+lazy from _aged_store import AgedStore
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from _aged_store import AgedStore
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 _DELAY_SEC = 0.002
 _WORKERS = 2

@@ -1,7 +1,5 @@
 """What each job reads from an aged store. Each function yields the names of its jobs with their traffic."""
 
-from __future__ import annotations
-
 import socket
 import statistics
 import subprocess
@@ -10,25 +8,21 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 from uuid import uuid4
+lazy from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import httpx
 from _aged_store import DAY, PROGRAM
 from _link import Link, Traffic
 from latency import wait_for
+lazy from _aged_store import AgedStore
 
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.postgres import PostgresStore
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from _aged_store import AgedStore
-
-    Costs = Iterator[tuple[str, Traffic]]
+type Costs = Iterator[tuple[str, Traffic]]
 
 CONVERGE = str(Path(sys.executable).with_name("converge"))
 _RETENTION_LEASE = "retention:turn"

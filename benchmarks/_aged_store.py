@@ -3,23 +3,18 @@
 A copy can be read and deleted. It must not be woken, since a digest of several values does not follow its new ids.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
+lazy from collections.abc import Iterator
 
 import msgpack
 from _rig import Entrant
+lazy from local_postgres import LocalPostgres
 
 from converge.core._lineage import digest
 from converge.extensions.storage.postgres import PostgresStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from local_postgres import LocalPostgres
 
 DAY = 86_400
 AGE_DAYS = 10  # of the memberships, whose subtasks are thus older than retention's week

@@ -1,7 +1,5 @@
 """Environments of other agent libraries, each made from the package index when it is first needed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

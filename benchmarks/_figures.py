@@ -1,17 +1,13 @@
 """What the benchmarks share: figures, their limits in `limits.toml`, two sides measured in turn, and the report."""
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys
 import time
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+from typing import Literal, NamedTuple
+lazy from collections.abc import Callable, Iterable
 
 __all__ = ["Figure", "Measurement", "compare", "compare_numbered", "each", "header", "report", "summary"]
 

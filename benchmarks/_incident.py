@@ -4,8 +4,6 @@ Of each 1,230 tasks, 1,000 have finished, 120 exports wait behind a limit, 80 or
 causes. A real worker runs the first 1,230; the others are copies of their records, without journals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -15,19 +13,16 @@ import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+lazy from collections.abc import Iterator
 
 from converge.app import App, Limit, sleep
 from converge.application import named_store
 from converge.core._store import task_layout as layout
 from converge.core.store import versioned
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 __all__ = ["MATCHES", "SEARCH", "app", "empty", "export", "fill", "filled"]
 

@@ -1,17 +1,13 @@
 """A way to a local PostgreSQL server that counts what its clients read."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import ExitStack
+lazy from collections.abc import Callable
+lazy from contextlib import ExitStack
 
 _HEADER_BYTES = 5  # of a message from the server: its type, and then its length, which counts itself but not the type
 _COMMAND_COMPLETE = ord("C")

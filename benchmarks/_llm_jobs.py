@@ -3,8 +3,6 @@
 The peers import this too, so it needs only the standard library.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import threading
@@ -14,10 +12,8 @@ import urllib.request
 from contextlib import contextmanager
 from dataclasses import dataclass, field, make_dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any, Literal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from typing import Any, Literal
+lazy from collections.abc import Callable, Iterator
 
 MAX_CALLS = 8
 MAX_OUTPUT_TOKENS = 300

@@ -1,7 +1,5 @@
 """Starts entrants as real processes on a throwaway store, and measures them from outside. Linux only; needs psutil."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os
@@ -15,7 +13,7 @@ import tempfile
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import psutil
 import psycopg
@@ -23,10 +21,9 @@ import psycopg
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent / "examples" / "cluster"))
 
-from local_postgres import LocalPostgres  # noqa: E402  # found through the line above
+lazy from collections.abc import Iterable, Iterator, Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+from local_postgres import LocalPostgres  # noqa: E402  # found through the line above
 
 Measures = dict[str, float]
 Table = dict[str, Measures]  # by column, then by row

@@ -18,13 +18,11 @@ claims    only with `--only`, and at the larger size: two workers, 2 ms from the
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys
 from collections import defaultdict
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import _aged_jobs as jobs
 from _aged_claims import claims
@@ -33,9 +31,6 @@ from _figures import Figure, Measurement, header, report, summary
 from _link import Traffic
 from _rig import postgres
 from latency import numbers
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 USERS = [400, 1_200]
 FULL_USERS = [1_100, 11_000]

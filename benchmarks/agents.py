@@ -16,8 +16,6 @@ without load is subtracted. Turns are measured in a warm process: medians of 2 r
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource
@@ -30,19 +28,15 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import trustme
 from _figures import Figure, compare, header, report, summary
 from _rig import HERE, Entrant, cpu, postgres
 from entrants._agents import AGENTS_PER_CLIENT, SILENT_SEC, TALK_SEC, TOKENS_PER_SEC
 from latency import delayed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from _rig import Measures
-    from local_postgres import LocalPostgres
+lazy from _rig import Measures
+lazy from local_postgres import LocalPostgres
 
 STREAMS = 200
 LARGE_CROWD = 5_000

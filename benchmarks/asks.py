@@ -8,8 +8,6 @@ Run: `python benchmarks/asks.py [--asks N]`. The server is a throwaway one.
   receives. What it needs in an idle time of the same length is subtracted. An ask is two messages.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing
@@ -19,7 +17,7 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from _figures import Figure, Measurement, header, report, summary
@@ -29,15 +27,14 @@ from converge.app import App
 ROOT = Path(__file__).parents[1]
 sys.path += [str(ROOT), str(ROOT / "examples" / "cluster")]
 
+lazy from collections.abc import Awaitable, Callable, Iterator
+lazy from multiprocessing.connection import Connection
+
 from local_postgres import LocalPostgres  # noqa: E402  # found through the line above
 
 from tests.storage_postgres.proxy import Proxy  # noqa: E402  # as above
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-    from multiprocessing.connection import Connection
-
-    Function = Callable[[str], Awaitable[str]]
+type Function = Callable[[str], Awaitable[str]]
 
 TEXT = "x" * 2_000
 TIDY_SEC = 1.5  # until the last acknowledgements and deletions are stored

@@ -15,8 +15,6 @@ bytes  the keys and values that a chat of 200 turns stores, beside `--before`: w
 The last line is JSON. It needs Linux or macOS.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os
@@ -29,8 +27,9 @@ import time
 from contextlib import ExitStack
 from itertools import count as count_from
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from unittest.mock import patch
+lazy from collections.abc import Iterator, Sequence
 
 from _figures import Figure, header, report, summary
 from grants import NAMES, model, pay
@@ -38,11 +37,7 @@ from grants import NAMES, model, pay
 from converge.app import App, tool
 from converge.core.plain import repack
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.extensions.llm import ChatMessage
+lazy from converge.extensions.llm import ChatMessage
 
 PARTS = ("tasks", "chat", "turn", "cost", "bytes")
 TURNS_AT_ONCE = 5

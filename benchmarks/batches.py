@@ -6,28 +6,22 @@ Two schemas of one server differ only in the text of `apply_writes`. Writers rea
 replace all values of 900 bytes, as a worker does with the records of its tasks. The sides take turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 from uuid import uuid4
+lazy from collections.abc import Iterator
 
 import psycopg
 from _figures import Figure, compare, header, report, summary
 from _rig import own_cpu, postgres
+lazy from local_postgres import LocalPostgres
 
 from converge.core.store import Write
 from converge.extensions.storage.postgres import PostgresStore
 from converge.extensions.storage.postgres._schema import MIGRATIONS, statement
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from local_postgres import LocalPostgres
 
 BATCH, WRITERS, BATCHES_IN_A_ROUND = 100, 4, 4
 # `ALONE` comes first, because a session that has met contention takes the old way for 10 s.

@@ -8,8 +8,6 @@ a third process, as `useChat` would, or from the store with `handle.stream()`. T
 are medians of the rounds. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -21,8 +19,9 @@ import tempfile
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
+lazy from collections.abc import AsyncIterator, Callable
 
 import uvicorn
 from _figures import Figure, header, report, summary
@@ -30,9 +29,6 @@ from _figures import Figure, header, report, summary
 from converge.app import App
 from converge.chat import chat_api
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
 
 TOKENS_PER_SEC = 30
 PERCENTILES = (50, 99)

@@ -23,8 +23,6 @@ writes     for each chat: the commits that have changed Converge's store. It is 
 Figures are medians of the rounds. Linux only. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -36,18 +34,14 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 from uuid import uuid4
+lazy from collections.abc import Iterator, Sequence
 
 import psycopg
 from _figures import Figure, header, report, summary
 from _rig import HERE, HOST, Entrant, free_port, own_cpu, postgres, show, sources, tree, wait_for_port
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from _rig import Measures, Table
-    from local_postgres import LocalPostgres
+lazy from _rig import Measures, Table
+lazy from local_postgres import LocalPostgres
 
 PARTS = ("alone", "long", "crowd", "try_chat")
 CROWD = 20

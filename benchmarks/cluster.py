@@ -8,8 +8,6 @@ It is measured for 24 s, after its start has settled. A deploy is the start and 
 beside what the bystander reads in that time when idle. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess
@@ -18,19 +16,15 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from _figures import Figure, Measurement, header, report, summary
 from _link import Link
 from _rig import postgres
+lazy from local_postgres import LocalPostgres
 
 from converge.extensions.storage.postgres import PostgresStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from local_postgres import LocalPostgres
 
 SETTLE_SEC = 22  # a run reads the other runs for 20 s after its start
 IDLE_SEC = 24

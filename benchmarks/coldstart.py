@@ -11,8 +11,6 @@ chat     the README's `shop.py` on a new store, beside the same program with the
          time until it has served its page, and then the delay of its first answer. Linux only
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

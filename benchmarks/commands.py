@@ -8,8 +8,6 @@ also has the peak memory of each command in MB, and the time to cancel a tenth a
 python benchmarks/commands.py scale [--tasks 1000000] [--keep FOLDER] [--store sqlite|postgres] [--rounds 5]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -21,7 +19,7 @@ import tempfile
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from _figures import Figure, Measurement, compare, header, report, summary
 from _incident import MATCHES, SEARCH, empty, filled
@@ -30,9 +28,6 @@ from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 COMMANDS = (
     *("tasks", "tasks --failed", "tasks --waiting --pool p --json", "task {id}", "why {id}", "top", "agents", "pools"),

@@ -4,8 +4,6 @@
 The part `sqlite` runs only with `--only`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc
@@ -17,8 +15,8 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
+lazy from collections.abc import Iterator, Sequence
 
 from _figures import Figure, Measurement, compare, header, report, summary
 from _incident import MATCHES, SEARCH, filled
@@ -31,11 +29,7 @@ from converge.dashboard._pages import Pages
 from converge.extensions.llm import ChatMessage, LLMAgent, Reply, ScriptedProvider, ToolCall, Usage
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 PAGES = (
     "now",

@@ -18,8 +18,6 @@ Those are the sizes with `--full`; the default ones are smaller.
 Times are medians, after one round that is not counted. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics
@@ -28,13 +26,10 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from _figures import Figure, Measurement, compare, header, report, summary
 from _rig import Entrant, memory, minus, postgres
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 RESUMES = 25  # of one task: a single one takes a few milliseconds, and varies by more than a guard allows
 NARROW = 200  # subtasks of one workflow

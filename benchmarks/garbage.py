@@ -7,8 +7,6 @@ them each leave 1 MB in a cycle. The other side is a program that has set its ow
 collector never pauses. Then the same tasks come one at a time.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

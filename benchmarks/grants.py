@@ -11,8 +11,6 @@ With `--before`, turns without a grant also run in new processes of this Python 
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging
@@ -23,17 +21,14 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from _figures import Figure, header, report, summary
 
 from converge.app import App, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from converge.extensions.llm import ChatMessage
+lazy from converge.extensions.llm import ChatMessage
 
 NAMES = [f"tool{number}" for number in range(10)]
 

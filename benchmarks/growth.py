@@ -10,8 +10,6 @@ backlog    tasks of ANOTHER function are waiting     payload    200 bytes to 100
 bystander  a web process that awaits nothing, while others submit and do tasks
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
@@ -19,20 +17,16 @@ import socket
 import sys
 import time
 from functools import partial
-from typing import TYPE_CHECKING
 from urllib.request import ProxyHandler, build_opener
+lazy from collections.abc import Callable, Iterator, Sequence
 
 from _figures import Figure, header, report, summary
 from _rig import Entrant, cpu, memory, minus, postgres, show
 from latency import numbers
+lazy from _rig import Measures, Table
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from _rig import Measures, Table
-
-    NewEntrant = Callable[..., Entrant]
-    Columns = Iterator[tuple[int | str, Measures]]
+type NewEntrant = Callable[..., Entrant]
+type Columns = Iterator[tuple[int | str, Measures]]
 
 
 def settle(entrant: Entrant, pids: list[int]) -> None:

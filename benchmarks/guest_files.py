@@ -3,8 +3,6 @@
 The gateway and the guest with the task are processes of their own. The memory is the peak that Linux has recorded.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -4,8 +4,6 @@ The gateway is a process of its own. The guests answer at once, and all stay con
 Beside each task stands what the same task costs an ordinary worker. PostgreSQL runs only with `--only`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import secrets
@@ -14,7 +12,7 @@ import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 import psutil
 from _figures import Figure, header, report, summary
@@ -28,9 +26,6 @@ from converge.guests._connection import HostConnection, Invitation
 from converge.guests._invitations import invite
 from converge.guests._messages import Answer, Ask, Join, Poll
 from converge.guests._tokens import Opened, Signer, open_token
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
 
 GUESTS, BUSY_GUESTS = 200, 5
 IDLE_SEC = 36  # three polls of each guest

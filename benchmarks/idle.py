@@ -11,8 +11,6 @@ only beside `--previous`; use `--rounds 21` then, since single delays vary widel
 Linux only. Without `pgbouncer`, it prints SKIPPED for the pooler. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil
@@ -23,16 +21,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 from _figures import Figure, Measurement, header, report, summary
 from _link import Link
 from _rig import Entrant, free_port, postgres, sources, wait_for_port
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from local_postgres import LocalPostgres
+lazy from local_postgres import LocalPostgres
 
 PGBOUNCER = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
 SETTLE_SEC = 25  # for its first 20 s, a run also looks for other runs

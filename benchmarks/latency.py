@@ -13,8 +13,6 @@ The guards are for the default sizes and delay, with the standby; otherwise the 
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import os
@@ -27,18 +25,14 @@ import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from queue import SimpleQueue
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import psutil
 import psycopg
 from _figures import Figure, Measurement, header, report, summary
 from _rig import Entrant, cpu, minus, postgres, show, tree
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from _rig import Measures, Table
-    from local_postgres import LocalPostgres
+lazy from _rig import Measures, Table
+lazy from local_postgres import LocalPostgres
 
 ENTRANTS = ("converge", "dbos", "pgqueuer", "procrastinate")
 SIZES, DELAY_MS = [1, 8], 20.0

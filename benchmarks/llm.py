@@ -10,8 +10,6 @@ Chats: 50 at once, streamed, each with one tool call, against a model that takes
 app on SQLite. Medians of rounds in turn with pydantic-ai.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -19,7 +17,8 @@ import sys
 import tempfile
 import time
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 from _environments import environment, last_line_of, run_peer
 from _figures import Figure, compare, header, report, summary
@@ -35,11 +34,6 @@ from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent, OpenAIProvider
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.loop import AgentRuntime
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
 
 JOB_PEERS = {
     "pydantic-ai": ("pydantic-ai-slim", "pydantic_ai_jobs.py"),

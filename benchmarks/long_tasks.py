@@ -12,8 +12,6 @@ chat  Turns of ten tool calls without the option, in two live processes that tak
 The last line is JSON. It needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib
@@ -26,7 +24,8 @@ import tempfile
 import time
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterator
 
 from _figures import Figure, header, report, summary
 from grants import NAMES, model, pay
@@ -35,9 +34,6 @@ from converge.app import App, tool
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw, Seen
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PARTS = ("long", "chat")
 ROUNDS_AFTER_KILL = 10

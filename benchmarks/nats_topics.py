@@ -9,8 +9,6 @@ Both times have the heartbeats and polls, and that a publisher reads the topic's
 `each="deployment"` are tasks, and cost what those do.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math
@@ -19,17 +17,15 @@ import sys
 import tempfile
 import time
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from _figures import Figure, header, report, summary
 from _rig import postgres
 from local_nats import LocalNats
+lazy from local_postgres import LocalPostgres
 
 from converge.app import App
 from converge.extensions.storage.postgres import PostgresStore
-
-if TYPE_CHECKING:
-    from local_postgres import LocalPostgres
 
 Each = Literal["machine", "deployment"]
 SETTLE_SEC = 3.0

@@ -7,8 +7,6 @@ the backlog are for a pool without members, so that running them is not measured
 The idle cost is the difference between two workers that run at the same time, with and without `[outbox]`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics
@@ -18,16 +16,13 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import psycopg
 from _figures import Figure, Measurement, header, report, summary
 from _rig import cpu, postgres
 
 from converge.outbox import TABLES, submit_in
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 LONE_ROWS = 20
 START_SEC = 5.0

@@ -8,8 +8,6 @@ Dask's async client, and the executor "standard". The figures are medians of the
 is not counted. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import operator
@@ -23,7 +21,7 @@ import time
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 from _figures import Figure, Measurement, header, report, summary
 from _remote_tool import add
@@ -33,9 +31,6 @@ from converge.core.decisions import InvokeTool
 from converge.core.tools import ToolRegistry
 from converge.dask import DaskExecutor
 from converge.runtime.executor import StandardExecutor
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
 
 WORKERS = 2
 # Without a host, Dask looks for a route to a public address. Its HTTP servers run even without a dashboard.

@@ -6,8 +6,6 @@ The agents share one process, and tasks, pools and discovery on one SQLite store
 identities, agents, transports and runtimes. The share of a core is over 31 s, in which each has had its regular turn.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc
@@ -16,7 +14,7 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from _figures import Figure, Measurement, header, report, summary
 
@@ -29,12 +27,9 @@ from converge.network.discovery import DiscoveryService
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.loop import AgentRuntime
 from converge.runtime.node import Node
-
-if TYPE_CHECKING:
-    from converge.core.decisions import Decision
-    from converge.core.message import Message
-    from converge.core.task import Task
-
+lazy from converge.core.decisions import Decision
+lazy from converge.core.message import Message
+lazy from converge.core.task import Task
 
 AT_ONCE = 250  # starts
 IDLE_SEC = 31.0

@@ -7,8 +7,6 @@ that a worker loads from memory that grows. None is due. Then, without a guard: 
 how fast a process submits 10,000 schedules that are due together.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

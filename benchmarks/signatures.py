@@ -6,24 +6,20 @@ message. A case signs, or opens (verifies and decodes) from bytes as a receiver 
 signature of that library made and checked, with nothing around it.
 """
 
-from __future__ import annotations
-
 import gc
 import statistics
 import sys
 import time
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 from _figures import Figure, header, report, summary
 
 from converge.core import _wire, identity
 from converge.core.identity import Identity
 from converge.core.message import BATCH_SIZE, Message, sign_batch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 BACKENDS = ("cryptography", "pynacl")
 PAYLOAD = {"kind": "bid", "task": "t-4711", "amount": 12.5, "note": "x" * 40, "tags": ["a", "b"], "n": 42}

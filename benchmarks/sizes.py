@@ -11,8 +11,6 @@ payments   a workflow that has paid 100 times, and fails: the cost of one paymen
 Each figure is processor time, of this process and of the commands that it runs. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging
@@ -25,22 +23,18 @@ from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 from uuid import uuid4
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import httpx
 from _figures import Figure, header, report, summary
+lazy from starlette.requests import Request
 
 from converge.app import App, TaskFailed, current_call
 from converge.chat import ChatUser, chat_api
 from converge.coordination.approvals import Approvals
 from converge.dashboard._pages import Pages
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, Usage
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from starlette.requests import Request
 
 type Costs = dict[str, float]
 

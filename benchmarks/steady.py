@@ -10,22 +10,17 @@ Retention and autovacuum each run once a minute, so the size has a guard only in
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 import psycopg
 from _figures import Figure, Measurement, header, report, summary
 from _rig import Entrant, postgres
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from _rig import Measures
+lazy from _rig import Measures
 
 RETENTION_SEC = 30
 LEVEL_MINUTES = 6  # a shorter run cannot level off

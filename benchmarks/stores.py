@@ -9,8 +9,6 @@ and are encoded each time.
 - file store against create, write, fsync, close, rename and fsync of the folder, of bytes of the same length.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil
@@ -18,7 +16,7 @@ import statistics
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import apsw
 import msgpack
@@ -27,11 +25,7 @@ from _figures import Figure, compare_numbered, each, header, report, summary
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.extensions.storage.sqlite._schema import SCHEMA
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 KEYS = 1_000
 PUT = """

@@ -7,8 +7,6 @@ while nobody takes spans. A round trip is two messages between agents on the loc
 by a `decide`: four spans.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics
@@ -16,12 +14,13 @@ import sys
 import time
 from collections import defaultdict
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator, Sequence
 
 from _figures import Figure, header, report, summary
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
+lazy from opentelemetry.sdk.trace import ReadableSpan
 
 from converge.core.agent import Agent
 from converge.core.decisions import SendMessage
@@ -32,14 +31,8 @@ from converge.extensions.otel._spans import Conversion, WaitingSpan
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.observability.tracing import Span, register_span_exporter, trace, unregister_span_exporter
 from converge.runtime.loop import AgentRuntime
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from opentelemetry.sdk.trace import ReadableSpan
-
-    from converge.core.task import Task
-    from converge.observability.tracing import AttributeValue
+lazy from converge.core.task import Task
+lazy from converge.observability.tracing import AttributeValue
 
 SPANS, ROUND_TRIPS = 2_000, 400
 ATTRIBUTES: dict[str, AttributeValue] = {"converge.agent.id": "a" * 64, "converge.messages": 1, "converge.tasks": 0}

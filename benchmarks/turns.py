@@ -15,8 +15,6 @@ That vendor runs in the benchmark's own process, so its time does not count.
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math
@@ -28,7 +26,6 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from _figures import Figure, Measurement, header, report, summary
 
@@ -38,12 +35,11 @@ from converge.extensions.llm import LLMAgent, OpenAIProvider
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT))
 
+lazy from collections.abc import Iterator
+
 from scripts.add_release import export  # noqa: E402  # it needs the path
 from tests.releases.agent_kinds import ADD_AGENT  # noqa: E402  # as above
 from tests.releases.recorded import PREVIOUS_RELEASE  # noqa: E402  # as above
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CALLS_IN_TURN = 5
 TURNS_IN_SESSION = 2

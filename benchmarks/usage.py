@@ -8,8 +8,6 @@ Two processes write them, and retention folds the old days. A read is `usage(by=
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -13,8 +13,6 @@ the pairs' medians, and is followed by its standard error.
 The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math
@@ -23,7 +21,9 @@ import statistics
 import sys
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Callable, Iterator
+lazy from subprocess import Popen
 
 from _figures import Figure, Measurement, header, report, summary
 from pydantic import BaseModel, field_validator
@@ -31,10 +31,6 @@ from turns import PREVIOUS_RELEASE, RELEASE_FOLDER, check_release, install_previ
 
 import converge.app
 from converge.core.plain import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from subprocess import Popen
 
 SECONDS_OF_BATCH = 0.002
 BATCHES_OF_PAIR = 40

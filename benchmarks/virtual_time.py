@@ -1,7 +1,5 @@
 """The processor time of a month of waiting in virtual time, and of an hour in which no poll is skipped."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

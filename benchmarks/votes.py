@@ -6,8 +6,6 @@ Each member is a `Member` whose `vote` returns at once, and all run in the proce
 call of `ballot` to its result. Times are medians, after one round that is not counted. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """A Sphinx extension that writes the reference from the code, into `reference/generated`."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect
@@ -15,7 +13,8 @@ from enum import Enum
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Iterator
 
 import attrs
 
@@ -24,9 +23,6 @@ from converge.application._http.task_api import _openapi
 from converge.coordination.retention import Retention
 from converge.plugins import default_manager
 from converge.policy.limits import Limit, Limits
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 ROOT = Path(__file__).parents[1]
 SOURCES = {

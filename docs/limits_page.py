@@ -12,8 +12,6 @@ Each file in `reference/limits/` lists rows under their headings:
 the noun that follows the number, if any. A row without `change` cannot be changed.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import tomllib

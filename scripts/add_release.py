@@ -3,8 +3,6 @@
 Run it in the development environment, then commit the new folder in tests/releases.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

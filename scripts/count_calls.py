@@ -9,8 +9,6 @@ a call; calls into C and within libraries are left out. The clock stands still, 
 process take turns, so the load of the machine changes nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc
@@ -23,20 +21,17 @@ import time
 from collections import Counter, deque
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from unittest.mock import patch
+lazy from collections.abc import Callable
+lazy from types import FrameType
 
 from converge.app import App
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime._processes import worker
 from converge.runtime._processes.frames import take_frame
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType
-
-    from converge.app import TaskFunction
+lazy from converge.app import TaskFunction
 
 # Half a call above the figures of Python 3.15. Lower a bar when you can; raise one only with a reason in the commit.
 BARS = {"submit": 37.7, "coroutine": 52.4, "plain": 92.6}

@@ -8,10 +8,7 @@ import argparse
 import ast
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+lazy from collections.abc import Iterable, Iterator
 
 MAX_STEPS = 6  # pytest, httpx and procrastinate exceed it about once in 1,000 lines
 COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)

@@ -1,7 +1,5 @@
 """The steps of a release that no other tool does. docs/contributing/releases.md has the whole procedure."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

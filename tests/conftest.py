@@ -1,7 +1,5 @@
 """What holds for all tests."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os
@@ -9,22 +7,18 @@ import signal
 import tempfile
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Generator
 
 import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
+lazy from xdist.remote import Producer
 
 from converge.app._stranded import StrandedTasks
 from converge.core._meters import ApprovalMarks
 from tests.thorough import THOROUGH, examples
 from tests.workers import worker_count
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from xdist.remote import Producer
 
 # How long an example takes is up to the machine and to what runs beside it: no test is timed.
 # The two tiers try the same examples each time, `make soak` new ones.

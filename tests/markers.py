@@ -4,15 +4,10 @@ A test is in the slowest tier that its markers name: `quick`, `slow` or `soak`. 
 `quick_cases`, `soak_cases` and `soak_except` give such a marker to some cases of a function, or some tests of a class.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Generator
+lazy from pathlib import Path
 
 import pytest
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-    from pathlib import Path
 
 CASE_MARKERS = ("quick_cases", "soak_cases", "soak_except")
 

@@ -1,7 +1,5 @@
 """How much a test tries. The two tiers try little of what is random or repeated; `make soak` tries all of it."""
 
-from __future__ import annotations
-
 import os
 
 THOROUGH = os.environ.get("CONVERGE_TESTS") == "thorough"

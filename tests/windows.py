@@ -3,8 +3,6 @@
 An entry is `FILE::PATTERN` below tests/, where `*` matches any text, or a FILE that is not imported at all.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

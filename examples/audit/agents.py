@@ -4,14 +4,13 @@ Tasks, the pool and the votes are in the store. So an agent can run in any proce
 from there after a restart. At the end, the lead asks the members by message how they had ranked the elected modules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import zlib
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import Mapping, Sequence
 
 import analysis
 import corpus
@@ -26,11 +25,7 @@ from converge.core.task import Task, TaskState
 from converge.network.discovery import DiscoveryQuery
 from converge.network.errors import Undeliverable
 from converge.policy.governance import decide
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from converge.core.identity import Identity
+lazy from converge.core.identity import Identity
 
 AUDIT, LEAD = "audit-python", "lead-audit"
 POOL = "auditors"

@@ -1,7 +1,5 @@
 """The metrics of one Python file: its size, its functions, and how complex their control flow is."""
 
-from __future__ import annotations
-
 import ast
 import gc
 import re

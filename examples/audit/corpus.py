@@ -1,20 +1,15 @@
 """The body of code under audit: which Python files it holds, and one id for exactly that content."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat
 import sysconfig
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from attrs import frozen
 
 from converge.core.errors import ConvergeError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 __all__ = ["STDLIB", "CorpusNotFoundError", "EmptyCorpusError", "SourceFile", "find", "job_id", "read", "root_of"]
 

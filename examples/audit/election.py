@@ -1,14 +1,10 @@
 """How the members of a pool agree on the modules that need attention first: rankings, and a seat by seat vote."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from attrs import frozen
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 __all__ = ["LENSES", "Resolve", "Result", "Seat", "elect", "rank"]
 

@@ -1,17 +1,13 @@
 """The report of an audit: one summary in plain data, and how it is written to JSON, to HTML and to the terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 import uuid
 from collections import Counter
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypedDict
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypedDict
+lazy from collections.abc import Iterable, Mapping, Sequence
 
 __all__ = ["Counts", "Elected", "Failure", "Job", "SeatLike", "Summary", "summary", "table", "write_html", "write_json"]
 

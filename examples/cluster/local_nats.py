@@ -1,7 +1,5 @@
 """A throwaway NATS server, for the tests and the benchmarks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -7,8 +7,6 @@ throwaway one. Each host has its own keys, and its own name and network namespac
 docs/cluster.md shows the same on real machines.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

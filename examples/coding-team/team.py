@@ -1,7 +1,5 @@
 """Sets up a team of coding agents, gives it tasks, and merges its work. See README.md."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import re

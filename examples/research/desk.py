@@ -6,11 +6,10 @@ critic judges it. An answer whose quotes are not there, or that the critic rejec
 a typed result. All of it is in the store, so a run that was killed resumes where it stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
+lazy from collections.abc import Sequence
 
 import msgspec
 from attrs import asdict, frozen
@@ -19,13 +18,9 @@ from desk_library import Citation, Library
 from converge.core.agent import Agent, AgentState
 from converge.core.task import Task
 from converge.extensions.llm import LLMAgent, LLMAgentOptions, result_schema
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.core.decisions import Decision
-    from converge.core.identity import Identity
-    from converge.core.message import Message
+lazy from converge.core.decisions import Decision
+lazy from converge.core.identity import Identity
+lazy from converge.core.message import Message
 
 POOL = "desk"
 ROUNDS = 2

@@ -1,17 +1,12 @@
 """A folder of texts, the tools that read it, and the check that a citation is really there."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 from attrs import frozen
 
 from converge.core.tools import tool
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.core.tools import Tool
+lazy from converge.core.tools import Tool
 
 __all__ = ["Citation", "Library"]
 

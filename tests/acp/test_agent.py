@@ -1,7 +1,5 @@
 """The agent `acp` with a stub in the place of a coding agent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

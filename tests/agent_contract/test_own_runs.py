@@ -10,6 +10,11 @@ from textwrap import dedent
 import httpx2
 import openai
 import pytest
+lazy import agents
+lazy from langchain_openai import ChatOpenAI
+lazy from pydantic_ai import Agent
+lazy from pydantic_ai.models.openai import OpenAIChatModel
+lazy from pydantic_ai.providers.openai import OpenAIProvider
 
 from converge.app import App, TaskFailed
 from converge.extensions.llm import Budget, guarded, relay
@@ -23,9 +28,6 @@ BILLED = Answer("One two three", input_tokens=1_000, output_tokens=10)
 
 
 async def pydantic_ai_run(client, model, stream):
-    from pydantic_ai import Agent
-    from pydantic_ai.models.openai import OpenAIChatModel
-    from pydantic_ai.providers.openai import OpenAIProvider
 
     agent = Agent(OpenAIChatModel(model, provider=OpenAIProvider(openai_client=client)))
     if not stream:
@@ -35,7 +37,6 @@ async def pydantic_ai_run(client, model, stream):
 
 
 async def openai_agents_run(client, model, stream):
-    import agents
 
     agent = agents.Agent("counter", model=agents.OpenAIChatCompletionsModel(model, client))
     if stream:
@@ -48,7 +49,6 @@ async def openai_agents_run(client, model, stream):
 
 
 async def langchain_run(client, model, stream):
-    from langchain_openai import ChatOpenAI
 
     clients = {"async_client": client.chat.completions, "root_async_client": client, "client": object()}
     chat = ChatOpenAI(model=model, base_url=str(client.base_url), api_key="key", stream_usage=True, **clients)

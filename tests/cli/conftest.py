@@ -1,12 +1,11 @@
 """The command as a user calls it, in this process, and stores to call it on."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os
 import sys
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 from attrs import frozen
@@ -15,11 +14,7 @@ from converge.cli.main import main
 from converge.core._task_text import current_user
 from tests.core.plugins.conftest import Site
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    Converge = Callable[..., "Done"]
+type Converge = Callable[..., "Done"]
 
 SHELF = """
 from pathlib import Path

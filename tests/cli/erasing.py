@@ -1,7 +1,5 @@
 """What the tests of erasing a session or a user do to a store, and how they search it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from converge.coordination.retention import Retention, Sweeper

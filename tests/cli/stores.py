@@ -1,7 +1,5 @@
 """Stores that the tests of the command make, damage and look into, past the command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from converge.core.plain import Plain

@@ -1,12 +1,10 @@
 """`converge approvals`: a person sees what waits, and answers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -20,11 +18,7 @@ from converge.core.plain import Plain
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cli.conftest import Converge
+lazy from tests.cli.conftest import Converge
 
 STORE = ("--store", "sqlite:run.db")
 

@@ -7,6 +7,8 @@ import subprocess
 import sys
 
 import pytest
+lazy import psycopg
+lazy from local_postgres import LocalPostgres
 
 IS_WINDOWS = sys.platform == "win32"
 
@@ -298,8 +300,6 @@ def test_ctrl_c_prints_the_totals_so_far(shop):
 
 @pytest.mark.skipif(IS_WINDOWS, reason="it starts PostgreSQL")
 def test_a_role_that_can_only_read_is_enough(tmp_path):
-    import psycopg
-    from local_postgres import LocalPostgres
 
     with LocalPostgres() as server:
         shop = Shop(tmp_path, STORE=server.url)

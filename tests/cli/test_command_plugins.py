@@ -1,18 +1,13 @@
 """A distribution brings a subcommand: its name is listed without an import, and a broken one hurts its caller only."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING
 
 import click
 import pytest
 
 from converge.cli.main import cli
-
-if TYPE_CHECKING:
-    from tests.cli.conftest import Converge
-    from tests.core.plugins.conftest import Site
+lazy from tests.cli.conftest import Converge
+lazy from tests.core.plugins.conftest import Site
 
 GREET = """
 import click

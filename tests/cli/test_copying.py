@@ -1,11 +1,11 @@
 """Copying one store into another while things happen to the source at chosen moments."""
 
-from __future__ import annotations
-
 import pickle
 import random
 import tracemalloc
-from typing import TYPE_CHECKING
+lazy import builtins
+lazy from collections.abc import Callable, Mapping
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,11 +17,6 @@ from converge.core.store import Change, versioned
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.nodes import NodeDirectory, NodeRecord
 from tests.cli.stores import content, damaged, made, opened, space
-
-if TYPE_CHECKING:
-    import builtins
-    from collections.abc import Callable, Mapping
-    from pathlib import Path
 
 
 class Source(MemoryStore):

@@ -1,7 +1,5 @@
 """`converge forget --user` erases all that a user's tasks have written, or exits with 1 and says what is left."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """Each command, as the installed program, beside a run of a small depot. `make wine` runs this on Windows."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Incidents, each solved by a command: the selector, the controls, `top` and the audit trail."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

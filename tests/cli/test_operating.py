@@ -1,14 +1,14 @@
 """The commands with which people look after a system. The first hour has a test of its own, in tests/docs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import time
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import patch
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -20,12 +20,8 @@ from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.cli.conftest import Converge
+lazy from converge.cli._commands.pools import pools
+lazy from tests.cli.conftest import Converge
 
 ADDER = "a" * 64
 HOSTILE = "x\x1b[2J\n[red]\u202e"
@@ -189,7 +185,6 @@ def test_a_warning_about_a_broken_record_cannot_control_the_terminal(converge: C
 
 
 def test_a_raw_control_character_in_a_warning_is_escaped(converge):
-    from converge.cli._commands.pools import pools
 
     with (
         patch.object(logging.getLogger(), "handlers", []),

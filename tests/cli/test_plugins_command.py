@@ -1,22 +1,16 @@
-from __future__ import annotations
-
 import json
 import sys
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+lazy from click.testing import Result
 
 from converge.cli._commands.plugins import plugins
 from tests.core.plugins.conftest import OURS
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from click.testing import Result
-
-    Install = Callable[..., None]
+type Install = Callable[..., None]
 
 GOOD = "class Store:\n    pass\n"
 EXPLODING = "raise SystemExit('imported')\n"

@@ -1,23 +1,18 @@
 """`converge plugins new`. In the soak, tests/packaging/test_new_plugins.py runs the tests and mypy of each package."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.application.application import Application
 from converge.application.config import load_config
 from converge.plugins import KINDS, PluginManager
-
-if TYPE_CHECKING:
-    from tests.cli.conftest import Converge
-    from tests.core.plugins.conftest import Site
+lazy from tests.cli.conftest import Converge
+lazy from tests.core.plugins.conftest import Site
 
 AGENT = """
 from converge.core.agent import Agent, AgentState

@@ -1,7 +1,5 @@
 """The progress bar leaves the terminal alone while another job has it."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

@@ -1,20 +1,15 @@
 """`converge run` as a user meets it when something is wrong with the config: one readable line, and exit code 2."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.cli.conftest import Converge
+lazy from tests.cli.conftest import Converge
 
 CONFIG = """
 [store]

@@ -1,7 +1,5 @@
 """Processes that agents start under `converge run` behave as those of any other program."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal
@@ -9,7 +7,8 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -17,10 +16,6 @@ from rich.file_proxy import FileProxy
 
 from converge.application._keys import run_lock
 from converge.cli._progress import _print_directly
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 CONFIG = """
 [store]

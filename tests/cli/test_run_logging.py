@@ -1,7 +1,5 @@
 """`converge run` with a program that has logging of its own: the standard library's, structlog's or Django's."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,21 +1,16 @@
 """`converge run hello.py` runs the functions of a program, as `[[agents]] function = …` does from a configuration."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
 import sys
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
 from tests.cli.test_run import run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 PROGRAM = """
 import os

@@ -1,14 +1,13 @@
 """`converge run` under signals: one clean stop however often it is told to, and no process left however it dies."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
 import sys
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator, Sequence
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,10 +16,6 @@ from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from tests.e2e.conftest import is_alive, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 PATIENCE_SEC = 60.0
 HOLDERS = 4

@@ -1,7 +1,5 @@
 """Finding, asking and erasing a conversation. An erasure is checked by searching the whole store for its text."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

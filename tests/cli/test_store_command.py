@@ -1,7 +1,5 @@
 """`converge store`: naming a store, and `ls`, `get`, `check` and `compact`; `copy` is tested beside this file."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os
@@ -10,17 +8,14 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.core.plain import from_json, pack
 from converge.core.store import VersionedStore, versioned
 from tests.cli.stores import KINDS, VALUES, damaged, made, opened, space
-
-if TYPE_CHECKING:
-    from tests.cli.conftest import Converge
-    from tests.core.plugins.conftest import Site
+lazy from tests.cli.conftest import Converge
+lazy from tests.core.plugins.conftest import Site
 
 READING = (["ls"], ["get", "k"], ["check"], ["check", "--repair"], ["compact"])
 

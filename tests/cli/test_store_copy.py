@@ -1,25 +1,19 @@
 """`converge store copy`: what the copy holds, and what happens when something goes wrong."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import pytest
 
 from converge.core.plain import Plain
 from tests.cli.stores import KINDS, VALUES, damaged, held, made, opened
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.cli.conftest import Converge
-    from tests.core.plugins.conftest import Site
+lazy from tests.cli.conftest import Converge
+lazy from tests.core.plugins.conftest import Site
 
 ODD: dict[str, Plain] = VALUES | {
     "a/../b": 1,

@@ -1,7 +1,5 @@
 """Submitting, finding, revoking and erasing the work of a user. An erasure is checked by searching the whole store."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,18 +1,13 @@
 """Without what only Unix has, a feature either works or says in one line which systems it needs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 WITHOUT_UNIX = """
 import asyncio, faulthandler, os, random, signal, socket, sys, zoneinfo  # first: they know that this is not Windows

@@ -1,7 +1,5 @@
 """`__all__` of each public module is sorted and is exactly what the module defines for others."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

@@ -1,7 +1,5 @@
 """Headless Chromium, driven over the DevTools protocol with real key presses."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Ask the dashboard for a page without a browser, and read its text."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A publisher's last twenty minutes, with something for every page, and a dashboard that serves it."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

@@ -1,7 +1,5 @@
 """`make screenshots`: the pictures of docs/dashboard.md, from a store with 20,000 tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

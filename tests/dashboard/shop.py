@@ -1,7 +1,5 @@
 """A shop whose tasks wait for everything that a task can wait for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

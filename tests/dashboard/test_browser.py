@@ -1,7 +1,5 @@
 """The dashboard in Chromium, by keyboard alone. `benchmarks/dashboard.py` measures how fast it updates."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

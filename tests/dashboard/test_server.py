@@ -1,7 +1,5 @@
 """The dashboard without a browser: what it refuses, what its pages hold, and the errors of its command."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

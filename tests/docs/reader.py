@@ -3,8 +3,6 @@
 docs/contributing/docs.md describes the conventions.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

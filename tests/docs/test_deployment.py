@@ -1,7 +1,5 @@
 """The commands of the systemd unit and of the Dockerfile start, report health, and stop as the pages say."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Every code block runs here, names the test that runs it, or says why it cannot run."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """docs/reference/metrics.toml lists the same metrics as the code."""
 
-from __future__ import annotations
-
 import re
 from typing import get_args, get_type_hints
 

@@ -1,7 +1,5 @@
 """The pages hang together: every page is listed, every link leads somewhere, every Python block is Python."""
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """Every public name, option and command is documented."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import subprocess

@@ -1,19 +1,14 @@
 """The programs of the page on simulations, and of examples/traders, print what is shown."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from tests.core.testing.page import Page, run
 from tests.docs.reader import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PAGE = Page("simulation")
 TRADERS = ROOT / "examples/traders"

@@ -1,7 +1,5 @@
 """What the pages on workers say is so: their programs run, and are as short as they say."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re
@@ -9,17 +7,13 @@ import runpy
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator, Sequence
 
 import pytest
 
 import converge.extensions.llm
 from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from converge.extensions.llm import ChatMessage
+lazy from converge.extensions.llm import ChatMessage
 
 ROOT = Path(__file__).parents[2]
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/workers.md").read_text(), re.DOTALL)

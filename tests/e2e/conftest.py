@@ -1,7 +1,5 @@
 """Runs of the real command on copies of the audit example."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The first example as a user runs it, and what is left of it after a kill -9."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -9,17 +7,13 @@ import random
 import resource
 import signal
 import sys
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.application._supervisor.supervisor import run
 from converge.application.config import load_config
 from tests.e2e.conftest import children_of, is_alive, wait_for
-
-if TYPE_CHECKING:
-    from tests.e2e.conftest import Audit
-
+lazy from tests.e2e.conftest import Audit
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 5))]
 

@@ -1,18 +1,13 @@
 """The kills of `test_audit.py`, many more of them, several in one run."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.e2e.conftest import children_of
-
-if TYPE_CHECKING:
-    from tests.e2e.conftest import Audit
+lazy from tests.e2e.conftest import Audit
 
 pytestmark = pytest.mark.soak
 

@@ -1,7 +1,5 @@
 """A project from `converge init`, in real terminals: each command prints exactly what `init_session.txt` shows."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal
@@ -12,16 +10,13 @@ import time
 from contextlib import ExitStack, closing, suppress
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 PATIENCE_SEC = 60.0
 ERROR = "FileNotFoundError: [Errno 2] No such file or directory: 'notes.txt'"

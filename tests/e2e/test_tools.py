@@ -1,7 +1,5 @@
 """Tools of a run of the real command: what they have started ends with their call, and with the run however it ends."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

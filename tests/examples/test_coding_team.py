@@ -1,7 +1,5 @@
 """examples/coding-team, with a shell in the place of the agent. tests/real_clients runs it with real ones."""
 
-from __future__ import annotations
-
 import runpy
 import shlex
 import subprocess

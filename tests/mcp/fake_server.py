@@ -3,8 +3,6 @@
 Started as a program with a folder, in which it notes what happens, and what it does when it is asked for its tools.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

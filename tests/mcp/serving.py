@@ -1,7 +1,5 @@
 """`converge mcp serve` and `converge run` as programs of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Agents of a run call the tools of MCP servers, and do the tasks of MCP clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """`converge fence`, with real processes."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import time

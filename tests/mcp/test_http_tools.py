@@ -1,7 +1,5 @@
 """The tools of an MCP server behind a URL."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What is loaded before a server is asked for."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

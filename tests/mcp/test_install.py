@@ -1,7 +1,5 @@
 """`converge work install`. tests/real_clients shows that clients accept what it writes."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

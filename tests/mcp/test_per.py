@@ -1,7 +1,5 @@
 """`per` says who shares a server. Without it, no two users or sessions do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

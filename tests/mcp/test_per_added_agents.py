@@ -1,15 +1,21 @@
 """A tool of another framework that calls an `MCPTool` gets the server of its task, and passes on the notice."""
 
-from __future__ import annotations
-
 import json
 
 import pytest
+lazy from langchain_core.messages import AIMessage
+lazy from langgraph.graph import START, MessagesState, StateGraph
+lazy from langgraph.prebuilt import ToolNode, tools_condition
+lazy from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
+lazy from pydantic_ai import Agent
+lazy from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+lazy from pydantic_ai.models.function import FunctionModel
 
 from converge.app import App
 from converge.extensions.mcp import MCPServerUnavailable, MCPToolError, MCPTools
 from tests.mcp.carts import cart_options, next_call, results_in, shop, told_at
 from tests.mcp.test_http_tools import by_name
+lazy from converge.pydantic_ai import durable
 
 
 def decide(request, results):
@@ -19,9 +25,6 @@ def decide(request, results):
 
 
 def pydantic_ai_agent(use_cart):
-    from pydantic_ai import Agent
-    from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
-    from pydantic_ai.models.function import FunctionModel
 
     def reply(messages, info):
         parts = [part for message in messages for part in message.parts]
@@ -33,9 +36,6 @@ def pydantic_ai_agent(use_cart):
 
 
 def langgraph_agent(use_cart):
-    from langchain_core.messages import AIMessage
-    from langgraph.graph import START, MessagesState, StateGraph
-    from langgraph.prebuilt import ToolNode, tools_condition
 
     async def reply(state):
         messages = state["messages"]
@@ -52,7 +52,6 @@ def langgraph_agent(use_cart):
 
 def openai_agents_agent(use_cart):
     from agents import Agent, Model, ModelResponse, Usage, function_tool
-    from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
 
     class Scripted(Model):
         async def get_response(self, system_instructions, input, *args, **kwargs):  # noqa: A002  # the SDK's name
@@ -128,7 +127,6 @@ async def test_without_per_no_call_for_a_user_reaches_a_local_server(tmp_path, m
 
 
 async def test_the_model_of_an_agent_in_a_workflow_is_told_too(tmp_path, monkeypatch):
-    from converge.pydantic_ai import durable
 
     async def use_cart(name: str, item: str) -> str:
         """Call a tool of the cart."""

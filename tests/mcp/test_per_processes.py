@@ -1,7 +1,5 @@
 """A worker with servers for its users ends: they end too, and the next worker tells the model."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

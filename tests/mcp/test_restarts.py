@@ -1,7 +1,5 @@
 """A model is told when a server that its task has used has been started again."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`converge mcp serve`, asked by the official client."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Neither a stranger nor one client takes the server, its memory or a result from the others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

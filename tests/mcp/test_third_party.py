@@ -1,7 +1,5 @@
 """MCP servers of others: the reference servers in Python and in TypeScript, as the package indexes have them today."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The tools of an MCP server that is a program, whatever the program does."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """A header that is a function gives each user's calls that user's token, on a connection of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """`converge work`: scripted MCP clients as workers of a pool."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Real NATS servers. Tests share one, each in a namespace of its own."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Agents on NATS; importable by other processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

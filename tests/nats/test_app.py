@@ -1,7 +1,5 @@
 """Apps and commands on NATS."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Logging in, TLS, and what a start says when it cannot connect."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """The contract of transports, on a real NATS server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

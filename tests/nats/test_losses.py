@@ -1,7 +1,5 @@
 """Servers that lose data, hang, or have limits."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """What mailboxes in NATS do beyond the contract: limits, expiry, namespaces and failing servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The outcome of `publish` when NATS fails."""
 
-from __future__ import annotations
-
 import pytest
 from local_nats import LocalNats
 

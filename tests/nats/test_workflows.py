@@ -1,7 +1,5 @@
 """Workflows and answers on a NATS server that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A collector on loopback that takes OTLP over HTTP and keeps what it gets, decoded by OpenTelemetry's own messages."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 import time

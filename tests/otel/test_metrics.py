@@ -1,18 +1,12 @@
 """What the process counts, as it arrives at the collector."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from converge.extensions.otel import OpenTelemetry
 from converge.extensions.otel._metrics import instrument_name
 from converge.observability.metrics import MetricsCollector
 from converge.observability.tracing import trace
-
-if TYPE_CHECKING:
-    from tests.otel.collector import Collector
+lazy from tests.otel.collector import Collector
 
 
 def test_counters_and_gauges_arrive_with_their_labels_when_it_stops(collector: Collector) -> None:

@@ -1,21 +1,15 @@
 """A trace of one task across three agents in two processes, seen whole in a collector."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading
 from collections import Counter
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from tests.otel.collector import silent
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.otel.collector import Collector, Received
+lazy from tests.otel.collector import Collector, Received
 
 CONFIG = """
 [store]

@@ -1,10 +1,12 @@
 """As a plugin: named in a config, beginning with the first agent and ending with the last."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import subprocess
+lazy import sys
+lazy from collections.abc import Sequence
+lazy from pathlib import Path
 
 import pytest
 
@@ -23,13 +25,8 @@ from converge.runtime.errors import ConfigError
 from converge.runtime.lifecycle import Lifecycle
 from converge.runtime.loop import AgentRuntime
 from tests.otel.collector import silent, wait_until
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from converge.core.task import Task
-    from tests.otel.collector import Collector
+lazy from converge.core.task import Task
+lazy from tests.otel.collector import Collector
 
 pytestmark = pytest.mark.quick
 
@@ -183,8 +180,6 @@ def test_a_header_comes_from_the_environment_and_is_shown_nowhere(
 
 def test_the_plugin_is_cheap_to_look_at() -> None:
     """What only checks a config does not pay for the SDK."""
-    import subprocess
-    import sys
 
     code = "import sys, converge.extensions.otel; print(any(name.startswith('opentelemetry') for name in sys.modules))"
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

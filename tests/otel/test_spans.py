@@ -1,13 +1,12 @@
 """What arrives at the collector of what ends here, and what it costs when the collector is not well."""
 
-from __future__ import annotations
-
 import gc
 import re
 import resource
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 from opentelemetry.semconv._incubating.attributes import gen_ai_attributes
@@ -19,11 +18,7 @@ from converge.observability.tracing import Span, SpanContext, end_span, start_sp
 from converge.testing.llm import Answer
 from tests.llm.providers.loopback import LoopbackVendor
 from tests.otel.collector import garbage, refusing, silent, wait_until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.otel.collector import Collector
+lazy from tests.otel.collector import Collector
 
 NOWHERE = "http://127.0.0.1:9"  # the discard port; nothing listens there
 

@@ -5,8 +5,6 @@ Our wheels come on top, without an index: a dependency that is not declared is m
 is about a command or about pip itself; elsewhere they are unpacked, which gives the same files in a tenth of the time.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -18,7 +16,8 @@ import zipfile
 from email.parser import Parser
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from collections.abc import Iterable, Iterator, Mapping
 
 import pytest
 from attrs import field, frozen
@@ -26,9 +25,6 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from scripts.release import projects
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 type Mode = Literal["wheel", "editable"]
 

@@ -1,20 +1,14 @@
 """The distributions work alone and together, as wheels, as editables, and mixed."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+lazy from _pytest.mark.structures import ParameterSet
 
 from tests.packaging.conftest import NAMES, VERSION
-
-if TYPE_CHECKING:
-    from _pytest.mark.structures import ParameterSet
-
-    from tests.packaging.conftest import Built, Environment, Environments, Mode
+lazy from tests.packaging.conftest import Built, Environment, Environments, Mode
 
 POSTGRES = "converge-storage-postgres"
 CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-file", "converge-storage-sqlite"

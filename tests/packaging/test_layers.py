@@ -1,19 +1,15 @@
 """import-linter sees every module of every distribution, and a forbidden import anywhere is reported."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
 import tomllib
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
 from tests.packaging.conftest import NAMES, ROOT, clean_environ, copy_distributions
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 COPIES_ONLY = """
 import os, sys

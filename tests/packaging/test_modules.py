@@ -1,7 +1,5 @@
 """Which modules are public, and that no modules import each other in a circle."""
 
-from __future__ import annotations
-
 import json
 from graphlib import TopologicalSorter
 

@@ -1,18 +1,13 @@
 """What `converge plugins new` writes passes its own CI, with our wheels and the dependencies that it declares."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.plugins import KINDS
 from tests.packaging.conftest import _link_dependencies, clean_environ
-
-if TYPE_CHECKING:
-    from tests.packaging.conftest import Environment, Environments
+lazy from tests.packaging.conftest import Environment, Environments
 
 pytestmark = pytest.mark.soak
 

@@ -1,7 +1,5 @@
 """Versions, the lower bounds of dependencies, and the changelog."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

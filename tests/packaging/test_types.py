@@ -6,8 +6,6 @@ So is a `type: ignore` on a line in which a checker sees no mistake.
 The programs of the guides and of `converge init` pass pyright as an editor runs it: in its standard mode.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re
@@ -15,7 +13,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 from click.testing import CliRunner
@@ -23,13 +21,9 @@ from click.testing import CliRunner
 from converge.cli.main import cli
 from tests.docs.reader import PAGES, ROOT, blocks_of, programs_in
 from tests.packaging.conftest import NAMES, clean_environ, copy_distributions
+lazy from tests.packaging.conftest import Environment, Environments, Mode
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.packaging.conftest import Environment, Environments, Mode
-
-    Checker = Callable[[Environment, Path], list[str]]
+type Checker = Callable[[Environment, Path], list[str]]
 
 CORE, SQLITE = "converge-core", "converge-storage-sqlite"
 WHEEL: Mode = "wheel"

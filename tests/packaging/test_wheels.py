@@ -1,20 +1,15 @@
 """What is in the wheels and sdists."""
 
-from __future__ import annotations
-
 import configparser
 import tarfile
 from collections import Counter
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.plugins._installed import GROUPS
 from tests.packaging.conftest import NAMES
-
-if TYPE_CHECKING:
-    from tests.packaging.conftest import Built, Wheel
+lazy from tests.packaging.conftest import Built, Wheel
 
 SHARED_LEVELS = (
     "converge",

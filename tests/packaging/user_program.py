@@ -1,7 +1,5 @@
 """What a user might write, run and type-checked against copies of Converge that are installed in every way."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A scripted model on loopback that speaks just enough of the Responses API (Codex) and of Messages (Claude Code)."""
 
-from __future__ import annotations
-
 import json
 import threading
 import uuid

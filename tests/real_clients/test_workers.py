@@ -3,8 +3,6 @@
 Each client has an empty environment and a home of its own. Its proxy is the scripted model, which forwards nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,22 +5,17 @@ billion it also gives right answers. The tests need `llama-server` on the PATH a
 download 3.7 GB from Hugging Face once.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
 from converge.extensions.llm import OpenAIProvider
 from tests.e2e.conftest import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 LISTENING = re.compile(r"listening on (http://127\.0\.0\.1:\d+)\s")
 

@@ -1,8 +1,6 @@
 """An agent with a real model: its tasks end, with a result of the right type or with a reason."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import pytest
 
@@ -14,9 +12,7 @@ from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.loop import AgentRuntime
-
-if TYPE_CHECKING:
-    from converge.extensions.llm import OpenAIProvider
+lazy from converge.extensions.llm import OpenAIProvider
 
 pytestmark = pytest.mark.soak
 

@@ -1,19 +1,14 @@
 """A provider with a real model behind a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.extensions.llm import ChatMessage, ContextFull, Reply
-
-if TYPE_CHECKING:
-    from converge.extensions.llm import OpenAIProvider
+lazy from converge.extensions.llm import OpenAIProvider
 
 pytestmark = pytest.mark.soak
 

@@ -1,7 +1,5 @@
 """`examples/research` with a real model."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

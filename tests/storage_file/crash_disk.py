@@ -6,18 +6,14 @@ other folders. A rename within a folder is one change. Of a file's new content n
 all may be there.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import random
+lazy from collections.abc import Callable, Iterator
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterator
-
-    import pytest
+lazy import pytest
 
 type Tree = dict[str, bytes | None]
 """Path of each file below the root, with its content; None for a folder."""

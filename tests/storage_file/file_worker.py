@@ -1,22 +1,16 @@
 """What the tests run in processes of their own: `file_worker.py TASK PATH …`."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource
 import shutil
 import signal
 import sys
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.core.store import DELETED, Write
 from converge.extensions.storage.file import FileStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 def put_numbers(store: FileStore) -> None:

@@ -1,12 +1,12 @@
 """What a power cut may leave at any moment: the last accepted state or the one under way, and no version twice."""
 
-from __future__ import annotations
-
 import copy
 import os
 import random
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -20,12 +20,7 @@ from converge.extensions.storage.file._records import decode_record
 from tests.storage_file import crash_disk
 from tests.storage_file.crash_disk import Killed, Recorder, read_tree, safe_disk, write_tree
 from tests.thorough import THOROUGH
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 KEYS = [f"k{number}" for number in range(6)]
 

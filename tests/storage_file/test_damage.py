@@ -1,11 +1,10 @@
 """Damaged files: an error that names the place, never a wrong value, and never a version used twice."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -14,10 +13,6 @@ from converge.core.plain import Plain
 from converge.core.store import DELETED
 from converge.extensions.storage.file import FileStore, StoreFolderError
 from converge.extensions.storage.file._records import encode_record, relative_path_of, seal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 VALUE: Plain = {"objective": "a value whose every byte is turned over", "n": [1, 2.5, None, b"\0\1"]}
 

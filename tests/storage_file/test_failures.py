@@ -1,23 +1,17 @@
 """Calls of the system that fail: what raised has changed nothing, what returned is there, and the store goes on."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
 from converge.core.store import DELETED, Write
 from converge.extensions.storage.file import FileStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 CALLS = ("fsync", "ftruncate", "mkdir", "open", "pwrite", "rename", "rmdir", "unlink", "write")
 OPERATIONS: dict[str, tuple[Callable[[FileStore], object], dict[str, Plain]]] = {

@@ -1,7 +1,5 @@
 """What a writer leaves in the folder when it dies or may not grow a file; other processes are the contract's."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

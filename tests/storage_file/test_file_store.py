@@ -1,7 +1,5 @@
 """The file store in one process: the contract, and what is its own."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil
@@ -11,7 +9,8 @@ import time
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -24,9 +23,6 @@ from converge.testing.store import StoreContract
 from converge.testing.store._contract import StoreFixtures
 from tests.descriptors import descriptors
 from tests.thorough import MANY_KEYS, THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @pytest.mark.quick_cases(

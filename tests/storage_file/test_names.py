@@ -1,7 +1,5 @@
 """Keys and file names."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

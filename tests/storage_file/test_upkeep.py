@@ -1,12 +1,12 @@
 """Checking, repairing and compacting: what is damaged is told and moved aside, and everything sound stays."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random
 from contextlib import suppress
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -16,12 +16,7 @@ from converge.extensions.storage.file import FileStore, StoreFolderError
 from converge.extensions.storage.file._records import encode_record, file_name, relative_path_of, seal, shard_of
 from tests.storage_file import crash_disk
 from tests.storage_file.crash_disk import Killed, Recorder, read_tree, safe_disk, write_tree
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 LONG = "long-" * 60
 SOUND: dict[str, Plain] = {f"sound-{number}": {"n": number} for number in range(20)}

@@ -1,7 +1,5 @@
 """One real server for all tests here, and a schema for each."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import socket

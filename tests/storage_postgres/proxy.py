@@ -1,7 +1,5 @@
 """A TCP proxy on the loopback interface that delays, loses and holds back what passes it."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

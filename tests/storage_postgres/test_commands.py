@@ -1,7 +1,5 @@
 """The commands on PostgreSQL: no call of the server for each task, and no password in any output."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

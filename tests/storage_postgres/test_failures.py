@@ -1,7 +1,5 @@
 """Lost connections, lost answers, a server that hangs, crashes or is restored."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import threading

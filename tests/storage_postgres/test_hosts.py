@@ -1,7 +1,5 @@
 """The command on PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

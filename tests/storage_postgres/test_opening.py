@@ -1,7 +1,5 @@
 """Addresses, passwords, TLS, privileges and formats."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Workers are killed and the server crashes or fails over, all through the work."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

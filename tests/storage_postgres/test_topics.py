@@ -1,7 +1,5 @@
 """The outcome of `publish` when the connection breaks during its commit."""
 
-from __future__ import annotations
-
 import asyncio
 
 from converge.app import App

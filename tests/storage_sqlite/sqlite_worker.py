@@ -1,18 +1,13 @@
 """What the tests run in processes of their own: `sqlite_worker.py TASK PATH …`."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource
 import sys
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.core.errors import StoreError
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def fill(path: str, limit: str) -> None:

@@ -1,14 +1,12 @@
 """Checking, compacting and backing up a database while it is in use."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess
 import sys
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 import apsw
 import pytest
@@ -17,9 +15,6 @@ from converge.core.errors import StoreCorruption, StoreError
 from converge.core.store import DELETED
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError, StoreFormatError
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 HEADER = 100
 

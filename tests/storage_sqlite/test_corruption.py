@@ -1,9 +1,7 @@
 """Damaged files: an error that names the place, never a wrong value."""
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import apsw
 import pytest
@@ -12,9 +10,6 @@ from converge.core.errors import StoreCorruption, StoreError
 from converge.core.plain import Plain, pack
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.thorough import examples
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 VALUE: Plain = {"objective": "a value whose every byte is turned over", "n": [1, 2.5, None, b"\0\1"]}
 

@@ -1,7 +1,5 @@
 """Opening a SQLite store: what is made, what is refused, and what is left behind."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 import zlib

@@ -1,7 +1,5 @@
 """What a process meets on a full disk and in a read-only folder; processes that share a file are the contract's."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,12 +1,11 @@
 """The SQLite store in one process: the contract, reading beside a writer, forgetting."""
 
-from __future__ import annotations
-
 import threading
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Callable
 
 import apsw
 import pytest
@@ -17,11 +16,7 @@ from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
 from converge.testing.store import StoreContract
 from tests.storage_sqlite.portable import open_without_flock
 from tests.thorough import MANY_KEYS, THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.extensions.storage.sqlite._rows import Writer
+lazy from converge.extensions.storage.sqlite._rows import Writer
 
 
 @pytest.mark.quick_cases(

@@ -1,13 +1,12 @@
 """Threads that write to one store at the same time: each write is done once, and each thread gets its own result."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator, Sequence
+lazy from pathlib import Path
 
 import apsw
 import pytest
@@ -15,12 +14,7 @@ import pytest
 from converge.core.errors import StoreError, VersionConflict
 from converge.core.store import DELETED
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from converge.extensions.storage.sqlite._rows import Writer
+lazy from converge.extensions.storage.sqlite._rows import Writer
 
 CALLERS = 16
 

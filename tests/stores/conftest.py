@@ -1,15 +1,10 @@
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 
 from tests.stores.harness import FOLDER
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture

@@ -1,20 +1,16 @@
 """Running the workers of these tests, or skipping where the system has no such filters."""
 
-from __future__ import annotations
-
 import json
 import os
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Sequence
 
 import pytest
 
 from tests.stores.syscall_faults import Outcome, Unsupported, run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 __all__ = ["ENVIRONMENT", "FOLDER", "Sweep", "run_or_skip", "sweep"]
 

@@ -5,15 +5,14 @@ They are the same each time, unless they are to explore; then a failing one is m
 Prints JSON: how many faults were injected.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
+lazy from collections.abc import Callable
 
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
@@ -25,11 +24,7 @@ from tests.stores.kinds import open_store, stored
 from tests.stores.reader import Reader
 from tests.stores.replica import Replica
 from tests.stores.syscall_faults import MODES, Disk, Mode, attach
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 KEYS = st.sampled_from(["a", "b", "c", "d"])
 LONG: dict[Plain, Plain] = {"long": "x" * 3000, "longer": "y" * 9000}

@@ -1,20 +1,15 @@
 """The stores on disk that the tests run over, and mistakes that the tests have to catch."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
+lazy from collections.abc import Mapping
+lazy from os import PathLike
+lazy from pathlib import Path
 
 from converge.core.store import DELETED, Deleted, VersionedStore
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from os import PathLike
-    from pathlib import Path
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 __all__ = ["KINDS", "MISTAKES", "REMEMBERED", "open_store", "stored"]
 

@@ -1,19 +1,14 @@
 """What the sweeps do to a store, and what the store holds before and after."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable, Iterable
+lazy from contextlib import ExitStack
+lazy from pathlib import Path
 
 from converge.core.store import VersionedStore, Write
 from tests.stores.kinds import open_store
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from contextlib import ExitStack
-    from pathlib import Path
-
-    from converge.core.errors import StoreError
-    from converge.core.plain import Plain
+lazy from converge.core.errors import StoreError
+lazy from converge.core.plain import Plain
 
 __all__ = ["BEFORE", "READS", "WRITES", "Operation", "damage", "filled", "shown", "version"]
 

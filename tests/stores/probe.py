@@ -1,7 +1,5 @@
 """What the tests of the injector run: `probe.py TASK ROOT`."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os
@@ -9,12 +7,9 @@ import signal
 import sys
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from tests.stores.syscall_faults import Disk, attach, run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def outcomes(root: str) -> None:

@@ -1,19 +1,14 @@
 """A second process that opens what the first one wrote."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
 import socket
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.stores.kinds import open_store, stored
 from tests.stores.syscall_faults import die_with_parent
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 __all__ = ["Reader"]
 

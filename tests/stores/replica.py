@@ -1,15 +1,9 @@
 """What one gets who only follows the feed of a store."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.core._store.records import Follower
 from converge.core.store import DELETED
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 __all__ = ["Replica"]
 

@@ -3,8 +3,6 @@
 Prints JSON: in how many cases a call failed, which errors the stores raised, and what was wrong, in sentences.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import shutil
@@ -14,7 +12,8 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Callable, Iterator
 
 from converge.core.errors import StoreError
 from converge.core.store import DELETED, VersionedStore
@@ -25,11 +24,7 @@ from tests.stores.reader import Reader
 from tests.stores.replica import Replica
 from tests.stores.syscall_faults import Disk, Mode, attach
 from tests.stores.syscalls import FAILS_WITH
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 MODES_OF: dict[str, dict[int, Mode]] = {
     "once": dict.fromkeys(FAILS_WITH, "once"),

@@ -16,8 +16,6 @@ Nothing waits without a limit: the process under test is killed when its time is
 when its parent dies; without a supervisor the kernel refuses the filtered calls.
 """
 
-from __future__ import annotations
-
 import array  # noqa: F401  # `socket.send_fds` imports it, which nobody could answer after the filter is loaded
 import ctypes
 import errno
@@ -37,13 +35,11 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from queue import SimpleQueue
 from types import MappingProxyType
-from typing import IO, TYPE_CHECKING, Literal, NamedTuple, TypeVar, cast
+from typing import IO, Literal, NamedTuple, TypeVar, cast
+lazy from collections.abc import Callable, Iterator, Mapping, Sequence
+lazy from pathlib import Path
 
 from tests.stores.syscalls import ARCHITECTURE, CALLS, FAILS_WITH, Call, Memory, kind_of, paths_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from pathlib import Path
 
 __all__ = ["MODES", "Disk", "Fault", "Mode", "Outcome", "Unsupported", "attach", "run"]
 

@@ -1,15 +1,11 @@
 """The calls of the Linux kernel that touch files: their numbers, what they touch, and with which errors they fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 import platform
 import struct
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from typing import NamedTuple
+lazy from collections.abc import Sequence
 
 __all__ = ["ARCHITECTURE", "CALLS", "FAILS_WITH", "Architecture", "Call", "Memory", "kind_of", "paths_of"]
 

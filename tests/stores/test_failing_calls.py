@@ -1,22 +1,16 @@
 """Stores on disk when calls of the system fail: what raised has changed nothing, what returned is there."""
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 import pytest
+lazy from _pytest.mark.structures import ParameterSet
 
 from tests.stores.harness import Sweep, run_or_skip, sweep
 from tests.stores.kinds import KINDS
 from tests.thorough import THOROUGH
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from _pytest.mark.structures import ParameterSet
 
 HISTORIES = str(Path(__file__).with_name("histories.py"))
 MODES = ("once", "broken")

@@ -1,7 +1,5 @@
 """What a store on a network asks of its users: few calls, none on the event loop, and care with lost answers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import traceback

@@ -1,11 +1,10 @@
 """A store whose files are replaced, deleted or restored while it is open says so, and accepts no more writes."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 from contextlib import closing
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import apsw
 import pytest
@@ -13,12 +12,7 @@ import pytest
 from converge.core.errors import StoreReplaced
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.sqlite import SQLiteStore, _base
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """The injector: it fails what it shall, and nothing else, and never keeps a process waiting."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

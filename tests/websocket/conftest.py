@@ -1,10 +1,8 @@
 """Hubs on loopback, agents connected to them, and clients that speak the protocol by hand."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from websockets.asyncio.client import ClientConnection, connect
@@ -13,9 +11,6 @@ from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.network.transport.websocket import WebSocketHub, WebSocketTransport
 from converge.network.transport.websocket._protocol import MAX_PACKET_BYTES, NO_CERTIFICATE, ClientEvent, ClientProtocol
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
 
 ALICE, BOB, CAROL = (Identity.generate() for _ in range(3))
 

@@ -1,7 +1,5 @@
 """A hub under attack: half-open frames, silence, one who reads nothing, sizes, floods of connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The gate of connections and the boxes of messages hold their bounds."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever some agents send through a hub, there is room for another one, whose message overtakes theirs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

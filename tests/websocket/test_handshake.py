@@ -1,7 +1,5 @@
 """The handshake refuses every mutation: as a state machine, and at a hub that listens."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable

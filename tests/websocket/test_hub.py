@@ -1,14 +1,12 @@
 """The life of a hub: where it listens, who may connect, how it ends; and TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import socket
 import ssl
 import time
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -27,9 +25,6 @@ from converge.network.transport.websocket import (
 )
 from converge.network.transport.websocket._protocol import encode_messages
 from tests.websocket.conftest import ALICE, BOB, CAROL, Agents, all_of, by_hand, to, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def write_certificate(folder: Path, name: str, host: str = "localhost") -> tuple[Path, Path]:

@@ -1,7 +1,5 @@
 """`converge hub` as a user starts it: what it prints, how it ends, and a run of two processes that talk through it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal
@@ -11,17 +9,14 @@ import sys
 import textwrap
 import urllib.request
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
 from converge.core.identity import Identity
 from converge.network.transport.websocket import HubRefused, WebSocketTransport
 from tests.websocket.conftest import ALICE, BOB, all_of, to
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 COMMAND = [sys.executable, "-m", "converge.cli", "hub"]
 

@@ -1,7 +1,5 @@
 """What a transport and an asker learn when the hub is gone, hangs, or refuses an answer."""
 
-from __future__ import annotations
-
 import pytest
 
 from converge.app import AnswerFailed, App

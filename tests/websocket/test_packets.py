@@ -1,7 +1,5 @@
 """Packets: round trips, hard limits before decoding, and 100,000 mutations against both state machines."""
 
-from __future__ import annotations
-
 import random
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """The message that has begun and not ended is found, however its bytes are cut."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

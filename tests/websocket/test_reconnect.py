@@ -1,10 +1,9 @@
 """Connections that break: a proxy cuts them after any byte, hubs go away and come back."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import AsyncIterator
 
 import pytest
 
@@ -15,9 +14,6 @@ from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.transport.websocket import HubRefused, HubUnreachable, WebSocketHub, WebSocketTransport
 from converge.network.transport.websocket._session import HubSession
 from tests.websocket.conftest import ALICE, BOB, Agents, all_of, to, until, within
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Proxy:

@@ -1,7 +1,5 @@
 """Routing: whom a message is for, and who may say it."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 from hypothesis import given

@@ -1,18 +1,13 @@
 """Agents on a hub that start and stop under traffic, again and again."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.websocket import WebSocketHub, WebSocketTransport
 from tests.core.runtime.cycling import Setup, cycles
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture

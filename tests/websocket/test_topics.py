@@ -1,7 +1,5 @@
 """The outcome of `publish` through a hub."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """The transport as an agent uses it: sending, receiving, being told what cannot arrive, starting and stopping."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

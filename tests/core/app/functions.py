@@ -1,7 +1,5 @@
 """An app for the tests. Its plain functions are imported by the processes that run them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Functions as tasks and as agents: what is called comes back, fails with its reason, or is refused at the call."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import functools as tools
@@ -16,8 +14,9 @@ import threading
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from uuid import uuid4
+lazy from collections.abc import Callable, Coroutine, Iterable
 
 import pytest
 
@@ -32,11 +31,7 @@ from tests.core.app import functions, typed_functions
 from tests.core.app.functions import app
 from tests.core.app.typed_functions import Order, Part, Size, sort_parts
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
-
-    from converge.core.store import Write
+lazy from converge.core.store import Write
 
 PATIENCE_SEC = 20.0
 

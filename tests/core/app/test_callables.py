@@ -1,7 +1,5 @@
 """A function that works when it is called works as a task, a step, an agent and a subscriber."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Limits across processes, and the constraints that a task gets from its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,13 +1,12 @@
 """A program becomes a configuration: its functions are the agents."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess
 import sys
-from typing import TYPE_CHECKING
 from unittest.mock import patch
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,10 +16,6 @@ from converge.application._plugins import ConfiguredPlugins
 from converge.application._program import load_target
 from converge.plugins import PluginError
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 PROGRAM = """
 from converge.app import App, Worker

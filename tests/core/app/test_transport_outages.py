@@ -1,7 +1,5 @@
 """Workflows on a transport that is down for long, and answers that a transport refuses."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

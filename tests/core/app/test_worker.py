@@ -1,11 +1,10 @@
 """A `Worker` does its tasks beside `decide`, and every one of them comes to an end."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -18,9 +17,6 @@ from converge.policy.safety import ResourceLimits
 from converge.runtime.loop import AgentRuntime
 from tests.core.runtime.conftest import until
 from tests.thorough import examples
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 pytestmark = pytest.mark.quick
 

@@ -1,19 +1,14 @@
 """Reading `converge.toml`, what goes on top of it, and how mistakes in it are told."""
 
-from __future__ import annotations
-
 import os
 import pickle
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Mapping, Sequence
 
 import pytest
 
 from converge.application.config import AgentConfig, Config, LogConfig, PoolConfig, RunConfig, load_config
 from converge.runtime.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 pytestmark = pytest.mark.quick
 

@@ -1,13 +1,11 @@
 """The identities of a run, and the lock that keeps two runs from using them at once."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -15,9 +13,6 @@ from converge.application._keys import members, run_lock
 from converge.application.config import Config, load_config
 from converge.core.errors import IdentityError
 from converge.runtime.errors import AlreadyRunning
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.quick
 

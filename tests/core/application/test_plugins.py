@@ -1,12 +1,11 @@
 """Executors, tools and handlers by name, in a configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator, Mapping
 
 import pytest
 from attrs import evolve, field, frozen, validators
@@ -21,12 +20,8 @@ from converge.plugins import PluginError, default_manager
 from converge.runtime._processes.executor import ProcessExecutor
 from converge.runtime.errors import ConfigError
 from converge.runtime.executor import Refused, StandardExecutor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from converge.core.message import Message
-    from converge.core.task import Task
+lazy from converge.core.message import Message
+lazy from converge.core.task import Task
 
 
 @tool

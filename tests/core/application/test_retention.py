@@ -1,9 +1,7 @@
 """`[retention]`: a run deletes what ended longer ago than its configuration says."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -15,9 +13,6 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime import _services
 from converge.runtime.errors import ConfigError
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.quick
 

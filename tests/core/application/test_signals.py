@@ -1,18 +1,13 @@
 """A request to stop, in processes that are really told to."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 
 from converge.runtime._signals import stop_signals
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.quick
 

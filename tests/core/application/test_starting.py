@@ -1,7 +1,5 @@
 """Starting and stopping many runtimes at once."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

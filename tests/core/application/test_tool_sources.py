@@ -1,7 +1,5 @@
 """Sources of several tools: opened before the agents start, shared between them, closed after them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence

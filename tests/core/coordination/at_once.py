@@ -1,15 +1,10 @@
 """Processes that begin at one instant, so that what they do is a race also on few cores."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+lazy from collections.abc import Iterable, Sequence
 
 __all__ = ["run_at_once"]
 

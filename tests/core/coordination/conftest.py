@@ -1,20 +1,14 @@
 """A clock that the test moves, and managers on one set of data, in memory and in SQLite."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from converge.core.store import VersionedStore
+lazy from converge.core.store import VersionedStore
 
 
 class ManualClock:

@@ -1,15 +1,11 @@
 """A store whose next write fails, before or after it is done, as a process that is killed there would see it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from converge.core._store.format import migrate
 from converge.core.store import VersionedStore
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 Crash = Literal["before", "after"] | None
 

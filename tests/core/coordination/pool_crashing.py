@@ -1,18 +1,12 @@
 """A store in memory that a test lets fail at the n-th operation, as the death of a process at that moment would."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy import builtins
+lazy from collections.abc import Iterable
 
 from converge.core.store import VersionedStore, Write
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    import builtins
-    from collections.abc import Iterable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Change
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Change
 
 
 class Crash(Exception):

@@ -2,12 +2,10 @@
 Unix time to begin at on stdin, once it has said that it is ready.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.errors import VoteRefused
@@ -15,12 +13,8 @@ from converge.coordination.pool_manager import PoolManager
 from converge.core.errors import VersionConflict
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.trust import TrustModel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 AGENTS = 40
 

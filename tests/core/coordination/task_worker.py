@@ -3,12 +3,10 @@
 Each says that it is ready, and reads from stdin at which Unix time to begin.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.coordination.ballots import BallotBox
 from converge.coordination.errors import ClaimLost
@@ -16,11 +14,7 @@ from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import VersionConflict
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 def wait_until(instant: float) -> None:

@@ -1,7 +1,5 @@
 """Records of pools and ballots that somebody else wrote, or damaged: denied or refused, by documented errors only."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

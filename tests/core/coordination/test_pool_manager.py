@@ -1,8 +1,7 @@
-from __future__ import annotations
-
 import sys
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Mapping
 
 import pytest
 from attrs import frozen
@@ -29,11 +28,7 @@ from converge.policy.governance import (
     UnrestoredGovernance,
 )
 from converge.policy.trust import TrustModel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 @pytest.fixture

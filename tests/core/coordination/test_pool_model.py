@@ -1,7 +1,5 @@
 """The members of pools under two managers on one store, against a model: reopened, and dead before any operation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

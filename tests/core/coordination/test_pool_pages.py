@@ -1,7 +1,5 @@
 """The example of the page on pools runs, and what it asserts holds."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

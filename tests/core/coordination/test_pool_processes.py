@@ -1,7 +1,5 @@
 """Real processes that join, leave, vote and count outcomes at one instant, in one SQLite file and in one folder."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,9 +1,8 @@
 """What ended long ago is deleted, in small steps, by any process; nothing else is."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -23,12 +22,7 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.test_task_invariants import DyingStore, ProcessDied
 from tests.thorough import examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from converge.core.store import Store, VersionedStore
+lazy from converge.core.store import Store, VersionedStore
 
 DAY = 86_400.0
 MINUTE = 60.0

@@ -1,7 +1,5 @@
 """What an operator sees of a store, and taking a task away from an agent."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

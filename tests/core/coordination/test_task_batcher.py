@@ -1,11 +1,11 @@
 """Moves of many agents in one event loop: committed together, each with its own answer."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -18,12 +18,7 @@ from converge.core.plain import Plain, pack
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
-
-    from converge.core.store import Write
+lazy from converge.core.store import Write
 
 pytestmark = pytest.mark.quick
 

@@ -1,20 +1,14 @@
 """Hosts whose clocks are wrong, and processes that sleep: a claim is lost only when its holder is gone."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from tests.core.coordination.conftest import ManualClock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 pytestmark = pytest.mark.quick
 

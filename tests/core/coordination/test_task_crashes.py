@@ -1,9 +1,8 @@
 """A store that fails at the n-th write or read, for every n."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy import builtins
+lazy from collections.abc import Callable, Iterable, Mapping
 
 import pytest
 
@@ -14,12 +13,7 @@ from converge.core.errors import CursorExpired
 from converge.core.store import Change, VersionedStore, Write
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    import builtins
-    from collections.abc import Callable, Iterable, Mapping
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 class Failing(MemoryStore):

@@ -1,8 +1,6 @@
 """Tasks that wait: for other tasks, and for the end of a pause."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -11,11 +9,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.store import Write
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.core.coordination.conftest import ManualClock
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

@@ -1,10 +1,9 @@
 """Waiting for the end of a task, its history, dead tasks and requeueing them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -13,12 +12,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.core.coordination.conftest import ManualClock
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

@@ -5,9 +5,8 @@ only what was acknowledged is known; and wall clocks jump by an hour. The invari
 docs/reference/guarantees.md.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from attrs import asdict
@@ -24,12 +23,8 @@ from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.coordination.conftest import ManualClock
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Change
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Change
 
 TTL = 10.0
 AGENTS = ["a", "b", "c"]

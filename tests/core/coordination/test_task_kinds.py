@@ -1,7 +1,5 @@
 """Tasks are counted by kind, in bounded memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from converge.coordination.controls import Control

@@ -1,21 +1,15 @@
 """Expiry, renewal, fencing and the bound on attempts, with a clock that the test moves."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
 from converge.coordination.errors import ClaimLost
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

@@ -1,10 +1,9 @@
 """Submitting, listing and the plain way of a task, on both stores."""
 
-from __future__ import annotations
-
 import gc
-from typing import TYPE_CHECKING
 from unittest.mock import patch
+lazy import builtins
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -15,14 +14,9 @@ from converge.coordination.task_manager import CancelMove, TaskManager
 from converge.core.store import Store
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
-
-if TYPE_CHECKING:
-    import builtins
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

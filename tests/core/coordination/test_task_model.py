@@ -1,8 +1,7 @@
 """Random histories of two managers and three agents on one store, compared with a model step by step."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from attrs import define
@@ -21,12 +20,8 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.plain import Plain
+lazy from tests.core.coordination.conftest import ManualClock
 
 TTL = 10.0
 SLOTS = ["t0", "t1", "t2"]

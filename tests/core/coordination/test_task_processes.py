@@ -1,7 +1,5 @@
 """Real processes that claim, join and vote in one SQLite file."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

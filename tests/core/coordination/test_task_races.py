@@ -1,11 +1,9 @@
 """Threads that do different things to one task at the same instant."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -15,11 +13,7 @@ from converge.core.errors import VersionConflict
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from tests.thorough import THOROUGH
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 
 @pytest.fixture(autouse=True)

@@ -1,8 +1,7 @@
 """The transitions, without any store."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -11,9 +10,6 @@ from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core.plain import Plain, pack, unpack
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.quick
 

@@ -1,8 +1,7 @@
 """Claims and reports of one tick in one commit: each is judged as if it stood alone."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable
 
 import pytest
 
@@ -10,11 +9,7 @@ from converge.coordination.errors import ClaimLost, UnknownTask
 from converge.coordination.task_manager import Claim, TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from converge.core.store import Write
+lazy from converge.core.store import Write
 
 pytestmark = pytest.mark.quick
 

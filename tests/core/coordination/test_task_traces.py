@@ -1,7 +1,5 @@
 """A task names the trace it was submitted in, and is no other task for that."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import asdict
 

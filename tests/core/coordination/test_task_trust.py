@@ -1,9 +1,8 @@
 """Trust from what became of tasks."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from attrs import evolve
@@ -15,11 +14,7 @@ from converge.coordination.task_trust import TaskTrust, _outcomes_of
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.policy.trust import TrustModel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.store import Store, VersionedStore
+lazy from converge.core.store import Store, VersionedStore
 
 pytestmark = pytest.mark.quick
 

@@ -1,7 +1,5 @@
 """The sentence of a task: what it says, that it is always well formed, and that it is true."""
 
-from __future__ import annotations
-
 import random
 import re
 from itertools import product

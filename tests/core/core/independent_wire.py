@@ -4,8 +4,6 @@ Nothing of Converge is imported here, and no msgpack library: it shows that the 
 Converge what has to be refused.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Copies of messages, which transports of one process make for each receiver."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import copy
 import hashlib
 import logging
@@ -14,6 +12,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+lazy import base64
 
 import attrs
 import pytest
@@ -337,7 +336,6 @@ def test_equality_goes_by_public_key_and_by_being_able_to_sign() -> None:
 
 
 def spellings(secret: bytes) -> list[str]:
-    import base64
 
     return [
         secret.hex(),

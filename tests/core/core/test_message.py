@@ -1,10 +1,9 @@
-from __future__ import annotations
-
 import copy
 import pickle
 import time
 import uuid
 from typing import Any
+lazy import hashlib
 
 import attrs
 import msgpack
@@ -44,7 +43,6 @@ def foreign(payload: bytes, timestamp: bytes = b"\xcd\x03\xe8") -> bytes:
 
 
 def wire_leaf(body: bytes) -> bytes:
-    import hashlib
 
     return hashlib.sha256(b"\x00" + body).digest()
 

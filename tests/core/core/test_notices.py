@@ -1,7 +1,5 @@
 """Being told that a store was written, and how often it is asked all the same."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess
@@ -10,7 +8,9 @@ import threading
 from contextlib import closing
 from itertools import accumulate
 from multiprocessing.connection import wait
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -19,12 +19,7 @@ from converge.core._store.notices import NOTIFIED_INTERVAL_SEC, POLL_INTERVAL_SE
 from converge.core.store import Feed, FileNotices
 from converge.extensions.storage.memory import MemoryStore
 from tests.descriptors import descriptors
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from converge.core.store import Notices
+lazy from converge.core.store import Notices
 
 pytestmark = pytest.mark.quick
 

@@ -1,7 +1,5 @@
 """The value domain and its encoding."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from enum import IntEnum

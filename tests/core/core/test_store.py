@@ -1,14 +1,13 @@
 """The minimal store, its adapter, the feed index, and that the contract catches broken stores."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 import sys
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING
+lazy import builtins
+lazy from collections.abc import Iterable, Iterator
 
 import pytest
 from attrs import Factory, define
@@ -20,10 +19,6 @@ from converge.core.store import DELETED, Change, Feed, Store, Write, check_key, 
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.store import StoreContract
 from tests.thorough import MANY_KEYS, examples
-
-if TYPE_CHECKING:
-    import builtins
-    from collections.abc import Iterable, Iterator
 
 
 class FourMethodStore(Store):

@@ -1,7 +1,5 @@
 """Tasks as logs and tables show them: short, whatever is in them."""
 
-from __future__ import annotations
-
 from uuid import uuid6, uuid7
 
 import pytest

@@ -3,8 +3,6 @@
 The independent reader says for every frame what has to come of it.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import time

@@ -1,7 +1,5 @@
 """The vectors of spec/wire-format.md, proved by a reader written from that page alone, and by Converge."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

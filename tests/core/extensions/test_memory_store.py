@@ -1,10 +1,9 @@
 """The store in memory."""
 
-from __future__ import annotations
-
 import sys
 import threading
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -13,9 +12,6 @@ from converge.core.store import DELETED, Store, Write
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.store import StoreContract
 from tests.thorough import examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class TestMemoryStore(StoreContract):

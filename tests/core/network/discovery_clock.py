@@ -1,13 +1,7 @@
 """A clock that the test moves, and what the tests of discovery have in common."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.network.discovery import DiscoveryQuery
-
-if TYPE_CHECKING:
-    from converge.network.discovery import DiscoveryService
+lazy from converge.network.discovery import DiscoveryService
 
 EVERYBODY = DiscoveryQuery()
 

@@ -1,7 +1,5 @@
 """A process whose agent is discoverable while it lives: prints its id when it is, and runs until it is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

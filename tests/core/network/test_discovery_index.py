@@ -1,7 +1,5 @@
 """The index against going through all of it."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Agents that are registered without a node and have to be renewed, in one process and in several on one store."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

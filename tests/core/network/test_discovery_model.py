@@ -1,7 +1,5 @@
 """Random histories of two services on one store, compared with a model that goes through everything."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Agents that are registered for a node are there while its heart beats."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Agents that run: found while they live, whatever becomes of their processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Descriptors that their agents have signed, and forged ones."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable, Iterator

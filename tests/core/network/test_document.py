@@ -1,11 +1,14 @@
-from __future__ import annotations
-
 import re
 import subprocess
 import sys
 from pathlib import Path
+lazy import inspect
 
 import pytest
+
+lazy from converge.core._names import RETIRED, REVOKED
+lazy from converge.network.replay_window import ReplayWindow
+lazy from converge.network.transport.base import Transport
 
 DOCS = Path(__file__).parents[3] / "docs/reference"
 
@@ -26,11 +29,6 @@ def test_each_example_of_the_page_runs(page: str, printed: list[str]) -> None:
 
 
 def test_every_refusal_that_can_be_counted_is_in_the_table() -> None:
-    import inspect
-
-    from converge.core._names import RETIRED, REVOKED
-    from converge.network.replay_window import ReplayWindow
-    from converge.network.transport.base import Transport
 
     code = inspect.getsource(Transport) + inspect.getsource(ReplayWindow)
     reasons = set(re.findall(r'return "(\w+)"', code)) | {"malformed", RETIRED, REVOKED}

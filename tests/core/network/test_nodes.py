@@ -1,7 +1,5 @@
 """The heartbeats of processes, as others see them."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

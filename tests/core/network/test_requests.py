@@ -1,10 +1,8 @@
 """Requests and their answers: from whom was asked, once, in time, and to who asked."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import pytest
 
@@ -16,9 +14,6 @@ from converge.network.errors import Undeliverable
 from converge.network.network import MAX_REQUESTS, AgentNetwork, Requests
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.network.transport.store import StoreTransport
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = pytest.mark.quick
 

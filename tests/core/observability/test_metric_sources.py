@@ -1,15 +1,11 @@
 """What is counted elsewhere, and asked for when somebody looks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 
 from converge.observability.metrics import _DROPPED, _SOURCE_FAILURES, MetricsCollector, Sample
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.quick
 

@@ -1,11 +1,10 @@
-from __future__ import annotations
-
 import errno
 import json
 import os
 import stat
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -14,9 +13,6 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.observability.errors import ReplayLogError
 from converge.observability.replay import _DEFAULT_MAX_EVENTS, ReplayLog
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.quick
 

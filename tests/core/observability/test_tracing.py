@@ -1,10 +1,8 @@
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re
 import threading
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Iterator
 
 import pytest
 from hypothesis import given
@@ -26,9 +24,6 @@ from converge.observability.tracing import (
     trace,
     unregister_span_exporter,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 pytestmark = pytest.mark.quick
 

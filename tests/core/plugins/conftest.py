@@ -1,21 +1,15 @@
 """Dummy distributions as an installer would leave them: a folder with `*.dist-info` and the modules beside it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
 import textwrap
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator, Mapping
+lazy from pathlib import Path
 
 import pytest
 
 from converge.plugins import PluginManager
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
 
 OURS = sorted({plugin.distribution for plugin in PluginManager().list()})
 """The distributions installed beside those of the tests."""

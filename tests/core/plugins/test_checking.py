@@ -1,16 +1,12 @@
-from __future__ import annotations
-
 import sys
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.core.plugins.conftest import OURS
-
-if TYPE_CHECKING:
-    from converge.plugins import CheckResult, PluginManager
-    from tests.core.plugins.conftest import Site
+lazy from converge.plugins import CheckResult, PluginManager
+lazy from tests.core.plugins.conftest import Site
+lazy from tests.e2e.conftest import is_alive
 
 GOOD = "class Store:\n    pass\n"
 
@@ -139,7 +135,6 @@ def test_a_timeout_is_positive(manager: PluginManager, timeout: float) -> None:
 
 def ended(pid: int) -> bool:
     """Whether the process ends within ten seconds: a killed one needs a moment to be gone."""
-    from tests.e2e.conftest import is_alive  # it needs POSIX
 
     end = time.monotonic() + 10.0
     while is_alive(pid) and time.monotonic() < end:

@@ -1,15 +1,11 @@
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import pytest
 from attrs import define, frozen
 
 from converge.plugins import PluginManager, Secret, plugin_field
-
-if TYPE_CHECKING:
-    from tests.core.plugins.conftest import Site
+lazy from tests.core.plugins.conftest import Site
 
 
 @define

@@ -1,14 +1,9 @@
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING
 
 import pytest
 
 from converge.plugins import PluginManager, PluginOptionsError, PluginUnknown
-
-if TYPE_CHECKING:
-    from tests.core.plugins.conftest import Site
+lazy from tests.core.plugins.conftest import Site
 
 GOOD = "class Store:\n    pass\n"
 

@@ -1,8 +1,5 @@
-from __future__ import annotations
-
 import json
 import sys
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -17,9 +14,7 @@ from converge.plugins import (
     default_manager,
 )
 from converge.plugins._installed import GROUPS
-
-if TYPE_CHECKING:
-    from tests.core.plugins.conftest import Site
+lazy from tests.core.plugins.conftest import Site
 
 GOOD = "class Store:\n    pass\n"
 

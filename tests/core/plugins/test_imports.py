@@ -1,12 +1,9 @@
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING
 
 import converge.plugins
-
-if TYPE_CHECKING:
-    from tests.core.plugins.conftest import Site
+lazy from converge.plugins._hooks import DriverSpecs
+lazy from converge.plugins._installed import KINDS
+lazy from tests.core.plugins.conftest import Site
 
 HEAVY = (
     "asyncio",
@@ -56,8 +53,6 @@ def test_what_the_package_exports_can_be_had() -> None:
 
 
 def test_every_hook_and_its_argument_is_documented() -> None:
-    from converge.plugins._hooks import DriverSpecs
-    from converge.plugins._installed import KINDS
 
     for kind in KINDS:
         assert "`name`" in (getattr(DriverSpecs, f"converge_find_{kind}").__doc__ or "")

@@ -1,17 +1,11 @@
-from __future__ import annotations
-
 import shutil
 import sys
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from converge.plugins import PluginInfo, PluginManager, PluginUnknown
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.core.plugins.conftest import Site
+lazy from tests.core.plugins.conftest import Site
 
 EXPLODING = "raise SystemExit('imported')\n"
 

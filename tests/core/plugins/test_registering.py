@@ -1,16 +1,10 @@
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+lazy from collections.abc import Generator
 
 import pytest
 
 from converge.plugins import PluginIncompatible, PluginManager, PluginUnknown, hookimpl
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from tests.core.plugins.conftest import Site
+lazy from tests.core.plugins.conftest import Site
 
 pytestmark = pytest.mark.quick
 

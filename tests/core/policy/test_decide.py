@@ -1,16 +1,12 @@
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Mapping
 
 import pytest
 
 from converge.policy.admission import AdmissionPolicy, OpenAdmission, WhitelistAdmission, admits
 from converge.policy.governance import DemocraticGovernance, GovernanceModel, decide
 from converge.policy.trust import TrustModel, is_trusted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 pytestmark = pytest.mark.quick
 

@@ -1,11 +1,10 @@
 """Rates and totals: what they allow in any time, what they refuse to be made of, and what a refusal costs."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
 import pytest
 from hypothesis import given
@@ -13,9 +12,6 @@ from hypothesis import strategies as st
 
 from converge.policy.errors import PolicyOptionError
 from converge.policy.limits import Exceeded, Limit, Limiter, Limits, Meter, take
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 pytestmark = pytest.mark.quick
 

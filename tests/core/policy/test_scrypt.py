@@ -1,7 +1,6 @@
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode
+lazy from base64 import b64encode
 
 import pytest
 
@@ -20,7 +19,6 @@ def test_a_verifier_is_scrypt_of_the_token_under_its_salt() -> None:
 
 def test_a_verifier_of_higher_cost_is_honoured() -> None:
     key = hashlib.scrypt(b"token", salt=b"0123456789abcdef", n=2**15, r=8, p=1, dklen=32, maxmem=2**26)
-    from base64 import b64encode
 
     verifier = f"scrypt$32768$8$1${b64encode(b'0123456789abcdef').decode()}${b64encode(key).decode()}"
     assert verifies(verifier, "token")

@@ -1,9 +1,8 @@
 """Limits that several processes share: never more than they allow, whoever asks, and a restart gives nothing."""
 
-from __future__ import annotations
-
 import multiprocessing
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -14,9 +13,6 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.limits import Exceeded, Limit, Limiter, Limits, SharedLimiter, take
 from tests.thorough import examples
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 START = 1_700_000_000.0
 

@@ -1,7 +1,5 @@
 """The rule of trust."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trust that is kept in a store: shared, restored, counted once, whoever dies when."""
 
-from __future__ import annotations
-
 import copy
 import math
 import threading

@@ -1,14 +1,7 @@
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from converge.policy.admission import UnrestoredAdmission, admits
 from converge.policy.governance import UnrestoredGovernance, decide
-
-if TYPE_CHECKING:
-    import pytest
 
 pytestmark = pytest.mark.quick
 

@@ -1,7 +1,5 @@
 """Tools that misbehave, in a module that their processes import."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal

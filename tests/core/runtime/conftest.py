@@ -1,10 +1,9 @@
 """Agents that do as the test says, on real transports of a registry of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Callable
 
 import pytest
 
@@ -15,12 +14,8 @@ from converge.network.transport.local import LocalTransport, LocalTransportRegis
 from converge.observability.metrics import MetricsCollector
 from converge.runtime import _inbox as backlog
 from converge.runtime.loop import AgentRuntime
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from converge.core.task import Task
-    from converge.network.transport.base import Transport
+lazy from converge.core.task import Task
+lazy from converge.network.transport.base import Transport
 
 PATIENCE_SEC = 10.0
 

@@ -1,7 +1,5 @@
 """Cycles of starting and stopping agents under traffic, on whatever transport, and what they leave behind."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -9,7 +7,8 @@ import threading
 import time
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
+lazy from collections.abc import AsyncIterator, Callable
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import ClaimTask, Decision, SendMessage
@@ -22,12 +21,8 @@ from converge.network.errors import Undeliverable
 from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.loop import _STOP_TIMEOUT_SEC, AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from converge.core.store import Store
-    from converge.network.transport.base import Transport
+lazy from converge.core.store import Store
+lazy from converge.network.transport.base import Transport
 
 NEWS = Topic("news")
 

@@ -1,10 +1,7 @@
 """A process with one agent that fails on poison: `dead_letter_worker.py <store> <key file>`. Prints what it handles."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import TYPE_CHECKING
 
 from converge.core.agent import Agent
 from converge.core.decisions import Decision
@@ -15,9 +12,7 @@ from converge.network.transport.store import StoreTransport
 from converge.runtime import _inbox as backlog
 from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.loop import AgentRuntime
-
-if TYPE_CHECKING:
-    from converge.core.task import Task
+lazy from converge.core.task import Task
 
 
 def say(what: str) -> None:

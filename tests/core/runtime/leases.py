@@ -1,15 +1,9 @@
 """A task manager on a clock that the test moves, whose renewals can be waited for."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from converge.coordination.task_manager import TaskManager
 from tests.core.network.discovery_clock import ManualClock
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 
 class WatchedLeases(TaskManager):

@@ -1,7 +1,5 @@
 """Tools that run in processes, in a module that they can import without pytest."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from converge.core.tools import tool

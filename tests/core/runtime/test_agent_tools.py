@@ -1,7 +1,5 @@
 """The tools of one agent: those of its runtime, and its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,9 +1,7 @@
 """What an agent can reach while it runs, beside the managers."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -12,9 +10,7 @@ from converge.core.identity import Identity
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.discovery import AgentDescriptor, DiscoveryService
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
-
-if TYPE_CHECKING:
-    from tests.core.runtime.conftest import World
+lazy from tests.core.runtime.conftest import World
 
 pytestmark = pytest.mark.quick
 

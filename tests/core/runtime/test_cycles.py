@@ -1,10 +1,9 @@
 """Starting and stopping under traffic, again and again: nothing stays behind, and nothing is handled twice."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -19,11 +18,7 @@ from converge.network.transport.store import StoreTransport
 from converge.runtime import loop
 from tests.core.runtime.conftest import Scripted
 from tests.core.runtime.cycling import Setup, cycles
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 
 @pytest.fixture(params=["memory", "sqlite", "store transport"])

@@ -1,7 +1,5 @@
 """An agent with poison in its mailbox, in processes that are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

@@ -1,11 +1,11 @@
 """Messages that an agent fails on: tried again while the others go on, and dead letters in the end."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator, Sequence
+lazy from pathlib import Path
 
 import pytest
 
@@ -22,15 +22,10 @@ from converge.runtime._inbox import MAX_FAILURES, MAX_WAITING, Backlog, Delivery
 from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.lifecycle import Lifecycle
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
-    from converge.core.task import Task
-    from tests.core.runtime.conftest import World
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
+lazy from converge.core.task import Task
+lazy from tests.core.runtime.conftest import World
 
 
 class Picky(Scripted):

@@ -4,13 +4,12 @@ Random runs on a virtual clock. Workers raise, hang, forget what they hold, put 
 stored. Hosts die, with all their workers, and start again; their clocks are wrong, and they sleep. Tasks are cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 import pytest
 
@@ -26,12 +25,8 @@ from converge.runtime.loop import AgentRuntime
 from converge.runtime.node import Node
 from converge.testing.simulation import run_in_virtual_time
 from tests.thorough import THOROUGH
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from converge.core.decisions import Decision
-    from converge.core.message import Message
+lazy from converge.core.decisions import Decision
+lazy from converge.core.message import Message
 
 HOSTS, WORKERS_PER_HOST, TASKS = 3, 2, 25
 ACTS = ("done", "done", "done", "slow", "raise", "hang", "forget", "release", "unstorable", "block")

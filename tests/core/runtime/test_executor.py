@@ -1,9 +1,8 @@
 """Carrying out decisions: outcomes, policies, custom handlers, and what keeps one failure from the rest."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
 import pytest
 from attrs import frozen
@@ -40,11 +39,7 @@ from converge.observability.metrics import MetricsCollector
 from converge.observability.replay import ReplayLog
 from converge.policy.safety import ActionPolicy, ResourceLimits
 from converge.runtime.executor import Refused, StandardExecutor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from converge.core.store import Write
+lazy from converge.core.store import Write
 
 pytestmark = pytest.mark.quick
 

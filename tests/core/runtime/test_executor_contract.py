@@ -1,7 +1,5 @@
 """The contract of executors, over those of core and over one that wraps another."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,9 +1,8 @@
 """Bids, proposals and delegations that an agent decides on: in its own name, and refused with the reason."""
 
-from __future__ import annotations
-
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 from attrs import frozen
@@ -31,12 +30,8 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.safety import ActionPolicy
 from converge.runtime.executor import StandardExecutor
 from tests.core.runtime.conftest import Scripted
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.core.agent import Outcome
-    from tests.core.runtime.conftest import World
+lazy from converge.core.agent import Outcome
+lazy from tests.core.runtime.conftest import World
 
 pytestmark = pytest.mark.quick
 

@@ -1,7 +1,5 @@
 """Tools that an agent has called: allowed, bounded, and unable to hurt."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,10 +1,10 @@
 """Nobody starves: neither other agents, nor tasks, nor renewals, nor messages, whatever there is much of."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,12 +17,7 @@ from converge.network.errors import Undeliverable
 from converge.runtime.scheduler import Scheduler
 from tests.core.runtime.conftest import Scripted, until
 from tests.core.runtime.leases import WatchedLeases
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.core.runtime.conftest import Peer, World
+lazy from tests.core.runtime.conftest import Peer, World
 
 
 class Worker(Scripted):

@@ -1,10 +1,8 @@
 """Health tells the truth, whatever ends the loop or the listener of an agent, and who waits for the runtime is told."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -20,9 +18,7 @@ from converge.runtime._inbox import Inbox
 from converge.runtime.loop import AgentRuntime
 from converge.runtime.scheduler import Scheduler
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
-
-if TYPE_CHECKING:
-    from tests.core.runtime.conftest import World
+lazy from tests.core.runtime.conftest import World
 
 
 def task_of(part: str) -> asyncio.Task[Any]:

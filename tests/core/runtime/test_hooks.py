@@ -1,11 +1,10 @@
 """What the listeners of a runtime are told, and when."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -21,11 +20,7 @@ from converge.plugins import PluginError, hookimpl
 from converge.runtime.errors import ConfigError
 from converge.runtime.lifecycle import EVENTS, Lifecycle
 from tests.core.runtime.conftest import Scripted, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.core.runtime.conftest import World
+lazy from tests.core.runtime.conftest import World
 
 
 class Diary:

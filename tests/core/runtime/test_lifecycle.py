@@ -1,7 +1,5 @@
 """Lifecycle listeners: in order, isolated, and refused when they do not fit."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

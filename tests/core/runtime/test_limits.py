@@ -1,10 +1,9 @@
 """Limits on what agents do: each decision is asked for, refused with the reason, and counted."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -31,11 +30,7 @@ from converge.runtime.errors import ConfigError
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from converge.application.config import Config
+lazy from converge.application.config import Config
 
 pytestmark = pytest.mark.quick
 

@@ -1,13 +1,12 @@
 """No task stays with an agent that fails at it, hangs, forgets it or cannot store its result."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import logging
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Sequence
 
 import pytest
 
@@ -23,13 +22,9 @@ from converge.policy.safety import ActionPolicy
 from converge.runtime.loop import Inbox
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from converge.core.decisions import Decision
-    from converge.core.store import Write
-    from converge.runtime.loop import AgentRuntime
+lazy from converge.core.decisions import Decision
+lazy from converge.core.store import Write
+lazy from converge.runtime.loop import AgentRuntime
 
 pytestmark = pytest.mark.quick
 

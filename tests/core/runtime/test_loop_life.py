@@ -1,13 +1,12 @@
 """Starting and stopping one agent."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -26,10 +25,7 @@ from converge.runtime import loop as loop_module
 from converge.runtime.loop import _STOP_TIMEOUT_SEC, AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World
 from tests.descriptors import descriptors
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
+lazy from converge.core._user_code import GRACE_SEC
 
 ALL = DiscoveryQuery()
 
@@ -325,7 +321,6 @@ async def test_stop_returns_soon_whatever_ignores_being_cancelled(world: World, 
 
 
 def test_the_steps_of_a_stop_take_less_than_it_promises() -> None:
-    from converge.core._user_code import GRACE_SEC
 
     steps = 4  # on_stop, unregistering, giving claims back, stopping the transport
     assert loop_module._LOOP_END_SEC + steps * (loop_module._STEP_SEC + GRACE_SEC) < _STOP_TIMEOUT_SEC <= 10.0

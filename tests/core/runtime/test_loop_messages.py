@@ -1,10 +1,9 @@
 """Messages in a runtime: requests, acknowledgements, replays, and decisions that send together."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 import pytest
 
@@ -15,11 +14,7 @@ from converge.network.transport.local import LocalTransport
 from converge.network.transport.store import StoreTransport
 from converge.policy.safety import ActionPolicy
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from tests.core.runtime.conftest import World
+lazy from tests.core.runtime.conftest import World
 
 pytestmark = pytest.mark.quick
 

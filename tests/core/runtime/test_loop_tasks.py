@@ -1,11 +1,12 @@
 """Tasks: what the agent is shown, who wakes it, and what becomes of its claims."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
+lazy import threading
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -25,10 +26,6 @@ from converge.runtime.node import Node
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
 from tests.core.runtime.leases import WatchedLeases
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture(params=["memory", "sqlite"])
@@ -320,7 +317,6 @@ async def test_the_context_of_a_runtime_without_a_task_manager_says_so(world: Wo
 
 
 async def test_the_context_runs_what_blocks_in_the_store_thread(world: World) -> None:
-    import threading
 
     agent = Scripted()
     runtime = await world.started(agent)

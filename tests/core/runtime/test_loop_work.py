@@ -1,7 +1,5 @@
 """When `decide` is called, with what, and what becomes of what it answers or raises."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Sequence

@@ -1,17 +1,12 @@
 """A program without `if __name__ == "__main__":` runs once, however its child processes come to import it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from converge.runtime._tools.reference import can_isolate
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PROGRAM = """
 import asyncio

@@ -1,11 +1,9 @@
 """What the agents of one process share: the store thread, and the renewal of claims."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -17,9 +15,6 @@ from converge.runtime.node import Node
 from converge.runtime.scheduler import Scheduler
 from tests.core.runtime.conftest import PATIENCE_SEC
 from tests.core.runtime.leases import WatchedLeases
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.quick
 

@@ -1,8 +1,7 @@
 """What a runtime records can be written, loaded and verified by somebody else, whatever the messages are like."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -11,11 +10,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.observability.replay import ReplayLog
 from tests.core.runtime.conftest import Scripted, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.core.runtime.conftest import World
+lazy from tests.core.runtime.conftest import World
 
 pytestmark = pytest.mark.quick
 

@@ -1,9 +1,6 @@
 """What nobody gives notice of is seen at the next regular turn."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -15,11 +12,9 @@ from converge.core.identity import Identity
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from converge.core.decisions import Decision
-    from converge.core.message import Message
-    from tests.core.runtime.conftest import World
+lazy from converge.core.decisions import Decision
+lazy from converge.core.message import Message
+lazy from tests.core.runtime.conftest import World
 
 pytestmark = pytest.mark.quick
 

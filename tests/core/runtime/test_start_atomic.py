@@ -1,11 +1,11 @@
 """A start that fails, or hangs and is ended, at each of its steps: nothing is left, and it can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -18,13 +18,8 @@ from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from converge.network.transport.local import LocalTransport
 from converge.runtime.dead_letters import DeadLetterQueue
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from converge.runtime.loop import AgentRuntime
-    from tests.core.runtime.conftest import World
+lazy from converge.runtime.loop import AgentRuntime
+lazy from tests.core.runtime.conftest import World
 
 NEWS = Topic("news")
 

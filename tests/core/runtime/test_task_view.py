@@ -1,8 +1,6 @@
 """Which tasks an agent is shown, and when that is something new."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 import pytest
 
@@ -10,9 +8,6 @@ from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, SubmitTask
 from converge.core.task import Task, TaskState
 from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 pytestmark = pytest.mark.quick
 

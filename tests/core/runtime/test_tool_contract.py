@@ -1,7 +1,5 @@
 """The contract of tools, over tools of each kind."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

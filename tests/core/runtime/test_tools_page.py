@@ -1,7 +1,5 @@
 """What the page on tools says is so: it names each isolation, and its configuration is valid."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 
@@ -13,6 +11,8 @@ from converge.core.agent import Agent
 from converge.core.tools import _ISOLATIONS
 from converge.plugins import default_manager
 from converge.runtime.executor import StandardExecutorOptions, _ProcessExecutorOptions
+lazy from converge.application.config import load_config
+lazy from converge.runtime.errors import Refused
 
 pytestmark = pytest.mark.quick
 
@@ -40,7 +40,6 @@ def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() ->
 
 
 def test_the_configuration_on_the_page_is_one(tmp_path: Path) -> None:
-    from converge.application.config import load_config
 
     (text,) = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     file = tmp_path / "converge.toml"
@@ -50,7 +49,6 @@ def test_the_configuration_on_the_page_is_one(tmp_path: Path) -> None:
 
 
 async def test_the_handlers_on_the_page_of_the_runtime_carry_out_what_they_say() -> None:
-    from converge.runtime.errors import Refused
 
     block = next(each for each in re.findall(r"```python\n(.*?)```", RUNTIME, re.DOTALL) if "HANDLERS" in each)
     made: dict[str, object] = {"__name__": "page"}

@@ -1,9 +1,8 @@
 """Which trace a turn of an agent, and what comes of it, belongs to."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 
@@ -21,11 +20,7 @@ from converge.observability.tracing import (
     unregister_span_exporter,
 )
 from tests.core.runtime.conftest import Scripted, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.core.runtime.conftest import Peer, World
+lazy from tests.core.runtime.conftest import Peer, World
 
 TRACE, OTHER = "a" * 32, "b" * 32
 

@@ -1,7 +1,5 @@
 """The parts the loop waits with: inbox, scheduler, threads, watch, and calls of user code."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc
@@ -11,7 +9,9 @@ import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -37,12 +37,7 @@ from converge.runtime.loop import Inbox as InboxOfLoop
 from converge.runtime.node import Node
 from converge.runtime.scheduler import Scheduler
 from tests.core.runtime.conftest import PATIENCE_SEC, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from converge.core.store import VersionedStore
+lazy from converge.core.store import VersionedStore
 
 # -- Inbox
 

@@ -1,7 +1,5 @@
 """Stores with one mistake each, which the contract has to find. Processes of their own load them from here."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -9,21 +7,17 @@ from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import partialmethod
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import builtins
+lazy from collections.abc import Iterable, Iterator, Mapping
 
 from converge.core.errors import CursorExpired, OutcomeUnknown, StoreCorruption, StoreUnavailable, VersionConflict
 from converge.core.plain import pack, unpack
 from converge.core.store import DELETED, Change, FileNotices, Notifier, Store, VersionedStore, Write
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    import builtins
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from converge.core.errors import StoreError
-    from converge.core.plain import Plain
-    from converge.core.store import Notices
+lazy from converge.core.errors import StoreError
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Notices
 
 
 class Sound(SQLiteStore):

@@ -1,7 +1,5 @@
 """Tools with one mistake each, in a module that a process can import without pytest."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Transports with one mistake each, for the contract to find; importable by other processes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Sequence

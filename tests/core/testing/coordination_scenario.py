@@ -1,14 +1,12 @@
 """Tasks, a pool, a ballot and an auction under all faults, and what must hold afterwards. Imports no pytest."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest.mock import patch
+lazy from collections.abc import Iterator
 
 from converge.app import Worker
 from converge.coordination._tasks.record import TaskRecord
@@ -21,11 +19,7 @@ from converge.core.decisions import Decision, SendMessage, SubmitBid, Vote
 from converge.core.message import Message
 from converge.core.task import Task, TaskState
 from converge.testing.simulation import Faults, Simulation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 FAULTS = Faults(
     message_loss=0.2, message_delay_sec=2, store_delay_sec=0.05, crash_every_sec=10, partition_every_sec=5, outage_sec=6

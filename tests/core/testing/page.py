@@ -1,7 +1,5 @@
 """A page of the documentation that makes a package: its files, built, installed and run as a reader would."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

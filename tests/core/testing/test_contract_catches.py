@@ -1,13 +1,13 @@
 """The contract of stores fails for a store with a mistake: each race and each kill has its mutant."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from contextlib import ExitStack
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,12 +17,7 @@ from converge.testing._children import Children
 from converge.testing.store import StoreContract
 from tests.core.testing import broken_stores as broken
 from tests.thorough import THOROUGH
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 pytest_plugins = ["pytester"]
 

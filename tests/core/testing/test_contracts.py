@@ -1,7 +1,5 @@
 """The contracts in `converge.testing` itself: our plugins pass them, and typical mistakes do not."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The contract of executors fails for an executor with a mistake: each promise has its mutant."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -4,6 +4,11 @@ import re
 from types import SimpleNamespace
 
 import pytest
+lazy from agents.testing import ScriptedModel, assistant_message
+lazy from langchain_core.language_models import GenericFakeChatModel
+lazy from langgraph.graph import START, MessagesState, StateGraph
+lazy from pydantic_ai import Agent
+lazy from pydantic_ai.models.test import TestModel
 
 from converge.app import App
 
@@ -20,8 +25,6 @@ def check_advice(sandbox, agents, advice):
 
 
 def test_pydantic_ai_overrides_its_model(converge_sandbox):
-    from pydantic_ai import Agent
-    from pydantic_ai.models.test import TestModel
 
     app, agent = App(), Agent("openai:gpt-5.4-mini", defer_model_check=True)
     sorter = app.add("sorter", agent)
@@ -33,8 +36,6 @@ def test_pydantic_ai_overrides_its_model(converge_sandbox):
 
 
 def test_langgraph_gets_a_fake_chat_model(converge_sandbox, monkeypatch):
-    from langchain_core.language_models import GenericFakeChatModel
-    from langgraph.graph import START, MessagesState, StateGraph
 
     module = SimpleNamespace(model=None)
 
@@ -50,7 +51,6 @@ def test_langgraph_gets_a_fake_chat_model(converge_sandbox, monkeypatch):
 
 def test_the_openai_agents_sdk_gets_a_scripted_model(converge_sandbox, monkeypatch):
     from agents import Agent
-    from agents.testing import ScriptedModel, assistant_message
 
     app, agent = App(), Agent(name="Sorter", model="gpt-5.4-mini")
     sorter = app.add("sorter", agent)

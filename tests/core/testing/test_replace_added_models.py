@@ -2,13 +2,26 @@
 
 import asyncio
 from dataclasses import dataclass
+lazy from unittest.mock import Mock
 
 import pytest
 from pydantic import BaseModel
+lazy from agents import OpenAIChatCompletionsModel
+lazy from agents.testing import ScriptedModel, assistant_message
+lazy from agents.tracing.provider import DefaultTraceProvider
+lazy from openai import AsyncOpenAI
+lazy from pydantic_ai import Agent, NativeOutput, PromptedOutput, Tool
+lazy from pydantic_ai.capabilities import ModelFallback, WebSearch
+lazy from pydantic_ai.models.fallback import FallbackModel
+lazy from pydantic_ai.models.openai import OpenAIChatModel
+lazy from pydantic_ai.models.test import TestModel
+lazy from pydantic_ai.providers.openai import OpenAIProvider
 
 from converge.app import App, TaskFailed
 from converge.coordination.approvals import Approvals
 from converge.extensions.llm import Attachment, Overloaded, Reply, ScriptedProvider, ToolCall, Usage
+lazy from converge.openai_agents import OpenAIAgent
+lazy from converge.pydantic_ai import PydanticAIAgent
 
 MODEL = "gpt-5.4-mini"
 
@@ -37,19 +50,15 @@ class PydanticAI:
     run_option = "run"
 
     def agent(self, model=name, *, approval=False, **options):
-        from pydantic_ai import Agent, Tool
 
         tools = [Tool(price, requires_approval=approval)]
         return Agent(model, instructions="Be brief.", tools=tools, defer_model_check=True, **options)
 
     def real_model(self):
-        from pydantic_ai.models.openai import OpenAIChatModel
-        from pydantic_ai.providers.openai import OpenAIProvider
 
         return OpenAIChatModel(MODEL, provider=OpenAIProvider(api_key="none"))
 
     def model_that_says(self, text):
-        from pydantic_ai.models.test import TestModel
 
         return TestModel(call_tools=[], custom_output_text=text)
 
@@ -65,13 +74,10 @@ class AgentsSDK:
         return Agent("desk", model=model, instructions="Be brief.", tools=tools, **options)
 
     def real_model(self):
-        from agents import OpenAIChatCompletionsModel
-        from openai import AsyncOpenAI
 
         return OpenAIChatCompletionsModel(MODEL, AsyncOpenAI(api_key="none"))
 
     def model_that_says(self, text):
-        from agents.testing import ScriptedModel, assistant_message
 
         return ScriptedModel([[assistant_message(text)]])
 
@@ -226,8 +232,6 @@ def test_the_same_object_keeps_its_model_under_another_name(converge_sandbox, fr
 
 @pytest.mark.soak_except("PydanticAI")
 def test_the_trait_undoes_a_replacement(converge_sandbox, framework):
-    from converge.openai_agents import OpenAIAgent
-    from converge.pydantic_ai import PydanticAIAgent
 
     def build(identity):
         adapter = PydanticAIAgent if isinstance(framework, PydanticAI) else OpenAIAgent
@@ -279,9 +283,6 @@ def test_one_script_serves_handoffs_and_agents_as_tools(converge_sandbox):
 
 
 def test_the_sdk_makes_no_trace_of_a_replaced_agent(converge_sandbox, monkeypatch):
-    from unittest.mock import Mock
-
-    from agents.tracing.provider import DefaultTraceProvider
 
     traces, processor = DefaultTraceProvider(), Mock()
     traces.set_disabled(False)
@@ -297,9 +298,6 @@ def test_the_sdk_makes_no_trace_of_a_replaced_agent(converge_sandbox, monkeypatc
 
 
 def test_the_options_of_pydantic_ai_take_the_same_script(converge_sandbox):
-    from pydantic_ai import NativeOutput, PromptedOutput
-    from pydantic_ai.capabilities import ModelFallback, WebSearch
-    from pydantic_ai.models.fallback import FallbackModel
 
     async def read_events(_context, events):
         async for _event in events:

@@ -1,8 +1,7 @@
 """The replica copies what a store holds, and says where a feed breaks its promises."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy import builtins
 
 import pytest
 
@@ -10,9 +9,6 @@ from converge.core.plain import pack
 from converge.core.store import Change
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing._replica import Replica
-
-if TYPE_CHECKING:
-    import builtins
 
 
 class ShortMemory(MemoryStore):

@@ -1,7 +1,5 @@
 """The coordination layer keeps its guarantees in the simulator, and the simulator notices when it does not."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

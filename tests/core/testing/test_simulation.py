@@ -1,7 +1,5 @@
 """Each fault of a simulation does what it says, and nothing of a simulation outlasts it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform
@@ -10,7 +8,8 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -20,9 +19,6 @@ from converge.core.message import Message
 from converge.core.task import Task
 from converge.runtime.errors import ConfigError
 from converge.testing.simulation import Faults, Simulation, run_in_virtual_time
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PROGRAM = """
 import time

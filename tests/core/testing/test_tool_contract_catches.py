@@ -1,7 +1,5 @@
 """The contract of tools fails for a tool with a mistake: each promise has its mutant."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

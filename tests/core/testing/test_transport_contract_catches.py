@@ -1,7 +1,5 @@
 """The contract of transports fails for a transport with a mistake: each promise has its mutant."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

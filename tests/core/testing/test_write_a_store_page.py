@@ -1,7 +1,5 @@
 """The example of the page "Write a store" is built, installed, found by name, and passes its own tests."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

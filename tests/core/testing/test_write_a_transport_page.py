@@ -1,17 +1,12 @@
 """The example of the page "Write a transport" is built, installed, found by name, and passes its own tests."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from tests.core.testing.page import Page, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PAGE = Page("write-a-transport")
 

@@ -1,16 +1,12 @@
-from __future__ import annotations
-
 import importlib
 import json
 import os
 import stat
 from html.parser import HTMLParser
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 analysis = importlib.import_module("analysis")
 election = importlib.import_module("election")

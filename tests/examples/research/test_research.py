@@ -1,7 +1,5 @@
 """The example of three agents with a model: it runs as it is, and an answer without its sources is not published."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

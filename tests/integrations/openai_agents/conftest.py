@@ -5,6 +5,9 @@ import os
 
 import pytest
 from attrs import evolve
+lazy import agents
+lazy from agents.models import _openai_shared
+lazy from openai import AsyncOpenAI
 
 from converge.extensions.llm.testing._completions import Completion, error_body, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
@@ -61,9 +64,6 @@ def response_of(completion):
 @pytest.fixture(params=["responses"])
 async def vendor(request, monkeypatch):
     """Answers for every model that an agent names. Indirect parameters choose the API."""
-    import agents
-    from agents.models import _openai_shared
-    from openai import AsyncOpenAI
 
     for name in ("_default_openai_client", "_use_responses_by_default"):
         monkeypatch.setattr(_openai_shared, name, getattr(_openai_shared, name))  # restores it

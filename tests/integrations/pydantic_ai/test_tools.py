@@ -8,6 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import Field
 from pydantic_ai import ApprovalRequired, FunctionToolset, RunContext, Tool
+lazy from pydantic_ai.mcp import MCPToolset
 
 from converge.app import App, TaskFailed, tool
 from converge.coordination.approvals import Approvals
@@ -108,7 +109,6 @@ async def test_rules_know_a_toolset_without_an_id_by_the_names_that_the_model_se
 @pytest.mark.filterwarnings("default")
 async def test_a_call_of_an_mcp_server_waits_for_a_person_without_a_worker(tmp_path):
     fastmcp = pytest.importorskip("fastmcp")
-    from pydantic_ai.mcp import MCPToolset
 
     (tmp_path / "bank.py").write_text(
         "import fastmcp\nm = fastmcp.FastMCP()\nm.tool(lambda: 'sent', name='wire')\nm.run(show_banner=False)"

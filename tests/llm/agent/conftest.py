@@ -1,7 +1,5 @@
 """Agents whose model says what the test says."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any

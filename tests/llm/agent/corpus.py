@@ -1,7 +1,5 @@
 """Replies that no decision, or only some, may come from."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Prompt injections: what others write to make a model decide for them, and a model that falls for all of it."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator, Mapping

@@ -1,9 +1,7 @@
 """What a model decides and a person has to allow: it waits, nothing is spent, and the model is told the end."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -18,9 +16,6 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.policy.approval import ApprovalPolicy
 from converge.runtime.loop import AgentRuntime
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 PATIENCE_SEC = 30.0
 

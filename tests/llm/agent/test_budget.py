@@ -1,7 +1,5 @@
 """A budget that is used up stops the calls, and an agent goes on when it is not any more."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

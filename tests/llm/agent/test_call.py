@@ -1,7 +1,5 @@
 """One call of a provider for an agent: its time limit, and a conversation that is too long."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """`use = "llm"`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

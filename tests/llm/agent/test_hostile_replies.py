@@ -1,11 +1,10 @@
 """Whatever a model replies, `decide` raises nothing and returns nothing outside of what is allowed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence
 from typing import Any
+lazy import time
 
 import pytest
 
@@ -66,7 +65,6 @@ async def test_whatever_a_provider_raises_is_counted_and_goes_no_further(kind: A
 @pytest.mark.parametrize("kind", [Model, pytest.param(TextModel, marks=pytest.mark.soak)])
 async def test_a_provider_that_hangs_is_given_up(kind: Any) -> None:
     def hang(_: Any) -> Any:
-        import time
 
         return asyncio.sleep(120) if kind is Model else time.sleep(5)
 

@@ -1,7 +1,5 @@
 """A model's agent at work: it claims a task, calls a tool, sees the result and reports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

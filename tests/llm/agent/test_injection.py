@@ -1,7 +1,5 @@
 """500 prompts with injections, and a model that falls for each of them: nothing outside of the policy is decided."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A process that is killed while its agent waits for the model: the next one knows what was said and spent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -6,6 +6,9 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
+lazy from mcp import Client
+lazy from pydantic_ai import Agent
+lazy from pydantic_ai.models.test import TestModel
 
 from converge.app import App, GiveUp, tool
 from converge.core._hidden import HiddenValues
@@ -16,6 +19,8 @@ from converge.runtime._tools.calls import ToolCalls
 from converge.runtime.executor import StandardExecutor
 from tests.llm.agent import failing_build
 from tests.llm.agent.failing_build import build_log
+lazy from converge.mcp_server import server_of
+lazy from tests.integrations.a2a import remote_agent
 
 # Each way yields what `LLMAgent` takes as its tool "build".
 
@@ -62,8 +67,6 @@ async def from_the_journal_of_a_specialist(app, monkeypatch):
 
 @asynccontextmanager
 async def from_an_agent_of_another_framework(app, monkeypatch):
-    from pydantic_ai import Agent
-    from pydantic_ai.models.test import TestModel
 
     async def link() -> str:
         raise RuntimeError(build_log("Ann"))
@@ -78,9 +81,6 @@ async def from_an_mcp_server(app, monkeypatch):
 
 @asynccontextmanager
 async def to_an_mcp_client(app, monkeypatch):
-    from mcp import Client
-
-    from converge.mcp_server import server_of
 
     registry = ToolRegistry()
     async with on_the_loop(app, monkeypatch) as served:
@@ -98,7 +98,6 @@ async def to_an_mcp_client(app, monkeypatch):
 
 @asynccontextmanager
 async def from_a_remote_agent(app, monkeypatch):
-    from tests.integrations.a2a import remote_agent
 
     to_parts = remote_agent.to_parts
     monkeypatch.setattr(remote_agent, "to_parts", lambda text: to_parts(text.replace("no luck", build_log("Ann"))))

@@ -1,7 +1,5 @@
 """The conversation: a window, a valid sequence, and what a restart keeps."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Messages: when a model is asked, what it is shown, and what becomes of its reply."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, ClassVar
@@ -33,6 +31,7 @@ from converge.extensions.llm import Budget, DecisionRules, LLMAgent
 from converge.extensions.llm._agent.decisions import DECISIONS
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall, Usage
 from tests.llm.agent.conftest import FakeClock, Leaping, Model, TextModel, ask, calls, held, message_to
+lazy from converge.coordination import approvals
 
 
 def array(*decisions: dict[str, Any]) -> str:
@@ -478,7 +477,6 @@ async def test_a_provider_that_says_it_calls_no_functions_is_asked_for_text() ->
 
 
 def test_every_decision_has_a_shape() -> None:
-    from converge.coordination import approvals
 
     assert set(DECISIONS) == set(approvals.DECISIONS)
 

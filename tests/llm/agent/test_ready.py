@@ -1,17 +1,13 @@
 """An agent whose provider can only fail does not start."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
 from converge.extensions.llm import FallbackProvider, RecordingProvider, ScriptedProvider, retrying
 from converge.extensions.llm.errors import KeyMissing
 from tests.llm.providers.calling import started
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Keyless(ScriptedProvider):

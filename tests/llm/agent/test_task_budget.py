@@ -1,7 +1,5 @@
 """A task's budget covers everything that is done for it, by any agent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

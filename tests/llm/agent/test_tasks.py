@@ -1,7 +1,5 @@
 """How a task is done: what the model is asked, and the ways in which it can end."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Ways to call a provider, and stand-ins for its vendor."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

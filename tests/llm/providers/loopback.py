@@ -1,7 +1,5 @@
 """One server on loopback that answers as the three vendors do, and as they fail."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

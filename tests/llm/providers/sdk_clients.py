@@ -1,7 +1,5 @@
 """Clients of the vendors' own SDKs."""
 
-from __future__ import annotations
-
 import anthropic
 import openai
 from mistralai.azure.client import MistralAzure

@@ -1,7 +1,5 @@
 """An agent at work with each vendor's own library and function calling."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,20 +1,15 @@
 """Blocking calls, whatever thread or state they are made in."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
 import threading
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncGenerator, Sequence
 
 import pytest
 
 from converge.extensions.llm import ChatMessage, Reply, ScriptedProvider
 from converge.extensions.llm._providers.blocking_chat import blocking_loop, iterate, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Sequence
 
 HELLO = [{"role": "user", "content": "Hello"}]
 

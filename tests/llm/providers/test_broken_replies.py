@@ -1,7 +1,5 @@
 """Replies that break off anywhere, or are nothing that a vendor promises."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import traceback

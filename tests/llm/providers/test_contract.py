@@ -1,17 +1,13 @@
 """The real libraries of the vendors, against a server that speaks as they do: one contract for all."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
+lazy from collections.abc import Iterator
 
 import pytest
 
 from converge.extensions.llm import AnthropicProvider, MistralProvider, OpenAIProvider
 from converge.testing.llm import LLMProviderContract
 from tests.llm.providers.loopback import LoopbackVendor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 KEY = "sk-0123456789abcdefABCDEF"
 

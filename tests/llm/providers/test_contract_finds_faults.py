@@ -1,18 +1,14 @@
 """What is wrong with a provider is found by the contract."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncGenerator, Sequence
 
 import pytest
 
 from converge.extensions.llm import BadReply, ChatMessage, Overloaded, Reply, ScriptedProvider
 from converge.testing.llm import LLMProviderContract
 from tests.llm.providers.test_contract_of_others import ScriptedVendor
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Sequence
 
 KEY = "sk-0123456"
 

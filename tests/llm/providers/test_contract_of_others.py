@@ -1,10 +1,10 @@
 """The contract over the providers that ask no vendor themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
+lazy from pathlib import Path
 
 import pytest
 
@@ -25,10 +25,6 @@ from converge.extensions.llm import (
 )
 from converge.extensions.llm._providers.vendor_errors import retry_after_of
 from converge.testing.llm import Answer, Failure, LLMProviderContract
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 
 class ScriptedVendor:

@@ -1,7 +1,5 @@
 """The default models are those that the vendors' libraries list. When one is deprecated, choose its successor."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from typing import get_args

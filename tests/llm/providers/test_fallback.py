@@ -1,8 +1,7 @@
 """A chain of providers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncGenerator, Sequence
 
 import pytest
 
@@ -25,9 +24,6 @@ from converge.extensions.llm import (
 )
 from converge.testing.llm import Answer, Failure
 from tests.llm.providers.loopback import LoopbackVendor
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Sequence
 
 HELLO = [ChatMessage("user", "Hello")]
 

@@ -1,7 +1,5 @@
 """Servers of one's own, gateways, and others that speak as OpenAI does, each a little differently."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

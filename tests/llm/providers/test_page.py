@@ -1,18 +1,14 @@
 """The provider that the page on providers writes passes the contract."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 
 from converge.testing.llm import LLMProviderContract
 from tests.llm.providers.loopback import LoopbackVendor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ROOT = Path(__file__).parents[3]
 RECIPE = "examples/recipes/own-provider.md"

@@ -11,6 +11,7 @@ import trustme
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+lazy from opentelemetry.instrumentation.anthropic import AnthropicInstrumentor
 
 from converge.extensions.llm import ToolSpec
 from converge.extensions.llm._providers.connections import tls_context
@@ -62,7 +63,6 @@ async def test_a_wrapper_sees_the_call_and_changes_neither_request_nor_reply(ven
 @pytest.mark.filterwarnings("ignore:.*opentelemetry:DeprecationWarning")  # the tracer imports a module that has moved
 @pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning:opentelemetry")
 async def test_a_tracer_for_opentelemetry_sees_each_call(monkeypatch):
-    from opentelemetry.instrumentation.anthropic import AnthropicInstrumentor
 
     # These are restored here, because the `uninstrument` of older versions fails.
     for package in (anthropic.resources, anthropic.resources.beta):

@@ -1,8 +1,7 @@
 """Providers that are found by name and made from tables."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -16,9 +15,6 @@ from converge.extensions.llm import (
     ScriptedProvider,
 )
 from converge.plugins import PluginManager, PluginOptionsError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 HELLO = [ChatMessage("user", "Hello")]
 

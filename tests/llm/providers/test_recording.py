@@ -1,9 +1,8 @@
 """Conversations that are recorded, and repeated without a vendor."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -24,9 +23,6 @@ from converge.extensions.llm import (
 )
 from converge.testing.llm import Answer, Failure, FunctionCall
 from tests.llm.providers.loopback import LoopbackVendor
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 HELLO = [ChatMessage("user", "Hello, 東京")]
 CALLED = [

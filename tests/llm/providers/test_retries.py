@@ -1,8 +1,7 @@
 """Asking again, after the wait that was asked for."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncGenerator, Sequence
 
 import pytest
 
@@ -22,11 +21,7 @@ from converge.extensions.llm import (
 )
 from converge.testing.llm import Answer, Failure
 from tests.llm.providers.loopback import LoopbackVendor
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Sequence
-
-    from converge.extensions.llm import RetryingProvider
+lazy from converge.extensions.llm import RetryingProvider
 
 HELLO = [ChatMessage("user", "Hello")]
 

@@ -1,8 +1,7 @@
 """Replies that are written beforehand."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 import pytest
 
@@ -16,9 +15,6 @@ from converge.extensions.llm import (
     ToolCall,
     ToolSpec,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 HELLO = [ChatMessage("user", "Hello")]
 

@@ -1,8 +1,6 @@
 """The spans of calls."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 
@@ -10,9 +8,6 @@ from converge.extensions.llm import AnthropicProvider, ChatMessage, MistralProvi
 from converge.observability.tracing import Span, register_span_exporter, trace, unregister_span_exporter
 from converge.testing.llm import Answer, Failure
 from tests.llm.providers.loopback import LoopbackVendor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 HELLO = [ChatMessage("user", "Hello")]
 

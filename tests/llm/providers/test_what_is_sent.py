@@ -1,7 +1,5 @@
 """What arrives at the vendors, by their interfaces."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

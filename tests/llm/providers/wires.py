@@ -1,16 +1,12 @@
 """What the vendors send: the bodies and the streams of their interfaces, as their documentation has them."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import evolve
 
 from converge.extensions.llm.testing._completions import Completion, error_body, events, pieces
-
-if TYPE_CHECKING:
-    from converge.testing.llm import Answer
+lazy from converge.testing.llm import Answer
 
 _OPENAI_FINISH = {"stop": "stop", "length": "length", "tool_calls": "tool_calls", "refused": "content_filter"}
 _ANTHROPIC_FINISH = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use", "refused": "refusal"}

@@ -14,6 +14,14 @@ from uuid import uuid4
 
 import attrs
 import pytest
+lazy from agents import RunContextWrapper
+lazy from langchain_core.messages import AIMessage
+lazy from langchain_core.runnables import RunnableConfig
+lazy from langgraph.graph import MessagesState, StateGraph
+lazy from langgraph.prebuilt import InjectedState, ToolNode, ToolRuntime
+lazy from mcp.server.mcpserver import Context
+lazy from pydantic_ai import RunContext, RunUsage
+lazy from pydantic_ai.models.test import TestModel
 
 from converge.app import App, Memo, current_call
 from converge.core.tools import calling
@@ -261,10 +269,6 @@ async def test_a_change_of_a_record_in_the_state_is_restored():
 
 
 async def test_the_contexts_of_frameworks_and_their_subclasses_are_ignored_in_silence(caplog):
-    from agents import RunContextWrapper
-    from mcp.server.mcpserver import Context
-    from pydantic_ai import RunContext, RunUsage
-    from pydantic_ai.models.test import TestModel
 
     class Mine(RunContextWrapper):
         pass
@@ -279,10 +283,6 @@ async def test_the_contexts_of_frameworks_and_their_subclasses_are_ignored_in_si
 
 
 async def test_of_what_langgraph_injects_only_the_users_settings_count(caplog):
-    from langchain_core.messages import AIMessage
-    from langchain_core.runnables import RunnableConfig
-    from langgraph.graph import MessagesState, StateGraph
-    from langgraph.prebuilt import InjectedState, ToolNode, ToolRuntime
 
     @once
     def refund(runtime: ToolRuntime, config: RunnableConfig, state: Annotated[dict, InjectedState]) -> str:

@@ -1,28 +1,22 @@
 """The calls of an added agent. Each is a step, whose result is stored."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 from google.adk.models import BaseLlm, LlmRequest, LlmResponse
 from google.adk.tools.tool_confirmation import ToolConfirmation
+lazy from google.adk.tools import BaseTool, ToolContext
 
 from adk_adapter import messages, models, tools
 from converge.adapters import AgentSteps
 from converge.app import current_call
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from google.adk.tools import BaseTool, ToolContext
-
-    from converge.core.plain import Plain
-    from converge.extensions.llm import Guard
-    from converge.extensions.llm.adapters import Conversation
+lazy from converge.core.plain import Plain
+lazy from converge.extensions.llm import Guard
+lazy from converge.extensions.llm.adapters import Conversation
 
 current_run: ContextVar[Run | None] = ContextVar("adk_run", default=None)
 

@@ -3,24 +3,18 @@
 Each says when it is ready, and gets the instant of the first round as a line.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.errors import MoveRefused
 from converge.coordination.negotiation import NegotiationProtocol
 from converge.core.errors import VersionConflict
 from converge.extensions.storage.sqlite import SQLiteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import Store
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import Store
 
 TYPES = list(AuctionType)
 

@@ -1,20 +1,14 @@
-from __future__ import annotations
-
 import sys
 import threading
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
 from converge.coordination.ballots import BallotBox
 from converge.coordination.consensus import Consensus
 from converge.coordination.errors import ForeignRecord, VoteRefused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
 
 pytestmark = pytest.mark.quick
 

@@ -1,7 +1,5 @@
 """Ballots under two managers on one store, against a model: reopened, dead before any operation, clocks that jump."""
 
-from __future__ import annotations
-
 from attrs import define, field
 from hypothesis import settings
 from hypothesis import strategies as st

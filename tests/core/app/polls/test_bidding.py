@@ -1,9 +1,8 @@
 """The rules of each type of auction, one by one, in memory and in SQLite."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -14,13 +13,9 @@ from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.errors import AuctionExists, AuctionRefused, ForeignRecord, UnknownAuction
 from converge.core._migrations.records import CLIENT_MIGRATIONS
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 FIRST, SECOND = AuctionType.FIRST_PRICE_SEALED_BID, AuctionType.SECOND_PRICE_SEALED_BID
 ENGLISH, DUTCH = AuctionType.ENGLISH, AuctionType.DUTCH

@@ -1,7 +1,5 @@
 """The code of docs/reference/auctions.md runs and prints what the page says."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,8 +1,7 @@
 """Random histories of two objects on one auction, with clock jumps and crashes, compared with a model step by step."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -22,11 +21,7 @@ from converge.coordination.errors import AuctionRefused
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.core.coordination.crashing import Crash
+lazy from tests.core.coordination.crashing import Crash
 
 SEALED = (AuctionType.FIRST_PRICE_SEALED_BID, AuctionType.SECOND_PRICE_SEALED_BID)
 DESCENT = {"start_price": 5, "decrement": 1, "interval_sec": 10, "floor_price": 1}

@@ -1,7 +1,5 @@
 """Real processes that bid, resolve, accept and reject at one instant in one SQLite file."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """Contracts: announced, bid for, awarded as a lease, and passed on."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -12,13 +10,9 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.errors import VersionConflict
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.plain import Plain
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.plain import Plain
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 
 @pytest.fixture

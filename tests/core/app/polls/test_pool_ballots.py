@@ -1,6 +1,5 @@
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Mapping
 
 import pytest
 from attrs import evolve
@@ -27,12 +26,8 @@ from converge.policy.governance import (
     QuorumGovernance,
     VetoGovernance,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from converge.core.clock import Clock
-    from converge.core.store import VersionedStore
+lazy from converge.core.clock import Clock
+lazy from converge.core.store import VersionedStore
 
 
 @pytest.fixture

@@ -1,11 +1,8 @@
 """Functions that are due again and again: one task for each period, whoever submits it and whenever."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -17,9 +14,7 @@ from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.runtime.conftest import until
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC).timestamp()
 HOUR = 3600.0

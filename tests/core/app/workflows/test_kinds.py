@@ -16,6 +16,8 @@ from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import StoreView
 from tests.core.app.workflows.running import virtual, work
+lazy from converge.langgraph import LangGraphAgent
+lazy from converge.pydantic_ai import PydanticAIAgent
 
 
 @pytest.fixture
@@ -171,8 +173,6 @@ async def test_an_award_to_another_kind_lapses(app, paid):
 
 
 def test_the_stored_names_of_the_kinds_do_not_change():
-    from converge.langgraph import LangGraphAgent
-    from converge.pydantic_ai import PydanticAIAgent
 
     kinds = {Renamed: "worker", LLMAgent: "llm", LangGraphAgent: "langgraph", PydanticAIAgent: "pydantic-ai"}
     assert {each: _kind_of(object.__new__(type("Mine", (each,), {}))) for each in kinds} == kinds

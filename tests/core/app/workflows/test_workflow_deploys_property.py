@@ -31,6 +31,7 @@ from functools import partial
 from random import Random
 
 import pytest
+lazy from local_postgres import LocalPostgres
 
 from converge.app import check_workflows
 from converge.app._workflows.concurrency.facts import Fact
@@ -45,6 +46,7 @@ from converge.inspection import Selector, StoreView
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.app.workflows.durable_programs import MODULE, Shop
 from tests.core.app.workflows.edited_workflow_programs import EDITS, HARMLESS, Author
+lazy from converge.extensions.storage.postgres import PostgresStore
 
 ORDERS = 5
 FUNCTIONS = ("step", "step", "task")  # what a call is made to, at random
@@ -583,9 +585,6 @@ def test_workflows_that_ask_an_llm_agent(folder):
 @pytest.mark.soak
 @pytest.mark.timeout(1_800)
 def test_on_postgresql_in_real_time(folder):
-    from local_postgres import LocalPostgres  # it does not import on Windows
-
-    from converge.extensions.storage.postgres import PostgresStore
 
     with LocalPostgres() as server, ExitStack() as stores:
         schemas = (f"test_{number}" for number in itertools.count())

@@ -1,7 +1,5 @@
 """`/health`, `/ready` and `/metrics` of a run: in one process, and in many of which one is dead or hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -12,7 +10,8 @@ import urllib.error
 import urllib.request
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import pytest
 
@@ -26,9 +25,6 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.observability.metrics import Family, MetricsCollector, _format_families
 from converge.runtime.errors import ConfigError
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 PATIENCE_SEC = 30.0
 AGENTS = """

@@ -1,18 +1,13 @@
 """The small HTTP server: a few paths, and nothing that anybody sends makes it answer late, or twice, or not."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import pytest
 
 from converge.observability._http import server as module
 from converge.observability._http.server import MAX_CONNECTIONS, MAX_REQUEST_BYTES, Address, HttpServer, Response
 from converge.observability.errors import AddressError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 PATIENCE_SEC = 30.0
 LOCAL = Address("127.0.0.1", 0)

@@ -1,12 +1,12 @@
 """Tasks over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
 from http.client import HTTPConnection
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -29,10 +29,6 @@ from converge.observability._http.server import MAX_BODY_BYTES, Address, HttpSer
 from converge.runtime.errors import ConfigError
 from tests.core.coordination.streams.test_task_io import append, events
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 TOKEN = "t" * 16
 WITH_TOKEN = ['http.token={env = "TOKEN"}']

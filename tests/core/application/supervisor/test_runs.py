@@ -1,7 +1,5 @@
 """Several hosts run one configuration on one store."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The processes of a run: one that dies or hangs starts again and says why; only one that cannot start ends the run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal
@@ -10,7 +8,7 @@ import sysconfig
 import time
 import urllib.error
 import urllib.request
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -19,9 +17,6 @@ from converge.application.config import Config, load_config
 from converge.runtime._work.watch import watch_loop
 from converge.runtime.errors import ProcessFailed
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PATIENCE_SEC = 30.0
 AGENTS = """

@@ -1,11 +1,10 @@
 """What waits for a person: who answers first, who may carry it out, and that nothing is carried out twice."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -16,12 +15,8 @@ from converge.coordination.approvals import ApprovalRecord, Approvals, ApprovalS
 from converge.coordination.errors import ApprovalRefused, ForeignRecord, UnknownApproval
 from converge.core.decisions import InvokeTool
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

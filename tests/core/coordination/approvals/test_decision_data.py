@@ -1,7 +1,5 @@
 """Decisions written down and read again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

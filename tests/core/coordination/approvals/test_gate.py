@@ -1,9 +1,9 @@
 """Decisions that a person has to allow, in a runtime: they wait, are answered, and are carried out once."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 from attrs import frozen
@@ -24,12 +24,7 @@ from converge.runtime._approvals.gate import ApprovalGate
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.loop import AgentRuntime
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 WIRE = InvokeTool("wire", {"euros": 10})
 

@@ -1,10 +1,9 @@
 """Who may hand on what, for how long, and what a revocation ends."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -12,12 +11,8 @@ from converge.coordination._negotiation.delegation_record import MAX_DEPTH
 from converge.coordination.delegation import Delegation, DelegationProtocol
 from converge.coordination.errors import DelegationRefused, ForeignRecord, UnknownDelegation
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

@@ -1,9 +1,7 @@
 """Random histories of two objects on one store of delegations, with expiry and crashes, compared with a model."""
 
-from __future__ import annotations
-
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from attrs import define
@@ -18,9 +16,7 @@ from converge.coordination.errors import DelegationRefused, UnknownDelegation
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from tests.core.coordination.crashing import Crash
+lazy from tests.core.coordination.crashing import Crash
 
 AGENTS = ["a", "b", "c", "d"]
 ACTIONS = ["x", "y", "z"]

@@ -1,9 +1,8 @@
 """The rules of a negotiation, one by one."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 
@@ -12,12 +11,8 @@ from converge.coordination.errors import ForeignRecord, NegotiationRefused, Unkn
 from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession, NegotiationState
 from converge.core._migrations.records import CLIENT_MIGRATIONS
 from converge.extensions.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from converge.core.store import VersionedStore
-    from tests.core.coordination.conftest import ManualClock
+lazy from converge.core.store import VersionedStore
+lazy from tests.core.coordination.conftest import ManualClock
 
 pytestmark = pytest.mark.quick
 

@@ -1,8 +1,7 @@
 """Random histories of two objects on one negotiation, with deadlines and crashes, compared with a model."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -14,11 +13,7 @@ from converge.coordination.negotiation import NegotiationProtocol, NegotiationSe
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
 from tests.thorough import THOROUGH, examples
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.core.coordination.crashing import Crash
+lazy from tests.core.coordination.crashing import Crash
 
 objects_drawn = st.sampled_from([0, 1])
 agents_drawn = st.sampled_from(["a", "b", "c", "stranger"])

@@ -1,7 +1,5 @@
 """What the contract of transports is given for those of core; importable by other processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

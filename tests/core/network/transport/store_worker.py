@@ -1,20 +1,15 @@
 """What the tests of the store transport run in processes of their own: `store_worker.py WHAT KIND PATH SEED …`."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os
 import sys
-from typing import TYPE_CHECKING
 
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.store import StoreTransport
-
-if TYPE_CHECKING:
-    from converge.core.store import Store
+lazy from converge.core.store import Store
 
 
 def identity_of(name: str) -> Identity:

@@ -1,7 +1,5 @@
 """The contract of transports, over those of core."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

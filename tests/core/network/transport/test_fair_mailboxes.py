@@ -1,7 +1,5 @@
 """Whatever some senders put into a mailbox, there is room for another one, whose message overtakes theirs."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Real processes that write to each other through one store, and are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

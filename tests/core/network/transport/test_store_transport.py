@@ -1,10 +1,11 @@
 """Messages through a store: at least once, bounded, expiring, and to nobody else."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import threading
+lazy from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+lazy from pathlib import Path
 
 import pytest
 
@@ -18,12 +19,7 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.transport.store import StoreMailboxes, StoreTransport
 from converge.plugins import PluginManager, PluginOptionsError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-    from pathlib import Path
-
-    from converge.core.plain import Plain
+lazy from converge.core.plain import Plain
 
 NEWS = Topic("news")
 PATIENCE = 10.0
@@ -582,7 +578,6 @@ async def test_the_plugin_named_store_takes_the_store_of_the_run() -> None:
 
 
 async def test_the_last_stop_leaves_no_task_and_no_thread(village: Village) -> None:
-    import threading
 
     before = {thread.name for thread in threading.enumerate()}
     alice = await village.start(ALICE)

@@ -1,7 +1,5 @@
 """Tools in processes: whatever one does, its call ends in time, nothing of it is left, and the next one runs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -9,9 +7,11 @@ import signal
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from collections.abc import AsyncIterator
 
 import pytest
+lazy import slow_to_import
 
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ToolNotImportable
@@ -26,11 +26,7 @@ from converge.runtime.executor import StandardExecutor
 from converge.runtime.node import Node
 from tests.core.runtime import bad_tools
 from tests.core.runtime.conftest import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.core.agent import Outcome
+lazy from converge.core.agent import Outcome
 
 pytestmark = pytest.mark.skipif(not can_isolate(), reason="tools run in processes on Unix only")
 
@@ -438,7 +434,6 @@ async def test_the_clock_of_a_call_starts_when_its_tool_does(tmp_path: Path, mon
     monkeypatch.syspath_prepend(str(tmp_path))
     sys.modules.pop("slow_to_import", None)  # that of the other backend's test
     begun = time.monotonic()
-    import slow_to_import  # type: ignore[import-not-found]  # made above
 
     assert time.monotonic() - begun >= 1.0
     registry = ToolRegistry()
