@@ -14,14 +14,13 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
+lazy from collections.abc import Iterable, Iterator, Sequence
 
 import psutil
 import psycopg
 
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent / "examples" / "cluster"))
-
-lazy from collections.abc import Iterable, Iterator, Sequence
 
 from local_postgres import LocalPostgres  # noqa: E402  # found through the line above
 

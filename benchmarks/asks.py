@@ -18,6 +18,8 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+lazy from collections.abc import Awaitable, Callable, Iterator
+lazy from multiprocessing.connection import Connection
 
 import psycopg
 from _figures import Figure, Measurement, header, report, summary
@@ -26,9 +28,6 @@ from converge.app import App
 
 ROOT = Path(__file__).parents[1]
 sys.path += [str(ROOT), str(ROOT / "examples" / "cluster")]
-
-lazy from collections.abc import Awaitable, Callable, Iterator
-lazy from multiprocessing.connection import Connection
 
 from local_postgres import LocalPostgres  # noqa: E402  # found through the line above
 

@@ -26,6 +26,7 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
+lazy from collections.abc import Iterator
 
 from _figures import Figure, Measurement, header, report, summary
 
@@ -34,8 +35,6 @@ from converge.extensions.llm import LLMAgent, OpenAIProvider
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT))
-
-lazy from collections.abc import Iterator
 
 from scripts.add_release import export  # noqa: E402  # it needs the path
 from tests.releases.agent_kinds import ADD_AGENT  # noqa: E402  # as above

@@ -58,7 +58,7 @@ def test_the_independent_reader_knows_nothing_of_converge_nor_of_msgpack_librari
             imported |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             imported.add(str(node.module).partition(".")[0])
-    assert imported == {"__future__", "cryptography", "hashlib", "struct", "typing"}
+    assert imported == {"cryptography", "hashlib", "struct", "typing"}
 
 
 @pytest.mark.parametrize("case", DATA["refused"], ids=[case["what"] for case in DATA["refused"]])

@@ -3,9 +3,12 @@
 import difflib
 import logging
 import math
-from collections.abc import Callable  # the API reference resolves the hints of `run_elsewhere`
 from typing import Any, ClassVar, Literal
-lazy from collections.abc import Iterator, Mapping
+lazy from collections.abc import (
+    Callable,  # the API reference resolves the hints of `run_elsewhere`
+    Iterator,
+    Mapping,
+)
 
 from converge.core.tools import ToolCall  # noqa: TC001  # as above
 from converge.dask._cluster import Cluster
