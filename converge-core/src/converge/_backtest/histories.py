@@ -12,7 +12,7 @@ Edited or dropped turns, and turns that saw a file over 16 kB, may be skipped on
 import asyncio
 from collections import OrderedDict
 from contextvars import Context
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 lazy from collections.abc import Awaitable, Callable, Collection, Coroutine
 
 from converge._backtest.past import Skipped
@@ -36,7 +36,6 @@ lazy from converge.core.task import Task
 
 _CACHED: Final = 64  # histories; the chosen turns of a session are tried in their order, so each needs only the last
 _DELETED: Final = "an earlier turn of its chat has been deleted, and no snapshot has the history that it saw"
-_T = TypeVar("_T")
 
 
 class History(NamedTuple):
@@ -254,7 +253,7 @@ class PastSession:
     async def save_note(self, name: str, value: Plain) -> None:
         self._notes[name] = value
 
-    async def _outside_body(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def _outside_body[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` as no part of the body, which may open no connection. Its failure skips the trial."""
         try:
             return await asyncio.create_task(work, context=Context())

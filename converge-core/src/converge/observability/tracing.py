@@ -12,7 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from typing import Literal, NamedTuple, Protocol, cast
 lazy from collections.abc import Callable, Mapping, Sequence
 lazy from types import TracebackType
 
@@ -54,8 +54,6 @@ _MAX_LINKS = 128
 
 _SAMPLED = 0x01
 _FORM = re.compile(r"(?!ff)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.ASCII)
-_Parameters = ParamSpec("_Parameters")
-_Result = TypeVar("_Result")
 
 _log = logging.getLogger(__name__)
 
@@ -306,21 +304,21 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
     ) -> None:
         self.__exit__(kind, error, traceback)
 
-    def __call__(self, function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
+    def __call__[**Parameters, Result](self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
         """Wrap `function`, sync or async, so that each call runs in its own span."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"trace() cannot wrap the generator function {function.__qualname__}; use `with` inside it")
         if inspect.iscoroutinefunction(function):
 
             @functools.wraps(function)
-            async def traced_coroutine(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> object:
+            async def traced_coroutine(*args: Parameters.args, **kwargs: Parameters.kwargs) -> object:
                 with self._fresh_copy():
                     return await function(*args, **kwargs)
 
-            return cast("Callable[_Parameters, _Result]", traced_coroutine)
+            return cast("Callable[Parameters, Result]", traced_coroutine)
 
         @functools.wraps(function)
-        def traced(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
+        def traced(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
             with self._fresh_copy():
                 return function(*args, **kwargs)
 

@@ -7,11 +7,10 @@ would wait for all of them.
 import asyncio
 import logging
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 lazy from collections.abc import Callable
 
 _JOIN_SEC = 10.0  # far more than a step takes, unless the store is down
-_T = TypeVar("_T")
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure
 
 
@@ -22,7 +21,7 @@ class HousekeepingThread:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="converge-housekeeping")
         self._unfinished: set[Future[Any]] = set()
 
-    async def run(self, step: Callable[..., _T], *args: object) -> _T:
+    async def run[T](self, step: Callable[..., T], *args: object) -> T:
         """Return `step(*args)`. Cancelling withdraws a step that has not begun, and waits for one that has.
 
         So a job that was stopped no longer uses the store, which its owner may close next.

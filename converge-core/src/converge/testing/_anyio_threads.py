@@ -8,11 +8,9 @@ import importlib
 import sys
 import time
 from functools import partial
-from typing import TypeVar
 lazy from collections.abc import Awaitable, Callable
 
 _HOLD_SEC = 2.0  # of real time. A call that takes longer is probably waiting for virtual time to pass.
-_T = TypeVar("_T")
 
 
 class AnyioThreads:
@@ -32,7 +30,7 @@ class AnyioThreads:
         """Return whether the clock must not jump, because a call may return at any moment."""
         return any(time.perf_counter() < began_at + _HOLD_SEC for began_at in self._began_at)
 
-    async def _run_sync(self, real: Callable[..., Awaitable[_T]], *args: object, **options: object) -> _T:
+    async def _run_sync[T](self, real: Callable[..., Awaitable[T]], *args: object, **options: object) -> T:
         began_at = time.perf_counter()
         self._began_at.append(began_at)
         try:

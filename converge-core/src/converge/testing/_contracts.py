@@ -5,7 +5,7 @@ import copy
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import pytest
 lazy import click.testing
@@ -30,7 +30,6 @@ from converge.runtime.executor import Handler, StandardExecutor
 from converge.runtime.lifecycle import Lifecycle
 from converge.runtime.loop import AgentRuntime
 
-_T = TypeVar("_T")
 type Plugin = str | Mapping[str, object]
 type Context = Mapping[str, Any]
 
@@ -62,10 +61,10 @@ class PluginContract:
 class PolicyContract(PluginContract):
     """A pool stores its policies as names and options, and each process builds them again."""
 
-    def _restore(self, policy: _T) -> _T:
+    def _restore[T](self, policy: T) -> T:
         table = default_manager().describe(policy, self.kind)
         assert table is not None, "a pool cannot store this policy; add to_options(), and register the class itself"
-        restored: _T = self._build(unpack(pack(table)), type(policy))
+        restored: T = self._build(unpack(pack(table)), type(policy))
         return restored
 
     def test_its_options_survive_a_restart(self, subject: object) -> None:

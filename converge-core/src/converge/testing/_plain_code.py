@@ -12,7 +12,7 @@ import time
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 lazy from collections import deque
 lazy from collections.abc import Callable, Coroutine, Iterator
 lazy from concurrent.futures import Future
@@ -23,8 +23,6 @@ from converge.testing._anyio_threads import AnyioThreads
 from converge.testing.simulation._loop import _STEP_SEC, SkippingLoop, VirtualLoop
 lazy from converge.core.task import Task
 
-_T = TypeVar("_T")
-_Args = TypeVarTuple("_Args")
 _REAL_PAUSE_SEC = 0.001  # how often the loop looks for the result of a real thread
 _real_monotonic = time.monotonic
 _real_sleep = time.sleep
@@ -75,8 +73,8 @@ class SandboxLoop(SkippingLoop):
         finally:
             self._clock.now = self._time_of_loop  # which `run_until` may have moved
 
-    def call_soon_threadsafe(
-        self, callback: Callable[[*_Args], object], *args: *_Args, context: Context | None = None
+    def call_soon_threadsafe[*Args](
+        self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
         if args and getattr(args[0], "__qualname__", None) == "AsyncToSync.main_wrap":
             # Django's `async_to_sync` would block the thread of this loop. After this error it starts another loop.
@@ -123,9 +121,9 @@ class SandboxLoop(SkippingLoop):
     def _new_event_loop(self, real: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.AbstractEventLoop:
         return _InnerLoop(self) if self._in_thread else real()
 
-    def _request(
-        self, real: Callable[..., Future[_T]], work: Coroutine[Any, Any, _T], loop: asyncio.AbstractEventLoop
-    ) -> Future[_T]:
+    def _request[T](
+        self, real: Callable[..., Future[T]], work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
+    ) -> Future[T]:
         """Stand in for `asyncio.run_coroutine_threadsafe`. A wait for the result runs the loop."""
         future = real(work, loop)
         if loop is not self or not self._in_thread:
@@ -134,7 +132,7 @@ class SandboxLoop(SkippingLoop):
         future.add_done_callback(self._requests.discard)
         real_result = future.result
 
-        def result(timeout: float | None = None) -> _T:
+        def result(timeout: float | None = None) -> T:
             if not future.done():
                 self.run_until(future.done, timeout)
             return real_result(0.0)
@@ -150,7 +148,7 @@ class SandboxLoop(SkippingLoop):
         self.run_until(partial(tasks._read_if_ended, task_id), timeout)
         return real(tasks, task_id, 0.0)
 
-    def _read_stream(self, real: Callable[..., _T], *args: object) -> _T:
+    def _read_stream[T](self, real: Callable[..., T], *args: object) -> T:
         items = real(*args)
         if self._in_thread and items == []:  # the writer needs the time that the reader has slept
             self.run_until(lambda: True)

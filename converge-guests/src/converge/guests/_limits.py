@@ -5,7 +5,6 @@ import threading
 import time
 from collections import Counter, OrderedDict, defaultdict
 from contextlib import contextmanager
-from typing import TypeVar
 lazy from collections.abc import Awaitable, Callable, Iterator
 
 from converge.guests._tokens import GuestError
@@ -19,7 +18,6 @@ _BURST_SEC = 2.0
 _MAX_SEEN = 10_000
 _MAX_BODIES = 64
 _BODY_GRACE_SEC = 0.5
-_T = TypeVar("_T")
 
 
 class Limits:
@@ -44,11 +42,11 @@ class Limits:
             finally:
                 self._reading.pop(timeout, None)
 
-    def one_at_a_time(self, name: str, check: Callable[[], _T]) -> Callable[[], _T]:
+    def one_at_a_time[T](self, name: str, check: Callable[[], T]) -> Callable[[], T]:
         """Wrap the check of a large answer, which holds all of it in memory, so that a guest has one in progress."""
         lock = self._checking[name]  # held by the thread, which goes on when its request is cancelled
 
-        def check_alone() -> _T:
+        def check_alone() -> T:
             if not lock.acquire(blocking=False):
                 raise GuestError("another large answer is being checked; try again in a second", 429)
             try:

@@ -12,7 +12,7 @@ guests.job:HOST:NAME:ID  Job, in the guest's own store
 
 import asyncio
 import time
-from typing import Any, TypeVar
+from typing import Any
 lazy from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -33,7 +33,6 @@ REST = "guests.rest:"
 SILENT_SEC = 30.0
 """A guest that has not polled for so long is away."""
 _OUTAGE_SEC = 0.5  # between two tries
-_R = TypeVar("_R", bound=Struct)
 
 
 class Host(Struct):
@@ -191,17 +190,17 @@ class Records:
     def __init__(self, store: Store) -> None:
         self.store = versioned(store)
 
-    def get(self, key: str, kind: type[_R]) -> _R | None:
+    def get[R: Struct](self, key: str, kind: type[R]) -> R | None:
         """Return a record, or None if there is none."""
         stored = self.store.get(key)
         return None if stored is None else typed(key, stored, kind)
 
-    def under(self, prefix: str, kind: type[_R]) -> dict[str, _R]:
+    def under[R: Struct](self, prefix: str, kind: type[R]) -> dict[str, R]:
         """Return the records with this prefix, by key."""
         found = self.store.get_many(self.store.list(prefix))
         return {key: typed(key, stored, kind) for key, (stored, _) in found.items()}
 
-    def change(self, key: str, kind: type[_R], change: Callable[[_R | None], _R | None]) -> _R | None:
+    def change[R: Struct](self, key: str, kind: type[R], change: Callable[[R | None], R | None]) -> R | None:
         """Store `change(record)` by compare-and-set, unless that is None, and return the record as it is then."""
 
         def changed(stored: Any) -> Any:  # noqa: ANN401  # plain data

@@ -7,7 +7,7 @@ import secrets
 import time
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 lazy from collections.abc import Callable, Collection, Iterator
 
 from msgspec import UNSET
@@ -45,7 +45,6 @@ _LOOK_SEC = 3.0  # at a guest's silence, and at the asks that this stand-in does
 _STICKY_SEC = 1.0  # a slot that another stand-in frees is left to it, or both would claim a task for it
 _RETRY_SEC = 0.1
 _MARGIN_SEC = 1.0  # a sealed vote has so long to reach its ballot
-_T = TypeVar("_T")
 _log = logging.getLogger("converge.guests")
 
 
@@ -468,7 +467,7 @@ class StandIn(Member):
             return f"the guest {guest.name} may not work; renew it with --may work"
         return self._why_absent()
 
-    async def _on_store(self, work: Callable[[], _T]) -> _T:
+    async def _on_store[T](self, work: Callable[[], T]) -> T:
         return await outlast_outage(partial(self.context.run, work))
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
 from numbers import Real
-from typing import Any, NamedTuple, Never, TypeVar, cast
+from typing import Any, NamedTuple, Never, cast
 lazy from collections.abc import Mapping, Sequence
 
 from attrs import field, frozen
@@ -24,9 +24,6 @@ lazy from converge.coordination._polls.auction_record import AuctionRecord, Auct
 lazy from converge.coordination._polls.ballot_record import Ballot
 lazy from converge.coordination._polls.calls import Call
 lazy from converge.core.plain import Plain
-
-_A = TypeVar("_A", bound=Registered)
-_O = TypeVar("_O", bound=str | float | bytes)
 
 
 class Sale(NamedTuple):
@@ -83,7 +80,7 @@ class AppPool:
         self._client = client
         program._tell_runs(name, is_pool=True)
 
-    def add(self, agent: _A, /, *others: Never) -> _A:
+    def add[A: Registered](self, agent: A, /, *others: Never) -> A:
         """Make one agent or task function of the app a member, and return it. Also works as a decorator.
 
         The tasks of the agent belong to the first pool that it was added to.
@@ -135,14 +132,14 @@ class AppPool:
         fields: dict[str, Any] = {**report, "sale": report["sale"] and Sale(*report["sale"])}
         return BiddingReport(**fields)
 
-    async def vote(
+    async def vote[Option: str | float | bytes](
         self,
         question: Plain,
-        options: Sequence[_O],
+        options: Sequence[Option],
         *,
         timeout: float | timedelta = 30.0,
         rules: Mapping[str, Any] | None = None,
-    ) -> _O | None:
+    ) -> Option | None:
         """Ask the members to vote, and return the option that the pool's governance decides on, or None for none.
 
         It ends when all have answered, or after `timeout` (seconds or a timedelta). Nothing is decided if a member that
@@ -153,14 +150,14 @@ class AppPool:
         """
         return (await self.ballot(question, options, timeout=timeout, rules=rules)).option
 
-    async def ballot(
+    async def ballot[Option: str | float | bytes](
         self,
         question: Plain,
-        options: Sequence[_O],
+        options: Sequence[Option],
         *,
         timeout: float | timedelta = 30.0,
         rules: Mapping[str, Any] | None = None,
-    ) -> BallotReport[_O]:
+    ) -> BallotReport[Option]:
         """Hold a vote like `vote`, and return its result together with what each member has answered."""
         hold = partial(self._vote, _active_replay(), question, options, timeout, dict(rules or {}))
         about: list[Plain] = [question, [*options], *([dict(rules)] if rules else [])]
@@ -193,11 +190,11 @@ class AppPool:
         close = partial(_polls.close_auction, pools, self.name)
         return _bidding_report(await PollCaller(seller.context, replay, call).hold(open_auction, close))
 
-    async def _vote(
+    async def _vote[Option: str | float | bytes](
         self,
         replay: Replay | None,
         question: Plain,
-        options: Sequence[_O],
+        options: Sequence[Option],
         timeout: float | timedelta,
         rules: dict[str, Any],
     ) -> Plain:

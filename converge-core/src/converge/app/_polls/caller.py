@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID, uuid4
 lazy from collections.abc import Callable
 
@@ -39,7 +39,6 @@ _MAX_PARKED_SEC: Final = 3_600.0
 _MAX_PAUSE_SEC: Final = 0.5
 _WITHDRAW_SEC: Final = 2.0
 _POSTPONE_SEC: Final = 10.0  # between two writes of the deadline, while the transport is down
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -61,7 +60,7 @@ class PollCaller:
         self._outage = None if replay is None else OutageWait.of(context.network, f"task {replay.attempt.task.id}")
         self._after_outage_sec = RECOVERY_SEC + min(call.deadline - time.time(), _REPLY_SEC)  # for members to answer
 
-    async def hold(self, open_poll: Callable[[Call], tuple[float, float]], close: Callable[[str], _T]) -> _T:
+    async def hold[T](self, open_poll: Callable[[Call], tuple[float, float]], close: Callable[[str], T]) -> T:
         """Return what `close` makes of the poll's id. `open_poll` returns the times at which it began and ends."""
         if (attempt := Attempt.current()) is not None:
             attempt.waits += 1
@@ -226,8 +225,8 @@ class PollCaller:
         taken = [call for call in calls if call.by is not None and call.is_voter]
         tasks.carry_out(CancelMove(None, call.task_id, f"its {call.kind} is no longer awaited") for call in taken)
 
-    async def _on_store(self, work: Callable[[], _T]) -> _T:
-        done: _T = await self._retry_during_outage(partial(self._feed.on_store, work))
+    async def _on_store[T](self, work: Callable[[], T]) -> T:
+        done: T = await self._retry_during_outage(partial(self._feed.on_store, work))
         return done
 
     async def _retry_during_outage(self, call: Callable[[], Any]) -> Any:  # noqa: ANN401  # what the call gives

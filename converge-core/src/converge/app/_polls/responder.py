@@ -4,7 +4,7 @@ import asyncio
 import logging
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 lazy from collections.abc import Awaitable, Callable
 
 from converge.app._endings import GiveUp, details_of, reason_of
@@ -35,7 +35,6 @@ _PRIORITY = 1_000  # somebody waits for it, so it goes before the agent's other 
 _APPROVAL_SEC = 0.5
 _MAX_REASON = 500
 _JSON_TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -149,9 +148,9 @@ class SeatAnswer:
             lambda: self._calls.change([self._call], lambda it: it.ended(state, reason, by=self._agent.id))
         )
 
-    async def _on_store(self, work: Callable[[], _T]) -> _T:
+    async def _on_store[T](self, work: Callable[[], T]) -> T:
         on_store = self._context.node.caller(self._calls.store)
-        done: _T = await outlast_outage(f"{self._call.kind} of {self._agent.name}", lambda: on_store(work))
+        done: T = await outlast_outage(f"{self._call.kind} of {self._agent.name}", lambda: on_store(work))
         return done
 
 

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from functools import partial
-from typing import Any, Literal, Protocol, TypeVar, overload
+from typing import Any, Literal, Protocol, overload
 lazy from collections.abc import Callable, Coroutine
 lazy from typing import Unpack
 
@@ -39,8 +39,6 @@ lazy from converge.core.identity import Identity
 lazy from converge.core.task import Task
 lazy from converge.runtime.context import AgentContext
 
-_E = TypeVar("_E")
-_R = TypeVar("_R")
 _Each = Literal["deployment", "machine"]
 _RETRIES = 4  # five tries, as for a message
 _MAX_FAILED = 100  # the failed events that a subscriber on each machine remembers
@@ -48,8 +46,8 @@ _CACHE_SEC = 1.0  # how long a publisher uses the subscriptions that it has read
 _log = logging.getLogger(__name__)
 
 
-class _Decorator(Protocol[_E]):
-    def __call__(self, function: Callable[[_E], _R], /) -> Callable[[_E], _R]: ...
+class _Decorator[E](Protocol):
+    def __call__[R](self, function: Callable[[E], R], /) -> Callable[[E], R]: ...
 
 
 class AppTopic[E]:
@@ -70,9 +68,9 @@ class AppTopic[E]:
         self._program: Program | None = None  # once it has a subscriber
 
     @overload
-    def subscribe(
-        self, function: Callable[[E], _R], /, *, each: _Each, **options: Unpack[TaskOptions]
-    ) -> Callable[[E], _R]: ...
+    def subscribe[R](
+        self, function: Callable[[E], R], /, *, each: _Each, **options: Unpack[TaskOptions]
+    ) -> Callable[[E], R]: ...
     @overload
     def subscribe(self, function: None = None, /, *, each: _Each, **options: Unpack[TaskOptions]) -> _Decorator[E]: ...
 

@@ -12,7 +12,6 @@ An event's tasks are detached subtasks of its publisher. Retention deletes them 
 import asyncio
 import logging
 from functools import partial
-from typing import TypeVar
 lazy from collections.abc import Callable
 lazy from contextlib import AbstractAsyncContextManager
 
@@ -32,7 +31,6 @@ lazy from converge.core.agent import Agent
 lazy from converge.core.task import Task
 
 _SEND_TIMEOUT_SEC = 60.0  # for a transport that hangs; by default, the built-in ones give up earlier
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -155,8 +153,8 @@ class Publication:
                 text = "%s is published, but the store refuses its tasks %s: %s. Repair the store, and submit them"
                 _log.error(text, self._title, names_of(missing), describe(error))
 
-    async def _outlast_outage(self, call: Callable[[], _T]) -> _T:
-        result: _T = await outlast_outage(f"for {self._title}", partial(self._on_store, call))
+    async def _outlast_outage[T](self, call: Callable[[], T]) -> T:
+        result: T = await outlast_outage(f"for {self._title}", partial(self._on_store, call))
         return result
 
     # -- calls that block on the store

@@ -6,7 +6,7 @@ charge. Each new kind of final commit has to go through `ChargeWriter.commit`.
 
 import logging
 import threading
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
 lazy from collections.abc import Callable
 
@@ -21,7 +21,6 @@ lazy from converge.coordination._usage.records import Charge, Labels
 lazy from converge.core.store import VersionedStore
 
 _MAX_OPEN: Final = 10_000  # records that it remembers; a forgotten one is followed by a new one
-_Outcome = TypeVar("_Outcome")
 _log = logging.getLogger(__name__)
 
 
@@ -94,7 +93,7 @@ class ChargeWriter:
             self._commit_with_usage([], self._store.compare_and_set_many)
             self._finish(self._store.compare_and_set_many)
 
-    def commit(self, write: Callable[[list[Write]], list[_Outcome]], writes: list[Write]) -> list[_Outcome]:
+    def commit[Outcome](self, write: Callable[[list[Write]], list[Outcome]], writes: list[Write]) -> list[Outcome]:
         """Return `write(writes)`, and store the unsaved charges in the same call of `write`.
 
         `write` returns an outcome for each of its writes, which is the new version, an int, for a success.
@@ -109,7 +108,9 @@ class ChargeWriter:
                 _log.info("some charges have to wait for a later commit: %s", error)
             return outcomes
 
-    def _commit_with_usage(self, writes: list[Write], write: Callable[[list[Write]], list[_Outcome]]) -> list[_Outcome]:
+    def _commit_with_usage[Outcome](
+        self, writes: list[Write], write: Callable[[list[Write]], list[Outcome]]
+    ) -> list[Outcome]:
         """Call `write` with the unsaved usage records in front of `writes`, and return the outcomes of `writes`.
 
         The usage records that were not stored are left in `_refused`.
@@ -130,7 +131,7 @@ class ChargeWriter:
                 self._refused.append(record)
         return outcomes[len(usage_writes) + len(markers) :]
 
-    def _finish(self, write: Callable[[list[Write]], list[_Outcome]]) -> None:
+    def _finish[Outcome](self, write: Callable[[list[Write]], list[Outcome]]) -> None:
         """Write again what the last commit has refused, and see that no late charge has restored an erased name."""
         if self._refused:
             self._read_again(self._refused)

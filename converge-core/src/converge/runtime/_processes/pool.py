@@ -10,7 +10,6 @@ import asyncio
 import json
 import logging
 import sys
-from typing import TypeVar
 lazy from collections.abc import Awaitable, Callable
 
 from attrs import asdict, evolve
@@ -34,7 +33,6 @@ IDLE_SEC = 60.0
 
 _DEFAULT_LIMITS = ToolLimits()
 _START_PAUSES_SEC = 0.0, 0.0, 0.1, 0.4  # after each new process that has failed to start
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -81,7 +79,7 @@ class ToolPool:
                 lambda worker: worker.call(reference, call, params, max_result_bytes=max_result_bytes, timeout=timeout),
             )
 
-    async def run(self, limits: ToolLimits, use: Callable[[ToolWorker], Awaitable[_T]]) -> _T:
+    async def run[T](self, limits: ToolLimits, use: Callable[[ToolWorker], Awaitable[T]]) -> T:
         """Return `await use(worker)` for a reserved process, or for another one if that had died before a call.
 
         Raises `NotStarted` when new processes keep failing. The caller must limit concurrency itself.

@@ -5,7 +5,7 @@ import threading
 import time
 import weakref
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 lazy from collections.abc import Callable
 
 from converge.coordination._payments.inner_calls import InnerRun, record_inner_call, share_key
@@ -25,7 +25,6 @@ lazy from converge.core.task import Task
 
 MAX_WAIT_SEC = 600.0
 """For how long an inner call keeps its worker while it waits for an answer. Its task is then parked."""
-_T = TypeVar("_T")
 
 
 class _Attempt(Protocol):
@@ -142,7 +141,7 @@ class Payments:
             self.derived_keys.add(use.key)
         return key
 
-    def outlast_outage(self, access: Callable[[], _T]) -> _T:
+    def outlast_outage[T](self, access: Callable[[], T]) -> T:
         """Return `access()`, and repeat that while the store is down. Raises `Stopped` once the attempt has ended.
 
         On the event loop, which must not be held up for long, an outage raises its error.

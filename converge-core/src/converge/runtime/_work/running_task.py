@@ -1,7 +1,6 @@
 """The implementation of `RunningTask`, which `core/_running_task.py` describes."""
 
 import asyncio
-from typing import TypeVar
 lazy from collections.abc import Callable, Collection
 
 from converge.coordination._attachments import attachment_key, update_attachment
@@ -11,8 +10,6 @@ from converge.core._store.task_layout import HANDOFF, TASK, session_name
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.plain import Plain
-
-_T = TypeVar("_T")
 
 
 class StoredRunningTask:
@@ -52,7 +49,7 @@ class StoredRunningTask:
         keys = {TASK + task_id for task_id in task_ids}
         return bool(await self._on_store(lambda: self._tasks._tasks.store.versions_of(keys)))
 
-    async def _on_store(self, access: Callable[[], _T]) -> _T:
+    async def _on_store[T](self, access: Callable[[], T]) -> T:
         return await asyncio.to_thread(access) if self._tasks.blocking else access()
 
     def _own_record(self) -> TaskRecord:

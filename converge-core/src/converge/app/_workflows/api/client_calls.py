@@ -4,7 +4,7 @@ Each call is recorded in the journal, so that a replay does not repeat the effec
 """
 
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 lazy from collections.abc import Awaitable, Callable, Coroutine
 
 from converge.app._workflows.api.journal import current_journal
@@ -21,26 +21,24 @@ lazy from converge.app._workflows.api.shown_calls import wait_and_show
 lazy from converge.coordination._journal import Entry
 lazy from converge.core.task import Task
 
-_R = TypeVar("_R")
-
 
 class ClientCalls(Replay):
     """A replay with the methods of `converge.app._current_replay.Replay`, which describes them."""
 
-    def start_subtask(
+    def start_subtask[R](
         self,
         client: Client,
         task: Task,
-        convert: Callable[[Plain], _R],
+        convert: Callable[[Plain], R],
         typed: TypedFunction | None,
         refusal: Exception | None,
-    ) -> Subtask[_R]:
+    ) -> Subtask[R]:
         """Submit `task`, or attach to the one that an earlier attempt has submitted for this call."""
         return Subtask(self, client, task, convert, typed, refusal=refusal)
 
-    def wait_and_show(self, agent: str, subtask: Handle[_R], show: bool | str) -> Coroutine[Any, Any, _R]:
+    def wait_and_show[R](self, agent: str, subtask: Handle[R], show: bool | str) -> Coroutine[Any, Any, R]:
         """Return the wait for a subtask of `agent`, whose option is `show`."""
-        return wait_and_show(current_journal()._turn, agent, cast("Subtask[_R]", subtask), show)
+        return wait_and_show(current_journal()._turn, agent, cast("Subtask[R]", subtask), show)
 
     def record_effect(
         self, name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object

@@ -15,7 +15,7 @@ import os
 import time
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, Self, TypeVar, cast
+from typing import NamedTuple, Self, cast
 lazy from collections.abc import Callable
 
 from converge.app._current_replay import outside_replay
@@ -39,7 +39,6 @@ _MAX_NOTES = 1_000
 _READ_AT_ONCE = 200
 _CLEANUP = MARK + "cleanup:"  # this mark and the next two end with the id of a task
 _COMPENSATE = MARK + "compensate:"
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -152,9 +151,9 @@ class JournalWriter:
             await outlast_outage(self._task.id, partial(self._store_kind, self._unstored_kind))
             self._unstored_kind = None
 
-    async def on_store(self, call: Callable[..., _T], *args: object) -> _T:
+    async def on_store[T](self, call: Callable[..., T], *args: object) -> T:
         """Make a repeatable call of the store, waiting out an outage: the body must not take that for a result."""
-        return cast("_T", await outlast_outage(self._task.id, lambda: self._call(call, *args)))
+        return cast("T", await outlast_outage(self._task.id, lambda: self._call(call, *args)))
 
     async def holds_task(self) -> bool:
         """Read whether this attempt still holds its task."""

@@ -24,7 +24,7 @@ import time
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast
+from typing import Any, Literal, NoReturn, Unpack, cast
 lazy from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 
 from converge.app._background import running_loop
@@ -67,7 +67,6 @@ lazy from converge.runtime._work.job import Attempt
 MAX_JOURNAL_BYTES = 256 * 2**20
 _PARKED = MARK + "parked"
 _SIGNS_OF_A_TRY = frozenset({"tries", "last_failure", "tried_unasked"})
-_T = TypeVar("_T")
 
 
 class Replay:
@@ -679,13 +678,13 @@ class Replay:
         await self.suspend(self._loop.create_future())
         raise asyncio.CancelledError
 
-    async def wait(self, wait: BranchWait, until: Coroutine[Any, Any, _T]) -> _T:
+    async def wait[T](self, wait: BranchWait, until: Coroutine[Any, Any, T]) -> T:
         """Await `until`, and let the task be parked meanwhile. `wait` says what it waits for, and for how long."""
         self.active_at = self._loop.time()
         # `until` is no code of the body, so its asyncio task and its timers must not be recorded.
         return await self.suspend(asyncio.create_task(until, context=outside_replay()), wait)
 
-    async def wait_or_look(self, call: Call, wait: BranchWait, until: Coroutine[Any, Any, _T]) -> _T | None:
+    async def wait_or_look[T](self, call: Call, wait: BranchWait, until: Coroutine[Any, Any, T]) -> T | None:
         """Await `until`, which watches for the end of `call`, and let the task be parked meanwhile, as `wait` does.
 
         Return the result of `until`, or None if the caller has to read from the store at once whether `call` has ended.
@@ -704,7 +703,7 @@ class Replay:
             reader.cancel()
         return None if reader.cancelled() else reader.result()
 
-    async def suspend(self, until: Awaitable[_T], why: BranchWait | None = None) -> _T:
+    async def suspend[T](self, until: Awaitable[T], why: BranchWait | None = None) -> T:
         """Await `until`, and count the present branch as idle meanwhile: it waits for Converge, not for its own I/O.
 
         With a `BranchWait` as `why`, the task may be parked.
@@ -748,7 +747,7 @@ class Replay:
             with suppress(ValueError):
                 current_replay.reset(token)
 
-    def start(self, job: Coroutine[Any, Any, _T]) -> asyncio.Future[_T]:
+    def start[T](self, job: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         """Run `job` in the background, such as the submission of a subtask, and return its asyncio task.
 
         It counts as a running step, so the attempt waits for it. An error of `job` ends the attempt.

@@ -8,15 +8,13 @@ import asyncio
 import math
 from bisect import bisect_left, insort
 from collections import defaultdict
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 lazy from collections.abc import Awaitable, Callable
 
 from converge.app._workflows.concurrency.branches import Branch
 from converge.app._workflows.concurrency.idleness import is_idle
 lazy from converge.app._workflows.concurrency.timers import Timers
 lazy from converge.app._workflows.identity.call_identity import Call
-
-_T = TypeVar("_T")
 
 
 class BranchWait(NamedTuple):
@@ -99,7 +97,7 @@ class Body:
             task.add_done_callback(lambda _: self.branches.pop(task, None))
         return self.branches[task]
 
-    def start(self, branch: Branch, start: Callable[[], asyncio.Task[_T]]) -> asyncio.Task[_T]:
+    def start[T](self, branch: Branch, start: Callable[[], asyncio.Task[T]]) -> asyncio.Task[T]:
         """Return the task that `start` makes for a new branch."""
         outer = self._starting
         self._starting = branch  # an eager task asks for its branch before `start` returns
@@ -125,7 +123,7 @@ class Body:
                     other.name = branch.name
             branch.name = name
 
-    async def suspend(self, until: Awaitable[_T], why: BranchWait | None = None) -> _T:
+    async def suspend[T](self, until: Awaitable[T], why: BranchWait | None = None) -> T:
         """Await something that only the journal can bring about.
 
         With `why`, the `BodyRun` that watches the body is woken, and may park it.

@@ -13,7 +13,7 @@ import asyncio
 import re
 from functools import partial
 from itertools import combinations, islice, takewhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 lazy from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 
 from converge.app._workflows.api.client_calls import ClientCalls
@@ -38,7 +38,6 @@ lazy from converge.runtime._work.job import Attempt
 
 _MAX_CHOICES = 15  # all for four changes
 _MAX_AT_ONCE = 100  # calls; a longer replay leaves room for other tasks
-_T = TypeVar("_T")
 
 
 class DryRunVerdict(NamedTuple):
@@ -195,7 +194,7 @@ class _DryReplay(ClientCalls):
         await self.suspend(self.order.gate(call))
         raise asyncio.CancelledError
 
-    def start(self, job: Coroutine[Any, Any, _T]) -> asyncio.Future[Any]:
+    def start[T](self, job: Coroutine[Any, Any, T]) -> asyncio.Future[Any]:
         """Neither submit nor cancel a subtask."""
         job.close()
         done = self._loop.create_future()

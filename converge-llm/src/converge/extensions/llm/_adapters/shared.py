@@ -7,7 +7,7 @@ import inspect
 import os
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, ParamSpec
+from typing import Any
 lazy from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 lazy from contextlib import AsyncExitStack
 
@@ -16,7 +16,6 @@ from converge.extensions.llm._adapters.changes import StateChanges
 from converge.extensions.llm._adapters.snapshots import Snapshot, changed_fields, snapshot_of
 lazy from converge.core.task import Task
 
-_P = ParamSpec("_P")
 _Party = tuple[str, str]  # ("user", her name), or else ("session", its key)
 
 # By the id of the object. Any agent of any app in this process may have been given it, and it outlasts their runs.
@@ -152,9 +151,9 @@ class _TurnChanges(StateChanges):
 
     _has_begun = False
 
-    def recording(
-        self, body: Callable[_P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
-    ) -> Callable[_P, Awaitable[dict[str, Any]]]:
+    def recording[**P](
+        self, body: Callable[P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
+    ) -> Callable[P, Awaitable[dict[str, Any]]]:
         self._begin()
         return super().recording(body, between_steps=between_steps)
 
@@ -186,12 +185,12 @@ class _WatchedChanges(_TurnChanges):
         """Whether a step that it records is running."""
         return self._running > 0
 
-    def recording(
-        self, body: Callable[_P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
-    ) -> Callable[_P, Awaitable[dict[str, Any]]]:
+    def recording[**P](
+        self, body: Callable[P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
+    ) -> Callable[P, Awaitable[dict[str, Any]]]:
         recorded = super().recording(body, between_steps=between_steps)
 
-        async def watched(*args: _P.args, **kwargs: _P.kwargs) -> dict[str, Any]:
+        async def watched(*args: P.args, **kwargs: P.kwargs) -> dict[str, Any]:
             self.require_unshared()
             try:
                 return await recorded(*args, **kwargs)
