@@ -19,7 +19,7 @@ lazy from converge.app._workflows.identity.call_terms import Path
 lazy from converge.core.plain import Plain
 
 _MAX_VARIANTS: Final = 3_000  # their number grows exponentially with the parameters
-_ABSENT: Final[Any] = object()
+_ABSENT: Final[Any] = sentinel("_ABSENT")
 
 
 def identities_of(

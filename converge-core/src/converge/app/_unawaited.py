@@ -30,11 +30,8 @@ def must_be_awaited[F: "Callable[..., Coroutine[Any, Any, Any]]"](method: F) -> 
 def call_watching[T](function: Callable[..., T], args: list[Any], kwargs: dict[str, Any]) -> T:
     """Call a plain function. Raises `GiveUp` if it has dropped a watched coroutine, as a retry would do so again."""
     unstarted: _Unstarted = {}
-    token = _unstarted.set(unstarted)
-    try:
+    with _unstarted.set(unstarted):
         result = function(*args, **kwargs)
-    finally:
-        _unstarted.reset(token)
     for name, coroutine in [*unstarted.values()]:
         if coroutine() is None:  # one that still exists may have been handed to an event loop
             raise GiveUp(f"{name}(…) was not awaited, so it did nothing; in plain code, write asyncio.run({name}(…))")

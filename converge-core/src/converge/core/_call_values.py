@@ -20,7 +20,7 @@ lazy from converge.core._approval_rules import Values
 lazy from converge.core.plain import Plain
 
 VALUES_HAVE_CHANGED: Final = "its values differ from those that were approved, as after a new default or validator"
-_NOT_GIVEN: Final = object()
+_NOT_GIVEN: Final = sentinel("_NOT_GIVEN")
 
 
 class Approved(NamedTuple):

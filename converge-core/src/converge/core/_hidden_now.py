@@ -13,8 +13,5 @@ hidden_now: ContextVar[HiddenValues | None] = ContextVar("converge_hidden_now", 
 @contextmanager
 def hiding(values: HiddenValues | None) -> Iterator[None]:
     """Keep `values` out of the log lines and spans of the block."""
-    token = hidden_now.set(values)
-    try:
+    with hidden_now.set(values):
         yield
-    finally:
-        hidden_now.reset(token)

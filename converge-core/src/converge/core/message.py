@@ -42,7 +42,7 @@ _MAX_ADDRESS_BYTES = 8192  # what an unsigned message without topics has beside 
 _NO_HEADERS: Mapping[str, str | int] = MappingProxyType({})
 _DICT_KEYS = frozenset({"id", "sender", "payload", "timestamp"})
 _OPTIONAL_DICT_KEYS = frozenset({"recipient", "topics", "task_id", "headers", "signature", "public_key", "body"})
-_DEFAULT: Any = object()  # a new id, an empty payload, the present time
+_DEFAULT: Any = sentinel("_DEFAULT")  # a new id, an empty payload, the present time
 _new, _set = object.__new__, object.__setattr__  # bypass the checks of a frozen class
 _random_digits: list[str] = []
 if hasattr(os, "register_at_fork"):

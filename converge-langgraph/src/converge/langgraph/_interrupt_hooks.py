@@ -162,11 +162,10 @@ def _interrupt_at(position: int, value: object, response_schema: object) -> obje
     settings = config["configurable"]
     # LangGraph picks an answer by counting the node's calls of `interrupt`, so its counter is replaced.
     scratchpad = dataclasses.replace(settings[_SCRATCHPAD], interrupt_counter=lambda: position)
-    token = var_child_runnable_config.set(config | {"configurable": settings | {_SCRATCHPAD: scratchpad}})
     try:
-        return _original_interrupt(value, response_schema=response_schema)
+        with var_child_runnable_config.set(config | {"configurable": settings | {_SCRATCHPAD: scratchpad}}):
+            return _original_interrupt(value, response_schema=response_schema)
     finally:
-        var_child_runnable_config.reset(token)
         _keep_answers()
 
 

@@ -24,11 +24,8 @@ current_run: ContextVar[Run | None] = ContextVar("adk_run", default=None)
 @contextmanager
 def using_run(run: Run | None) -> Iterator[None]:
     """Send the calls of the ADK agents in the block to `run`."""
-    token = current_run.set(run)
-    try:
+    with current_run.set(run):
         yield
-    finally:
-        current_run.reset(token)
 
 
 class Run:

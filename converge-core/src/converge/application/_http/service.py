@@ -40,11 +40,8 @@ async def serve_health(
     """
 
     async def report_for(path: str) -> Report:
-        token = _asked_path.set(path)
-        try:
+        with _asked_path.set(path):
             return await get_report()
-        finally:
-            _asked_path.reset(token)
 
     async def health() -> Response:
         return _health_response((await report_for("/health")).health, "healthy")

@@ -40,8 +40,5 @@ current_companions: ContextVar[Companions | None] = ContextVar("converge_compani
 def beside_next_task(plan: Callable[[str], list[Write]]) -> Iterator[Companions]:
     """Add writes to the commit of the next task that this thread submits. Use it outside an event loop."""
     companions = Companions(plan)
-    token = current_companions.set(companions)
-    try:
+    with current_companions.set(companions):
         yield companions
-    finally:
-        current_companions.reset(token)

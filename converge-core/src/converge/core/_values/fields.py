@@ -15,7 +15,7 @@ import attrs
 lazy from msgspec import NODEFAULT, structs
 lazy from pydantic_core import PydanticUndefined
 
-MISSING: Final[Any] = object()
+MISSING: Final[Any] = sentinel("MISSING")
 """Stands for a default, a field or a whole value that does not exist."""
 
 FIELDS_SET: Final = "__pydantic_fields_set__"

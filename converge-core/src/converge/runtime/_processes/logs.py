@@ -166,11 +166,8 @@ class LogSender(logging.Handler):
         call = self.call
         if call is not None and call.task_id is not None:
             vars(record).setdefault("task_id", call.task_id)
-        token = logged_agent.set(self.agent)
-        try:
+        with logged_agent.set(self.agent):
             sent = pack_record(record, self._duplicates, self)
-        finally:
-            logged_agent.reset(token)
         traceparent = None if call is None else call.traceparent
         attempt = None if call is None else (call.task_id, call.epoch)  # the epoch is the number of the attempt
         data = json.dumps([sent, traceparent or "", attempt]).encode()

@@ -105,11 +105,8 @@ def tools_on_page(task: Task | None) -> frozenset[str]:
 @contextmanager
 def with_page() -> Iterator[None]:
     """Let a `PageTool` in the block return a permit, because the caller will ask the page."""
-    token = _has_page.set(True)
-    try:
+    with _has_page.set(True):
         yield
-    finally:
-        _has_page.reset(token)
 
 
 def _result_validator(function: Callable[..., object]) -> Callable[[Plain], Plain] | None:

@@ -28,7 +28,7 @@ from converge.extensions.llm._function_digest.constants import describe_constant
 from converge.extensions.llm._function_digest.source import Key, SourceFile, access_path, assigned_names, global_names
 lazy from converge.extensions.llm._function_digest.source import Definition
 
-_UNKNOWN: Final = object()
+_UNKNOWN: Final = sentinel("_UNKNOWN")
 _BUILT_IN: Final = ("<frozen", "<built-in>")
 _MAX_VALUES: Final = 500_000  # about a second at the start of a worker
 _IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_comment", "type_params", "kind", "ctx", "simple"})

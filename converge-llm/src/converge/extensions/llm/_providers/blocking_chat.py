@@ -12,7 +12,7 @@ lazy from converge.extensions.llm.chat import ChatProvider
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 _closing: set[asyncio.Task[None]] = set()
-_END = object()
+_END = sentinel("_END")
 
 
 class BlockingChat:

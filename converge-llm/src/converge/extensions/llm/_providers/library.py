@@ -76,11 +76,8 @@ class Library:
 def collect_libraries() -> Iterator[list[Library]]:
     """Yield a list that gets the libraries which `check_ready` leaves unloaded in the block."""
     libraries: list[Library] = []
-    token = _requested.set(libraries)
-    try:
+    with _requested.set(libraries):
         yield libraries
-    finally:
-        _requested.reset(token)
 
 
 def start_loading(libraries: Sequence[Library]) -> asyncio.Future[None] | None:

@@ -82,11 +82,8 @@ def agent_timeout() -> float | None:
 def call_clock(timeout_sec: float | None = None) -> Iterator[CallClock]:
     """Yield a clock that times provider calls in the block and in tasks started there."""
     clock = CallClock(timeout_sec=timeout_sec)
-    token = _clock.set(clock)
-    try:
+    with _clock.set(clock):
         yield clock
-    finally:
-        _clock.reset(token)
 
 
 class Permits:
