@@ -3,14 +3,14 @@
 import inspect
 import re
 import runpy
+from typing import Unpack, get_args, get_origin
 
 import pytest
 
 from converge.app import AgentFunction, App, Handle, TaskFunction
 from converge.app._added_agents import AppAgent
 from converge.app._class_agent import _ENTRY_KEYS
-from converge.app._options import ATTEMPT_OPTIONS, AgentOptions, CallOptions, GrantOptions
-from converge.coordination._task_options import TaskOptions
+from converge.app._options import ATTEMPT_OPTIONS
 from converge.extensions.llm import LLMAgent
 
 DECORATORS = [App.task, App.workflow, App.every, App.step, App.agent]
@@ -18,7 +18,6 @@ HOOKS = [App.on_process_start, App.around_task, App.on_need]
 CALLS = [TaskFunction.submit, TaskFunction.submit_many, AppAgent.submit]
 OPTIONS = [TaskFunction.options, AppAgent.options, AgentFunction.options]
 OF_HANDLE = [method for name, method in inspect.getmembers(Handle, inspect.isfunction) if not name.startswith("_")]
-UNPACKED = {f"Unpack[{form.__name__}]": form for form in (TaskOptions, CallOptions, AgentOptions, GrantOptions)}
 
 pytestmark = pytest.mark.parametrize(
     "subject",
@@ -36,8 +35,9 @@ def listed_options(subject):
 def accepted_options(subject):
     names = []
     for parameter in inspect.signature(subject).parameters.values():
-        if str(parameter.annotation).startswith("Unpack["):
-            names += UNPACKED[parameter.annotation].__annotations__
+        if get_origin(parameter.annotation) is Unpack:
+            [options] = get_args(parameter.annotation)
+            names += options.__annotations__
         elif parameter.name not in ("self", "function"):
             names.append(parameter.name)
     if subject is App.add:  # it takes these out of its `kwargs`

@@ -42,6 +42,7 @@ FORBIDDEN = [
 """Distribution, module, and what that module must not import."""
 PLANTINGS = {
     "at the top": "import {}\n",
+    "lazily": "lazy import {}\n",
     "inside a function": "def _planted():\n    import {}\n",
     "for type checking": "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import {}\n",
 }
@@ -83,7 +84,7 @@ def report_line(module: str, target: str) -> str:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("way", ["inside a function", "at the top"])
+@pytest.mark.parametrize("way", ["inside a function", "at the top", "lazily"])
 def test_a_forbidden_import_is_reported_in_whatever_module_it_is(way: str, tmp_path: Path) -> None:
     said = planted(tmp_path, PLANTINGS[way])
     assert [case for case in FORBIDDEN if report_line(case[1], case[2]) not in said] == []

@@ -1,5 +1,6 @@
 """Which modules are public, and that no modules import each other in a circle."""
 
+import ast
 import json
 from graphlib import TopologicalSorter
 
@@ -59,20 +60,65 @@ a new module normally starts with an underscore, or lives in a folder that does.
 IMPORTS = """
 import grimp, json
 graph = grimp.build_graph(*sys.argv[1:], cache_dir=None, exclude_type_checking_imports=True)
-print(json.dumps({module: sorted(graph.find_modules_directly_imported_by(module)) for module in graph.modules}))
+print(json.dumps({
+    module: [
+        [imported, details["line_number"]]
+        for imported in graph.find_modules_directly_imported_by(module)
+        for details in graph.get_import_details(importer=module, imported=imported)
+    ]
+    for module in graph.modules
+}))
 """
+HINT_FIELDS = ("annotation", "returns", "type_params")
+
+
+def module_files():
+    files = {}
+    for source in (ROOT / name / "src" for name in NAMES):
+        for file in source.rglob("*.py"):
+            files[".".join(file.relative_to(source).with_suffix("").parts).removesuffix(".__init__")] = file
+    return files
+
+
+def names_outside_hints(node):
+    if isinstance(node, ast.Name):
+        yield node.id
+    elif isinstance(node, list):
+        for item in node:
+            yield from names_outside_hints(item)
+    elif isinstance(node, ast.AST) and not isinstance(node, ast.TypeAlias):
+        yield from names_outside_hints([value for field, value in ast.iter_fields(node) if field not in HINT_FIELDS])
+
+
+def lines_of_imports_for_hints(source):
+    """The first lines of the lazy imports whose names no code of the module uses."""
+    tree = ast.parse(source)
+    used = {*names_outside_hints(tree)}
+    return {
+        node.lineno
+        for node in tree.body
+        if getattr(node, "is_lazy", False)
+        and used.isdisjoint(alias.asname or alias.name.partition(".")[0] for alias in node.names)
+    }
 
 
 def test_the_public_modules_are_those_of_the_list() -> None:
     listed = {f"{package}.{name}".removesuffix("..") for package, names in PUBLIC.items() for name in names.split()}
-    files = {file.relative_to(ROOT / name / "src") for name in NAMES for file in (ROOT / name).glob("src/**/*.py")}
-    modules = {".".join(file.with_suffix("").parts).removesuffix(".__init__") for file in files}
-    public = {module for module in modules if not any(part.startswith("_") for part in module.split("."))}
+    public = {module for module in module_files() if not any(part.startswith("_") for part in module.split("."))}
     assert sorted(public - listed) == [], "a new module is private: start its name with an underscore"
     assert sorted(listed - public) == [], "take these off the list"
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:
-    imports: dict[str, list[str]] = json.loads(run_on(ROOT, IMPORTS, *settings()["root_packages"]).stdout)
-    assert len(imports) > 200
+    found = json.loads(run_on(ROOT, IMPORTS, *settings()["root_packages"]).stdout)
+    imports = {}
+    for module, file in module_files().items():
+        for_hints = lines_of_imports_for_hints(file.read_bytes())
+        imports[module] = [imported for imported, line in found.get(module, ()) if line not in for_hints]
+    assert sum(map(bool, imports.values())) > 200
     TopologicalSorter(imports).prepare()  # a CycleError tells the modules of a circle
+
+
+def test_a_lazy_import_counts_for_a_circle_once_code_uses_its_name():
+    source = "lazy from a import A\nlazy from b import B\nfrom c import C\ndef make(a: A, c: C) -> B: return B()"
+    assert lines_of_imports_for_hints(source) == {1}

@@ -81,8 +81,6 @@ class ProcessBatch:
         try:
             return _result_of(await worker.next_result(task_id, _MAX_RESULT_BYTES), worker)
         except ToolFailed as error:
-            from converge.runtime._processes.pool import NotStarted  # these processes import this module, too
-
             if isinstance(error, NotStarted):
                 raise NotBegun from error
             raise

@@ -19,6 +19,7 @@ from converge.app._sigterm import sigterm_guard
 from converge.application._store_wait import open_when_ready
 from converge.core._stop_witness import witnessing_stops
 lazy from converge.app._client import Client
+lazy from converge.application._embedded import embedded
 lazy from converge.application._registry import Program
 lazy from converge.core.agent import Agent
 lazy from converge.runtime._signals import StopRequest
@@ -185,8 +186,6 @@ class Opening:
         sigterm_guard.wrap_handler(also_default=False)
         is_signalled = None if request is None else request.is_signalled
         with client.starting(works=works), witnessing_stops(is_signalled) if has_witness else nullcontext():
-            from converge.application._embedded import embedded  # what only submits tasks needs none of it
-
             agents = embedded(
                 self._program,
                 client.store,

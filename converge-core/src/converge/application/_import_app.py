@@ -3,14 +3,16 @@
 It is not in `_user_imports.py`: the layers above import that file, so naming `App` there would close an import cycle.
 """
 
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from converge.application._user_imports import import_programs
 from converge.runtime.errors import ConfigError
-lazy from converge.app import App
+
+if TYPE_CHECKING:  # a higher layer: named, never loaded
+    from converge.app import App
 
 
-def import_app(target: str) -> App:
+def import_app(target: str) -> "App":  # noqa: UP037  # so that a signature can be read
     """Return the one app of a program that is named as for `converge run`. Raises `ConfigError`."""
     _, programs = import_programs(target)
     if len(programs) > 1:

@@ -12,19 +12,21 @@ import urllib.request
 from email.utils import parsedate_to_datetime
 from functools import partial
 from http.client import HTTPException
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.error import HTTPError, URLError
 lazy from collections.abc import Awaitable, Callable
 
 from converge.application._program_config import ProgramConfig
 from converge.core._lineage import digest
 from converge.core._user_code import call_in_thread, call_user_code
-lazy from converge.app._callables import Callee
-lazy from converge.app._hooks import TaskHooks
 lazy from converge.application._alerts import Options
 lazy from converge.application.config import Config
 lazy from converge.inspection import Need
 lazy from converge.plugins import Secret
+
+if TYPE_CHECKING:  # a higher layer: named, never loaded
+    from converge.app._callables import Callee
+    from converge.app._hooks import TaskHooks
 
 _REQUEST_TIMEOUT_SEC: Final = 10.0
 _SEND_TIMEOUT_SEC: Final = 60.0

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from typing import TYPE_CHECKING
 
 from converge.coordination._membership.names import SILENT_SEC, Names
 from converge.core.topic import Topic
@@ -9,7 +10,9 @@ from converge.network.nodes import NodeDirectory
 lazy from converge.coordination._topics.subscriptions import Subscription
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.message import Message
-lazy from converge.runtime.context import AgentContext
+
+if TYPE_CHECKING:  # a higher layer: named, never loaded
+    from converge.runtime.context import AgentContext
 
 _LOOK_SEC = 5.0
 _log = logging.getLogger(__name__)

@@ -12,6 +12,9 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NamedTuple
 lazy from collections.abc import Callable, Iterable, Iterator
 
+lazy import msgspec
+lazy import pydantic
+
 from converge.core._values.fields import (
     AttrsValidator,
     Field,
@@ -284,13 +287,9 @@ def _check_of_bounds(
         return None
     with suppress(Exception):
         if is_for_msgspec:
-            import msgspec
-
             hint = with_metadata(kind, [msgspec.Meta(**dict(bounds))])
             msgspec.inspect.type_info(hint)  # raises now for a bound that does not apply
             return partial(msgspec.convert, type=hint)
-        import pydantic
-
         hint = with_metadata(kind, [pydantic.Field(**dict(bounds))])
         return pydantic.TypeAdapter[object](hint).validate_python
     return None

@@ -47,6 +47,7 @@ from converge.core.task import TaskState
 from converge.core.tools import ToolRegistry, _needs_approval
 from converge.policy.approval import ApprovalPolicy
 lazy from converge.coordination._approvals.record import ApprovalRecord
+lazy from converge.coordination._polls.answer_approval import hold_answer
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.agent import Agent
 lazy from converge.core.plain import Plain
@@ -133,9 +134,8 @@ class ApprovalGate:
             return Outcome(decision, "refused", error=error)
         try:
             if isinstance(decision, Vote | SubmitBid):
-                from converge.coordination._polls.answer_approval import hold_answer  # most agents never vote
-
-                if (outcome := hold_answer(self.approvals, self.policy, self.agent_id, decision)) is not None:
+                outcome = hold_answer(self.approvals, self.policy, self.agent_id, decision)
+                if outcome is not None:
                     return outcome
             task_id, claim = self._claim_of(name, decision)
             approval_id = str(uuid4())

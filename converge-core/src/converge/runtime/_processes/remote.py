@@ -17,6 +17,7 @@ from converge.runtime._budget_records import access
 from converge.runtime._processes.frames import CANCELLED, encode, receive
 from converge.runtime._work.job import NO_TASK, Attempt, Job, RemoteJob, access_memo, current_job, report
 from converge.runtime._work.plain_waits import add_wait, enclosing_waits, remove_wait
+lazy from converge.coordination._sessions.user_facts import ACCESSES
 lazy from converge.core.plain import Plain
 lazy from converge.core.tools import ToolCall
 
@@ -105,8 +106,6 @@ async def serve_request(kind: str, *arguments: Any) -> bytes:
         if kind == "key":
             return encode(["ok", await asyncio.to_thread(job.use_key, KeyUse(*arguments))])
         if kind in ("recall", "remember"):
-            from converge.coordination._sessions.user_facts import ACCESSES  # a worker process imports this module
-
             return encode(["ok", await writer.run(ACCESSES[kind], writer.tasks._tasks.store, *arguments)])
         if kind == "wait":
             task_id, is_waiting, _may_abandon = arguments

@@ -19,6 +19,8 @@ from converge.extensions.llm._providers.addresses import new_relay_path
 from converge.extensions.llm._providers.blocking_chat import blocking_loop
 from converge.extensions.llm._relay.tools import called_tools
 lazy from converge.extensions.llm._agent.budget import Budget
+lazy from converge.extensions.llm._relay.calls import RelayedCalls
+lazy from converge.extensions.llm._relay.server import serving
 
 _TIMESTAMP: Final = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z-]*"
 
@@ -102,9 +104,6 @@ class Relay:
 
     async def _serve(self, listener: socket.socket, secret_path: str) -> None:
         with listener:
-            from converge.extensions.llm._relay.calls import RelayedCalls  # these import httpx2, which is slow
-            from converge.extensions.llm._relay.server import serving
-
             calls = RelayedCalls(self._base_url, self._prices, self._ignore)
             async with calls.client, serving(listener, secret_path, calls.answer):
                 error = await asyncio.wrap_future(self._left)
