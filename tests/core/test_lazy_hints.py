@@ -1,4 +1,4 @@
-"""A hint without quotes may name a later class, or one that only type checkers import."""
+"""A hint may name a later class, or one that only type checkers import, with or without the future import."""
 
 import subprocess
 import sys
@@ -122,10 +122,12 @@ async def main():
     return await clerk.ask("?")
 """,
 }
+FIRST_LINES = {"plain": "", "future import": "from __future__ import annotations"}
 
 
+@pytest.mark.parametrize("first_line", FIRST_LINES)
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_hint_may_name_what_is_not_defined_yet(name, tmp_path):
-    (tmp_path / "shop.py").write_text(HEAD + PROGRAMS[name] + TAIL)
+def test_a_hint_may_name_what_is_not_defined_yet(name, first_line, tmp_path):
+    (tmp_path / "shop.py").write_text(FIRST_LINES[first_line] + HEAD + PROGRAMS[name] + TAIL)
     ran = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert "42" in ran.stdout, ran.stderr

@@ -103,3 +103,10 @@ def test_each_readme_has_an_install_line_and_links_to_the_docs(folder):
     links = re.findall(r"\]\((\.\./docs/.*?)\)", text)
     assert links
     assert all((ROOT / folder / link).exists() for link in links)
+
+
+def test_uv_finds_each_of_our_names_in_the_repository():
+    uv = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["uv"]
+    members = {folder.name for pattern in uv["workspace"]["members"] for folder in ROOT.glob(pattern)}
+    assert members == set(FOLDERS.values())
+    assert uv["sources"] == {name: {"workspace": True} for name in FOLDERS}

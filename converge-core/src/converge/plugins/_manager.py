@@ -2,6 +2,7 @@
 
 import threading
 from typing import Self
+lazy import builtins
 lazy from collections.abc import Generator, Iterable, Iterator, Mapping
 lazy from types import TracebackType
 
@@ -188,7 +189,7 @@ class PluginManager:
         """
         self._disabled.add(entries, source)
 
-    def list(self, kind: str | None = None) -> list[PluginInfo]:
+    def list(self, kind: str | None = None) -> builtins.list[PluginInfo]:
         """Return the installed plugins, including disabled and clashing ones. Filters by `kind`; imports nothing."""
         wanted = as_kind(kind) if kind else None
         found = [self._with_state(plugin) for plugin in self._installed.all() if wanted in (None, plugin.kind)]

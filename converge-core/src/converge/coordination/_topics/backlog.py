@@ -18,7 +18,11 @@ _LOOK_SEC = 5.0
 _log = logging.getLogger(__name__)
 
 
-async def follow_backlog(context: AgentContext, subscription: Subscription, origin: str) -> None:
+async def follow_backlog(
+    context: "AgentContext",  # noqa: UP037  # so that a signature can be read
+    subscription: Subscription,
+    origin: str,
+) -> None:
     """Turn the events in the mailboxes of its former replicas into tasks, each once that replica has stopped."""
     while True:
         try:
