@@ -12,7 +12,7 @@ lazy from collections.abc import Collection, Sequence
 
 from attrs import evolve
 
-from converge.core._lineage import parent_of
+from converge.core._constraints import parent_of
 from converge.runtime.errors import ConfigError
 lazy from converge.inspection import Selector, Status, StoreView, TaskSummary
 

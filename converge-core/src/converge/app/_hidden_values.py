@@ -14,9 +14,9 @@ from typing import cast
 from converge.app._endings import Retry
 from converge.app._handle import TaskFailed
 from converge.coordination._tasks.known.hidden import HiddenInputs
+from converge.core._constraints import parent_of
 from converge.core._hidden import HIDDEN_INPUTS, HiddenValues
 from converge.core._hidden_now import hidden_now
-from converge.core._lineage import parent_of
 from converge.network.discovery import DiscoveryQuery
 from converge.observability._hidden import filter_own_loggers
 lazy from converge.coordination._tasks.record import TaskRecord

@@ -19,7 +19,7 @@ from converge.coordination._approvals.record import (
 from converge.coordination._protocols.checks import bounded, check_agent
 from converge.coordination._protocols.deadlines import Deadlines
 from converge.coordination.errors import ApprovalRefused, ForeignRecord, UnknownApproval
-from converge.core._lineage import parent_of
+from converge.core._constraints import parent_of
 from converge.core._store.records import PagedFollower, Records
 from converge.core._store.task_layout import TASK, wake_up
 from converge.core._user_notes import users_of_task

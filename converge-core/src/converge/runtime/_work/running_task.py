@@ -5,7 +5,7 @@ lazy from collections.abc import Callable, Collection
 
 from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._sessions.notes import Notes
-from converge.core._lineage import parent_of
+from converge.core._constraints import parent_of
 from converge.core._store.task_layout import HANDOFF, TASK, session_name
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager

@@ -34,8 +34,9 @@ from converge.coordination._journal import IF_CANCELLED
 from converge.coordination._tasks.moves import AbandonMove, CancelLatestMove, CancelMove
 from converge.coordination._tasks.rules import IF_BUSY, IN_CHAT, MAY_APPROVE, SHOWN
 from converge.coordination._tasks.starts.if_busy import was_replaced
+from converge.core._constraints import Parent, parent_of
 from converge.core._grants.chain import GRANTS, inherit_grants
-from converge.core._lineage import DOUBT, RUNS_AGAIN, Parent, digest, parent_of
+from converge.core._lineage import DOUBT, RUNS_AGAIN, digest
 from converge.core._task_text import arguments_of
 from converge.core._user_notes import note_users
 from converge.core.plain import Plain, check, repack

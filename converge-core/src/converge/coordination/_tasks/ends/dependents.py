@@ -35,7 +35,8 @@ from converge.coordination._tasks.starts.joiners import FOR_GOOD, is_joined
 from converge.coordination._tasks.starts.session_queue import turn_key
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
-from converge.core._lineage import digest, parent_of
+from converge.core._constraints import parent_of
+from converge.core._lineage import digest
 from converge.core._store.task_layout import (
     EDGE,
     NEEDS,
@@ -56,7 +57,7 @@ lazy from converge.coordination._streams.unreceived import report_unreceived
 lazy from converge.coordination._tasks.known.cache import TaskCache
 lazy from converge.coordination._tasks.store import TaskStore
 lazy from converge.coordination._tasks.writer import TaskWriter
-lazy from converge.core._lineage import Parent
+lazy from converge.core._constraints import Parent
 lazy from converge.core.clock import AwakeClock
 lazy from converge.core.store import LaneEntry
 

@@ -13,7 +13,8 @@ from converge.coordination._journal import restart_in
 from converge.coordination._tasks.ends.chat_turns import was_handed_unread_turn
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.starts.joiners import joiners_of
-from converge.core._lineage import PUBLISHER, Parent, first_id, journal_id, parent_of
+from converge.core._constraints import Parent, parent_of
+from converge.core._lineage import PUBLISHER, first_id, journal_id
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import JOURNAL, TASK, owned
 from converge.core._store.updates import batches_by_size, read_some

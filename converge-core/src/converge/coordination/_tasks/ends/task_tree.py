@@ -11,7 +11,8 @@ lazy from collections.abc import Iterable
 
 from converge.coordination._tasks.ends.executions import RECENT, call_of
 from converge.coordination._tasks.record import retry_id
-from converge.core._lineage import cleanup_id, journal_id, parent_of
+from converge.core._constraints import parent_of
+from converge.core._lineage import cleanup_id, journal_id
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
 lazy from converge.coordination._tasks.record import TaskRecord

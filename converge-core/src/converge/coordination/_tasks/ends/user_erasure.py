@@ -16,7 +16,8 @@ from converge.coordination._sessions.note_layout import facts_key
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, sessions_prefix
 from converge.coordination._tasks.ends.graph_erasure import ITEM, THREAD, erase_from_graphs
 from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords
-from converge.core._lineage import first_id, parent_of
+from converge.core._constraints import parent_of
+from converge.core._lineage import first_id
 from converge.core._store.schedule_layout import by_user, schedule_of
 from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_lane, user_lane
 from converge.core._store.updates import read_some
