@@ -120,7 +120,7 @@ class Histories:
         is_replaced_whole = task.constraints.get(REPLACES_HISTORY) is True
         if mark["after"] is None or is_replaced_whole:
             return _EMPTY
-        found = read_marks(self.tasks.store, journal_id(task.id, task.constraints)).get(FOUND_MARK)
+        found = read_marks(self.tasks.store, task.journal_id).get(FOUND_MARK)
         # The mark may be missing for the turn, or for its latest retry.
         if found is None or found["after"] != mark["after"]:
             return None
@@ -160,7 +160,7 @@ class Histories:
 
     def _record_of(self, journal: str) -> TaskRecord:
         record = self.tasks._tasks.latest_retry_or_self(journal)
-        if record is None or journal_id(record.id, record.constraints) != journal:
+        if record is None or record.journal_id != journal:
             raise Skipped(_DELETED)
         return record
 
@@ -231,9 +231,9 @@ class PastSession:
             return None
         for subtask in self._turn.family():
             asked = subtask.task
-            is_same = asked.constraints.get("session") == task.constraints["session"]
+            is_same = asked.session == task.constraints["session"]
             if is_same and asked.required_capabilities == task.required_capabilities and subtask.turn_mark:
-                history = await self._outside_body(self._histories.saved_by(journal_id(asked.id, asked.constraints)))
+                history = await self._outside_body(self._histories.saved_by(asked.journal_id))
                 return history.state
         return None
 

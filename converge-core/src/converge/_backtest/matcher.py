@@ -111,6 +111,6 @@ def _came_before(call: PastCall, other: PastCall) -> bool:
 
 def _addressee_of(task: Task) -> tuple[object, ...]:
     """Return who is asked, in which session and for which user. The session of a handoff is named after its step."""
-    session = task.constraints.get("session")
+    session = task.session
     is_handoff = isinstance(session, str) and session.startswith(HANDOFF)
     return task.required_capabilities[0], HANDOFF if is_handoff else session, user_of(task.constraints.get(GRANTS))

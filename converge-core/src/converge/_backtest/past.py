@@ -14,7 +14,6 @@ from converge.coordination._journal import MARK, Entry, Fields, JournalLog, Mark
 from converge.coordination._sessions.unfinished_turns import TURN_MARK
 from converge.core._exact_form import plain_inputs
 from converge.core._hidden import HiddenValues
-from converge.core._lineage import journal_id
 from converge.core._migrations.journal_rules import CALL_TERMS
 from converge.core.task import Task, TaskState
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -145,7 +144,7 @@ class PastReader:
     def read(self, record: TaskRecord) -> PastTask:
         """Return a task with its calls. Raises `Skipped` if its journal does not have all that it did."""
         task = self.tasks._tasks.one_whole(record).to_task()
-        log = _last_try(self.tasks.store, journal_id(task.id, task.constraints), has_failed=record.has_failed)
+        log = _last_try(self.tasks.store, task.journal_id, has_failed=record.has_failed)
         if uses_other_tasks(log):
             raise Skipped("it has used the handle of another task")
         if not log.calls and str(task.error).startswith(_REFUSALS_TO_BEGIN):

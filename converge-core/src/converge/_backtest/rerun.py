@@ -41,7 +41,7 @@ from converge.coordination._grants import ending_of
 from converge.coordination._sessions.unfinished_turns import TURN_MARK
 from converge.core._exact_form import plain_inputs, plain_part
 from converge.core._grants.chain import GRANTS, Grants, Use
-from converge.core._lineage import digest, once_key_of
+from converge.core._lineage import digest
 from converge.core.task import TaskState
 lazy from converge._backtest.histories import Histories
 lazy from converge._backtest.past import PastTask
@@ -119,7 +119,7 @@ class Rerun:
         retries = past.failures if past.requests and not past.is_workflow else 0
         if past.task.state is TaskState.FAILED:
             retries -= 1
-        once_key = once_key_of(past.task.id, past.task.constraints)
+        once_key = past.task.once_key
         copy = self._shared.scratch.copy_of(task, once_key=once_key, retries=max(retries, 0))
         copy.constraints.setdefault("max_retries", 0)  # or the `retries` of its function would apply
         if self.trial.mode is Mode.REBUILD:  # a rerun of that session may be waiting for this one

@@ -118,7 +118,7 @@ class Scratch:
     def _interceptor_for(self, replay: Replay) -> Interceptor:
         task = replay.attempt.task
         is_forgotten = task.id.startswith("backtest-") and task.id not in self._owners  # or it is a cleanup
-        if is_forgotten or "cleans_up" in task.constraints:
+        if is_forgotten or task.is_cleanup:
             raise GiveUp("a backtest runs no cleanup")
         owner = self._owners.get(task.id) or self.stranger(self._trial_above(task))
         return owner.intercept(replay)

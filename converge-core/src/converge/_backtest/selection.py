@@ -12,7 +12,6 @@ lazy from collections.abc import Collection, Sequence
 
 from attrs import evolve
 
-from converge.core._constraints import parent_of
 from converge.runtime.errors import ConfigError
 lazy from converge.inspection import Selector, Status, StoreView, TaskSummary
 
@@ -48,7 +47,7 @@ def latest(view: StoreView, selector: Selector, names: Collection[str], limit: i
     statuses = selector.statuses or _ENDED
 
     def is_tried_with_parent(task: TaskSummary) -> bool:
-        link = parent_of(task._record.constraints)
+        link = task._record.parent
         if link is None or link.attempt is not None:  # a tool, a step or a plain function has submitted it
             return False
         parent = view.task(link.id)
@@ -61,7 +60,7 @@ def latest(view: StoreView, selector: Selector, names: Collection[str], limit: i
     searches = [view.select(evolve(selector, name=name, statuses=[status])) for name in searched for status in statuses]
     chosen: set[Chosen] = set()
     for task in heapq.merge(*searches, key=lambda task: task.changed_at, reverse=True):
-        if "cleans_up" not in task._record.constraints and not is_tried_with_parent(task):
+        if not task._record.is_cleanup and not is_tried_with_parent(task):
             chosen.add(_to_chosen(task))
         if len(chosen) == limit:
             break

@@ -14,7 +14,6 @@ from typing import cast
 from converge.app._endings import Retry
 from converge.app._handle import TaskFailed
 from converge.coordination._tasks.known.hidden import HiddenInputs
-from converge.core._constraints import parent_of
 from converge.core._hidden import HIDDEN_INPUTS, HiddenValues
 from converge.core._hidden_now import hidden_now
 from converge.network.discovery import DiscoveryQuery
@@ -97,9 +96,9 @@ def _is_scheduled(task: Task | TaskRecord) -> bool:
 
 def _origin_task_id(task: Task | TaskRecord) -> str | None:
     """Return the id of the task from which `task` has its arguments: the one that it cleans up, or its parent."""
-    if "cleans_up" in task.constraints:
+    if task.is_cleanup:
         return str(task.constraints["cleans_up"])
-    parent = parent_of(task.constraints)
+    parent = task.parent
     return None if parent is None else parent.id
 
 

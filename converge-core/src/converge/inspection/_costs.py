@@ -9,7 +9,7 @@ lazy from collections.abc import Collection
 from converge.coordination._tasks.ends.task_tree import TaskTree
 from converge.coordination._usage.reader import has_opening_balance, read_beginning, read_task_amounts
 from converge.coordination._usage.records import NANO, Amounts, total_of
-from converge.core._lineage import first_id, journal_id
+from converge.core._lineage import first_id
 from converge.inspection._conversation import journal_entries, replies_in
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
@@ -30,7 +30,7 @@ class TaskCosts:
         task_ids = [record.id, *(TaskTree(self._tasks).descendants(record) if subtasks else ())]
         amounts = read_task_amounts(self._tasks.store, {*map(first_id, task_ids)})
         # A retry goes on with the journal of an older task.
-        may_be_older = "resumes" in record.constraints or record.submitted_at < self._ledger_began_at()
+        may_be_older = record.shares_journal or record.submitted_at < self._ledger_began_at()
         if may_be_older and self._ledger_began_at() > -math.inf:
             for task_id, recorded in self._read_journals(task_ids).items():
                 amounts[task_id] = max(amounts[task_id], recorded, key=attrgetter("nano_money", "requests"))
@@ -48,7 +48,7 @@ class TaskCosts:
 
     def _read_journals(self, task_ids: Collection[str]) -> dict[str, Amounts]:
         """Return what the journals of these tasks have recorded, by the first id of each task."""
-        journals = {journal_id(task.id, task.constraints) for task, _ in self._tasks.read_each([*task_ids])}
+        journals = {task.journal_id for task, _ in self._tasks.read_each([*task_ids])}
         by_task: dict[str, list[Amounts]] = {}
         for journal in journals:
             replies = replies_in(journal_entries(self._tasks.store, journal))

@@ -6,7 +6,6 @@ The dashboard renders the page of a running task several times a second, and a j
 from typing import Final, NamedTuple
 
 from converge.coordination._journal import JournalOfTask
-from converge.core._lineage import journal_id
 from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.errors import ForeignRecord
 lazy from converge.coordination._journal import Entry
@@ -42,7 +41,7 @@ class JournalCache:
 
     def read(self, task: TaskRecord) -> JournalCalls:
         """Return the calls in the journal of `task`, without its retries. The caller must not change them."""
-        journal = journal_id(task.id, task.constraints)
+        journal = task.journal_id
         log = self._take_valid(task.id) or JournalOfTask(self._store, journal, task.id)
         try:
             log.read()

@@ -5,7 +5,6 @@ from typing import Final
 lazy from collections.abc import Collection, Mapping
 
 from converge.coordination._journal import read_calls
-from converge.core._lineage import journal_id
 from converge.core._store.records import Follower
 from converge.core._store.task_layout import user_link_key
 from converge.core._store.updates import UNREADABLE, read_some
@@ -43,7 +42,7 @@ def read_own_approvals(
 
 def _ids_in_journal(store: VersionedStore, task: TaskRecord) -> list[str]:
     try:
-        calls = read_calls(store, journal_id(task.id, task.constraints))
+        calls = read_calls(store, task.journal_id)
     except ForeignRecord, StoreCorruption:  # its worker reports that
         return []
     return [call["approval"] for call in calls.values() if isinstance(call.get("approval"), str)]

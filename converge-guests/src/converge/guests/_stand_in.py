@@ -190,7 +190,7 @@ class StandIn(Member):
         if self._why_unable() is not None or guest is None or guest.key is None or host is None:
             raise Retry(_RETRY_SEC)
         limit = await self._admit(task)
-        session = task.constraints.get("session")
+        session = task.session
         ask_id = secrets.token_hex(16)
         said = Ask(ask_id, "work", guest.name, guest.key, task.id, plain_inputs(task.inputs), function)
         said.objective, said.outputs, said.once = task.objective, task.outputs, salt_of(host, current_call().once_key)

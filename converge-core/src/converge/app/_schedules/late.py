@@ -126,7 +126,7 @@ def _possibly_late_schedules(view: StoreView, old_tasks: list[TaskRecord]) -> li
     for task in old_tasks:
         if (key := schedule_key_of(task)) is not None:
             keys.add(key)
-        elif "session" in task.constraints:
+        elif task.session is not None:
             busy_functions.update(task.required_capabilities)
 
     records = [*read_stored(view.store, sorted(keys)).values()]

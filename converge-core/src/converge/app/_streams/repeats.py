@@ -14,7 +14,7 @@ from typing import Any
 from converge.coordination._streams.events import SENDER, append_event, read_events
 from converge.coordination._streams.question_events import question_in
 from converge.core._digits import DIGITS, split_digits
-from converge.core._lineage import digest, journal_id
+from converge.core._lineage import digest
 from converge.core._values.marks import split_marks, without_stamps
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.plain import Plain
@@ -39,7 +39,7 @@ class ParentEvents:
     def store(self, tasks: TaskManager, task_id: str, name: str, value: Plain, key: str | None) -> Plain:
         """Like `store_event`. If an earlier run has sent this event, store nothing and return its value."""
         execution = tasks._execution_with_work(task_id)
-        journal = journal_id(execution.id, execution.constraints)
+        journal = execution.journal_id
         may_have_earlier = self._is_lasting or execution.id != task_id
         with self._lock:
             # Only before the first event, or those of this run would count as earlier ones.

@@ -8,7 +8,7 @@ from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import PAID, JournalLog, is_done
 from converge.coordination._payments.inner_calls import read_inner_calls
 from converge.coordination._payments.unrepeated import EarlierCall
-from converge.core._lineage import DOUBT, digest, journal_id, once_key_of
+from converge.core._lineage import DOUBT, digest
 from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._store.task_layout import CHILDREN, owned
 from converge.core._task_text import show_task
@@ -67,7 +67,7 @@ class StoredRun:
         self.journal = journal
         self.round = int(log.restarted.get("round", 0))
         """How often the task has called `restart`."""
-        once_key = once_key_of(task.id, task.constraints)
+        once_key = task.once_key
         self._body_key = digest(once_key, self.round) if self.round else once_key
         self._paid_keys = {key for entry in log.calls.values() for key in entry.get("paid_keys", ())}
 
@@ -172,12 +172,12 @@ def payments_under(
 
 def _calls_in(tasks: TaskStore, record: TaskRecord) -> Iterator[EarlierCall]:
     """Yield the calls of one task that were not taken back, apart from its inner calls and subtasks."""
-    journal = journal_id(record.id, record.constraints)
+    journal = record.journal_id
     log = JournalLog(tasks.store, journal)
     log.read()
     # Nothing says whether a task without a journal has read its own key.
     if not log.pages or PAID in log.marks:
-        key = once_key_of(record.id, record.constraints)
+        key = record.once_key
         has_paid = PAID in log.marks or None
         yield EarlierCall("", key, record.id, record.id, has_paid, show_task(tasks.one_whole(record)))
 

@@ -16,7 +16,6 @@ from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._tasks.ends.executions import Executions, is_repeated, is_retry
 from converge.coordination._tasks.ends.needed import still_needed
 from converge.coordination._tasks.store import id_of
-from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout
 from converge.core.task import TaskState
 lazy from converge.coordination._retention.allowance import Allowance, Job
@@ -207,7 +206,7 @@ class ExpiredTasks:
         """Return the ids of the tasks whose journal or stream has over `_LONG_PAGES` pages."""
         owners: dict[str, str] = {}  # by the key of such a page
         for record in records:
-            journal = layout.owned(layout.JOURNAL, journal_id(record.id, record.constraints))
+            journal = layout.owned(layout.JOURNAL, record.journal_id)
             owners[f"{journal}{_LONG_PAGES}"] = record.id
             owners[f"{layout.owned(layout.STREAM, record.id)}{_LONG_PAGES}"] = record.id
         return {owners[key] for key in self._tasks.store.versions_of(owners)} if owners else set()
@@ -242,12 +241,12 @@ class ExpiredTasks:
 
 def _cost_of(record: TaskRecord, *, is_long: bool) -> int:
     """Return what deleting this task takes of the allowance, apart from the search for its executions."""
-    is_turn = "session" in record.constraints
+    is_turn = record.session is not None
     if record.has_failed and is_turn:
         return _COST_OF_FAILED_TURN
     if is_long:
         return _COST_OF_LONG_TASK
-    if record.has_failed or "cleans_up" in record.constraints:
+    if record.has_failed or record.is_cleanup:
         return _COST_OF_FAILURE
     return _COST_OF_TURN if is_turn else 1
 

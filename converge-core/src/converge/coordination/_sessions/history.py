@@ -24,7 +24,7 @@ from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._claim_id import claim_id
 from converge.core._constraints import parent_of
 from converge.core._grants.chain import GRANTS, user_of
-from converge.core._lineage import NOTED_USERS, digest, journal_id
+from converge.core._lineage import NOTED_USERS, digest
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
 from converge.core._user_notes import user_digests_in
@@ -116,7 +116,7 @@ def is_in_session_of_parent(tasks: TaskManager, task: Task) -> bool:
     found = None if task.parent_id is None else tasks._tasks.read(task.parent_id)
     if found is None or not found[0].is_open:
         return False
-    return session_name(found[0].required_capabilities, found[0].constraints.get("session")) == _key(task)
+    return session_name(found[0].required_capabilities, found[0].session) == _key(task)
 
 
 def _was_stopped(record: TaskRecord) -> bool:
@@ -152,7 +152,7 @@ def load_session(
     _require_same_user(record, task)
 
     saved_by = saver_of(record)
-    has_own_turn = saved_by == journal_id(task.id, task.constraints)
+    has_own_turn = saved_by == task.journal_id
     noted: list[UnfinishedTurn] = value_in(note) or []
     # Each note names the turn that had saved the state when it was written (`after`). If another turn has saved since,
     # the note is outdated. But a repeated attempt of that very turn starts from the state before, and needs the note.
@@ -213,7 +213,7 @@ def save_state(
 
     def saved(record: Any) -> Plain:  # noqa: ANN401  # as stored
         _require_same_user(record, task)
-        by = journal_id(task.id, task.constraints)
+        by = task.journal_id
         stored = record if isinstance(record, dict) else {}
         earlier = stored.get("turns", [])
         now = time.time()
@@ -268,7 +268,7 @@ def _first_session(tasks: TaskManager, task: Task) -> str:
     rules: Any = task.constraints
     while rules["session"].startswith(HANDOFF) and (parent := parent_of(rules)) is not None:
         found = tasks._tasks.last_known(parent.id) or tasks._tasks.read(parent.id)
-        if found is None or "session" not in found[0].constraints:
+        if found is None or found[0].session is None:
             break
         rules = found[0].constraints
     return str(rules["session"])
@@ -277,7 +277,7 @@ def _first_session(tasks: TaskManager, task: Task) -> str:
 def _state_before(record: Plain, task: Task) -> Plain:
     if not isinstance(record, dict):
         return None
-    return record["before" if record["by"] == journal_id(task.id, task.constraints) else "state"]
+    return record["before" if record["by"] == task.journal_id else "state"]
 
 
 def _key(task: Task) -> str:

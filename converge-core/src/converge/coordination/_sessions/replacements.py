@@ -15,7 +15,7 @@ from converge.coordination._sessions.unfinished_turns import saver_of
 from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
 from converge.coordination._tasks.starts.session_queue import turn_key
 from converge.coordination.errors import UnknownTask
-from converge.core._lineage import digest, first_id, journal_id
+from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import session_name
 from converge.core._store.updates import UNREADABLE
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -90,7 +90,7 @@ def _note_replacement(tasks: TaskStore, ended: TaskRecord) -> None:
     # Read after the history: while the task has its place, no later turn can have saved that.
     order = store.versions_of([turn_key(ended)]).get(turn_key(ended))
     saved_by = saver_of(history or None)
-    is_saved = saved_by == journal_id(ended.id, ended.constraints)
+    is_saved = saved_by == ended.journal_id
     is_foreign = history.get("user") not in (None, digest(ended.user))
     if order is None or is_saved or is_foreign:
         return

@@ -12,7 +12,7 @@ from converge.coordination._journal import MARK, read_marks
 from converge.coordination._sessions.notes import Notes
 from converge.coordination._tasks.ends.chat_turns import turn_identity
 from converge.core._grants.chain import GRANTS, user_of
-from converge.core._lineage import first_id, journal_id
+from converge.core._lineage import first_id
 from converge.core._store.task_layout import session_name
 from converge.core._store.updates import UNREADABLE
 from converge.core.plain import Plain, repack
@@ -70,7 +70,7 @@ def identity_of(turn: UnfinishedTurn) -> str:
 
 def note_if_unfinished(store: VersionedStore, ended: TaskRecord) -> None:
     """Add a task to the note of its session if it is a turn that the history lacks. Safe to repeat."""
-    if not ended.has_failed or "session" not in ended.constraints:
+    if not ended.has_failed or ended.session is None:
         return
     try:
         _note_unfinished_turn(store, ended)
@@ -79,7 +79,7 @@ def note_if_unfinished(store: VersionedStore, ended: TaskRecord) -> None:
 
 
 def _note_unfinished_turn(store: VersionedStore, ended: TaskRecord) -> None:
-    marks = read_marks(store, journal_id(ended.id, ended.constraints))
+    marks = read_marks(store, ended.journal_id)
     history = session_name(ended.required_capabilities, ended.constraints["session"])
     mark = marks.get(TURN_MARK)
     if mark is None or mark["after"] != saver_of(store.get(history)):
@@ -117,7 +117,7 @@ def _with_turn(noted: Any, new: UnfinishedTurn) -> Any:  # noqa: ANN401  # as st
 
 def calls_of_task(store: VersionedStore, task: TaskRecord) -> dict[str, Any]:
     """Return the `marked_calls` in the journal of a task."""
-    return marked_calls(store, read_marks(store, journal_id(task.id, task.constraints)))
+    return marked_calls(store, read_marks(store, task.journal_id))
 
 
 def marked_calls(store: VersionedStore, marks: dict[str, Mark]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from converge.coordination._streams.pages import checked_size, first_number
 from converge.coordination.errors import InvalidTransition, TaskConflict
 from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact
-from converge.core._lineage import digest, journal_id
+from converge.core._lineage import digest
 from converge.core._store import task_layout as layout
 from converge.core._store.updates import resolve
 from converge.core._user_notes import USERS, users_of_task
@@ -64,7 +64,7 @@ def append_event(
     check_event(name, value, key)
     # The marks stand beside the value, so that a repeated event equals a stored one whose marks are missing.
     value, marks = split_marks(value)
-    store, prefix = tasks._tasks.store, layout.owned(layout.EVENTS, journal_id(record.id, record.constraints))
+    store, prefix = tasks._tasks.store, layout.owned(layout.EVENTS, record.journal_id)
     named, event_id = f"{prefix}{digest(name)}:", uuid4().hex if key is None else digest(key)
     marker: dict[str, Plain] = {prefix + "0": {}}  # has the events deleted with their task
     report = tasks._dependents.edge("report", record.id, record.id)
@@ -141,7 +141,7 @@ def _note_for(receiver: TaskRecord) -> dict[str, Plain]:
 def _has_room(store: Store, record: TaskRecord, name: str, number: int) -> bool:
     if number < MAX_EVENTS:
         return True
-    restart = last_restart(store, journal_id(record.id, record.constraints))
+    restart = last_restart(store, record.journal_id)
     return restart is not None and number - restart["events"].get(name, 0) < MAX_EVENTS
 
 

@@ -8,7 +8,6 @@ from converge.coordination._streams.page_events import page_tool_in
 from converge.coordination._streams.question_events import question_in
 from converge.core._digits import split_digits
 from converge.core._exact_form import refuse_exact
-from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout
 from converge.core.plain import same
 lazy from converge.coordination.task_manager import TaskManager
@@ -52,7 +51,7 @@ def awaited_events(tasks: TaskManager, task_id: str) -> list[str]:
     record, _ = tasks._tasks.read_existing(task_id)
     if not record.is_open or record.waits_for is None:
         return []
-    calls = read_calls(tasks.store, journal_id(record.id, record.constraints)).values()
+    calls = read_calls(tasks.store, record.journal_id).values()
     open_calls = (call for call in calls if "ended_at" not in call and not call.get("cancelled"))
     names = dict.fromkeys(call["name"] for call in open_calls if call.get("kind") == "event")
     return [name for name in names if question_in(name) is None and page_tool_in(name) is None]

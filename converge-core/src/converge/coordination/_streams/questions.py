@@ -16,7 +16,7 @@ from converge.coordination._streams.question_events import QUESTION_SUFFIX
 from converge.coordination.errors import InvalidTransition
 from converge.core._digits import split_digits
 from converge.core._exact_form import plain_part, refuse_exact
-from converge.core._lineage import digest, journal_id
+from converge.core._lineage import digest
 from converge.core._store.task_layout import EVENTS, owned
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreUnavailable
@@ -132,7 +132,7 @@ async def ask(
 def parameters_of_question(tasks: TaskManager, task_id: str, name: str) -> dict[str, Plain] | None:
     """Return the shapes of the parameters that the latest wait for a question has recorded, if any. Blocks."""
     task = tasks._execution_with_work(task_id)
-    calls = read_calls(tasks.store, journal_id(task.id, task.constraints))
+    calls = read_calls(tasks.store, task.journal_id)
     for entry in reversed(calls.values()):
         if entry.get("name") == event_for(name):
             return cast("dict[str, Plain] | None", entry.get("parameters"))
@@ -148,7 +148,7 @@ def _read_reply(tasks: TaskManager, task_id: str, name: str, key: str, *, is_rep
     """Return the reply, or None if it is still to come. A question that `is_repeat` was asked by an earlier run."""
     try:
         task = tasks._execution_with_work(task_id)  # first, since it replies before it ends
-        reply = tasks.store.get(_reply_key(journal_id(task.id, task.constraints), name, key))
+        reply = tasks.store.get(_reply_key(task.journal_id, name, key))
     except StoreUnavailable:  # the question is stored, so an error now would have the caller ask twice
         return None
     if reply is None and not task.is_open:
@@ -162,7 +162,7 @@ def _read_reply(tasks: TaskManager, task_id: str, name: str, key: str, *, is_rep
 def _may_be_replaced(reply: Reply, task: TaskRecord) -> bool:
     """Return whether `reply` is a failure that the retry `task` may make good, as it has not ended or parked yet."""
     is_working = task.is_open and task.waits_for is None
-    return reply["status"] == "failed" and "resumes" in task.constraints and is_working
+    return reply["status"] == "failed" and task.shares_journal and is_working
 
 
 def _reply_key(journal: str, name: str, key: str) -> str:

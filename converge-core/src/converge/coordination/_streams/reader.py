@@ -13,7 +13,6 @@ from converge.coordination._streams.pages import PAGES_AT_ONCE, Page, Pages, has
 from converge.coordination._streams.poll import MAX_POLL_SEC, POLL_SEC, StreamPoller, no_hints
 from converge.coordination._tasks.writer import raised
 from converge.coordination.errors import UnknownTask
-from converge.core._lineage import journal_id
 from converge.core._store.task_layout import TASK
 from converge.core.task import TaskState
 lazy from converge.coordination._streams.poll import Items, Result
@@ -125,7 +124,7 @@ class TaskStream:
             return False
         if not record.is_open:
             return False
-        return read_event(self._tasks._tasks.store, journal_id(record.id, record.constraints), name, 0) is None
+        return read_event(self._tasks._tasks.store, record.journal_id, name, 0) is None
 
     @property
     def _source_id(self) -> str:

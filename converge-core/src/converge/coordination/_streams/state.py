@@ -4,7 +4,6 @@ lazy from collections.abc import Callable
 
 from converge.coordination.errors import UnknownTask
 from converge.core._exact_form import plain_part
-from converge.core._lineage import journal_id
 from converge.core._store.task_layout import EVENTS, owned
 from converge.core.store import Write
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -47,7 +46,7 @@ def store_state(store: VersionedStore, journal: str, value: Plain, holds_task: C
 
 def read_state(store: Store, task: TaskRecord) -> Plain:
     """Return the state of a task, with its exact form if it has one; None if it has set none."""
-    match store.get(owned(EVENTS, journal_id(task.id, task.constraints)) + _STATE):
+    match store.get(owned(EVENTS, task.journal_id) + _STATE):
         case {"value": value}:
             return value
     return None

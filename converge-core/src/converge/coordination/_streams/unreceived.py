@@ -8,7 +8,6 @@ from typing import Any, Final, Protocol
 from converge.coordination._journal import JournalLog
 from converge.coordination._streams.page_events import page_tool_in
 from converge.coordination._streams.question_events import question_in
-from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout
 from converge.core._store.lanes import LANE
 from converge.core._store.updates import UNREADABLE, read_some
@@ -31,7 +30,7 @@ class _HasTaskStore(Protocol):
 
 def unreceived(store: VersionedStore, record: TaskRecord) -> dict[str, int]:
     """Return by name how many events wait for a task, or were skipped by it. Without its journal, all of them count."""
-    journal = journal_id(record.id, record.constraints)
+    journal = record.journal_id
     prefix = layout.owned(layout.EVENTS, journal)
     last = dict[str, int]()
     for key in store.list(prefix):
@@ -94,7 +93,7 @@ def dismiss_unreceived(tasks: _HasTaskStore, task_id: str) -> bool:
 
 
 def _note_key(record: TaskRecord) -> str:
-    return layout.owned(layout.EVENTS, journal_id(record.id, record.constraints)) + _LANE
+    return layout.owned(layout.EVENTS, record.journal_id) + _LANE
 
 
 def _is_need(store: VersionedStore, record: TaskRecord) -> bool:

@@ -46,4 +46,4 @@ def _startable_chat_ids(parts: SourceParts, running_sessions: list[object]) -> s
     wanted = pools, agent.capabilities.names(), agent.topics or None
     pending = parts.tasks.list_pending_tasks_for_agent(agent.id, *wanted, _SAMPLE)
     chats = [task for task in pending if task.required_capabilities]  # the others are a backlog for any worker
-    return {task.id for task in chats if task.constraints.get("session") not in running_sessions}
+    return {task.id for task in chats if task.session not in running_sessions}

@@ -5,7 +5,6 @@ lazy from collections.abc import Callable, Collection
 
 from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._sessions.notes import Notes
-from converge.core._constraints import parent_of
 from converge.core._store.task_layout import HANDOFF, TASK, session_name
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager
@@ -75,8 +74,8 @@ class StoredRunningTask:
             if found is None:
                 return None
             record, _ = found
-            session = record.constraints.get("session")
-            parent = parent_of(record.constraints)
+            session = record.session
+            parent = record.parent
             is_handed_over = parent is not None and str(session).startswith(HANDOFF)
             if session is not None and not is_handed_over:
                 return record

@@ -258,7 +258,7 @@ class Journal:
 
         So pass the state from one round to the next in the arguments of `restart`. The next task gets the latest save.
         """
-        if "session" not in self._replay.attempt.task.constraints:
+        if self._replay.attempt.task.session is None:
             return None
         return (await self._turn.load_session()).state
 
@@ -273,7 +273,7 @@ class Journal:
     async def save_session(self, state: Plain) -> None:
         """Leave `state`, of up to 8 MiB, to the next task of the session, if there is a session. Safe to repeat."""
         # A dry run only checks that the code fits the journal, and must have no effect.
-        if "session" in self._replay.attempt.task.constraints and not self._replay.is_dry:
+        if self._replay.attempt.task.session is not None and not self._replay.is_dry:
             remedy = "keep less in it, or start a new session"
             await self._turn.sessions.save(_copy_as_stored(state, "the state of its session", remedy))
 

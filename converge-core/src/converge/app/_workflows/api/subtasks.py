@@ -34,7 +34,7 @@ from converge.coordination._journal import IF_CANCELLED
 from converge.coordination._tasks.moves import AbandonMove, CancelLatestMove, CancelMove
 from converge.coordination._tasks.rules import IF_BUSY, IN_CHAT, MAY_APPROVE, SHOWN
 from converge.coordination._tasks.starts.if_busy import was_replaced
-from converge.core._constraints import Parent, parent_of
+from converge.core._constraints import Parent
 from converge.core._grants.chain import GRANTS, inherit_grants
 from converge.core._lineage import DOUBT, RUNS_AGAIN, digest
 from converge.core._task_text import arguments_of
@@ -292,7 +292,7 @@ class Subtask(Handle[R_co]):
             stays_ended = was_replaced(latest.error) or (latest.is_dead and again == IF_CANCELLED)
             if latest.has_failed and not stays_ended:
                 parent: Plain = [self._replay.attempt.task.id, None]
-                rules = {"parent": parent, "detached": bool(self._task.constraints.get("detached"))}
+                rules = {"parent": parent, "detached": bool(self._task.is_detached)}
                 task_id = tasks.requeue(task_id, constraints=rules, by=self._replay.attempt.task.assigned_to)
         return tasks.get_task(task_id)
 
@@ -342,7 +342,7 @@ class Subtask(Handle[R_co]):
 
         parent = Parent(replay.attempt.task.id, None)
         dependents = replay.writer.tasks._dependents
-        if is_protected and parent_of(self._task.constraints) == parent:
+        if is_protected and self._task.parent == parent:
             await replay.writer.on_store(dependents.protect, parent, self._task.id)
         elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
             await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])

@@ -26,7 +26,7 @@ from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import ClaimLost
 from converge.core._claim_id import claim_id
-from converge.core._lineage import first_id, journal_id
+from converge.core._lineage import first_id
 from converge.core.plain import repack
 lazy from converge.app._workflows.reruns.rerun import Rerun
 lazy from converge.core.plain import Plain
@@ -77,7 +77,7 @@ class JournalWriter:
         """Whether any call of a step has used its key, to pay or for a subtask. By name, and shared likewise."""
         self.tasks = attempt.context.tasks
         self._task = attempt.task
-        self.id = journal_id(self._task.id, self._task.constraints)
+        self.id = self._task.journal_id
         self.log = JournalLog(self.tasks.store, self.id)
         self.on_error: Callable[[Exception], object] = _log.debug
         """Called with the error after which this writer can never write again."""
@@ -235,7 +235,7 @@ class JournalWriter:
     def _tell_store(self, mark: str) -> None:
         """Add one of the marks that `_prepare` passes on to the store: once for each task, and never for a cleanup."""
         entry_key = mark + self._task.id
-        if entry_key not in self.log.marks and "cleans_up" not in self._task.constraints:
+        if entry_key not in self.log.marks and not self._task.is_cleanup:
             self.add_before_effects(entry_key, {})
 
     async def restart(self, inputs: dict[str, Plain], compensations: list[Plain]) -> None:

@@ -52,7 +52,7 @@ from converge.app._workflows.undo.refunds import values_given_to
 from converge.app._workflows.undo.step_leases import RunningSteps
 from converge.coordination._journal import MARK
 from converge.core._doubts import inherit
-from converge.core._lineage import digest, once_key_of
+from converge.core._lineage import digest
 from converge.core._migrations.journal_rules import OPTIONAL_PURPOSES, PAYMENTS, optional_by_name
 from converge.core._migrations.undos import calls_met_by_undos
 from converge.core.plain import Plain, copied
@@ -380,7 +380,7 @@ class Replay:
 
         It is the same in each attempt and retry, so that a service can use it to apply an effect only once.
         """
-        body_key = once_key_of(self.attempt.task.id, self.attempt.task.constraints)
+        body_key = self.attempt.task.once_key
         # After `restart()`, the same calls are new effects.
         if self._round():
             body_key = digest(body_key, *self._round())

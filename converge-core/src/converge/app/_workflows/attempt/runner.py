@@ -68,7 +68,7 @@ class Runner:
         writer.is_agent = not self._is_workflow
         writer.paying_steps = self._paying_steps
         writer.uses_key = self._uses_key
-        if "cleans_up" in attempt.task.constraints:
+        if attempt.task.is_cleanup:
             return call_user_code(self._clean_up, writer, work)
         return call_user_code(self._run_attempt, writer, work, require_grant)
 

@@ -57,7 +57,7 @@ async def try_code(
                 f"this code has no step {compensation.name}, which the task keeps as a compensation"
             )
             return DryRunVerdict(mismatch, {})
-        if "cleans_up" in attempt.task.constraints:  # a task that completes never reads these values
+        if attempt.task.is_cleanup:  # a task that completes never reads these values
             offered = compensation.arguments | {"result": compensation.result}
             if reasons := attempt.agent._steps[compensation.name]._unfit_objects(offered):
                 return DryRunVerdict(JournalMismatch(f"the compensation {'; '.join(reasons)}"), {})

@@ -10,7 +10,7 @@ from converge.coordination._attachments import attach
 from converge.coordination._payments.stored_calls import TASK_DOUBT, payments_under
 from converge.coordination._payments.unrepeated import MAX_LISTED, most_similar_first
 from converge.core._doubts import Doubt, Payment
-from converge.core._lineage import RUNS_AGAIN, digest, first_id, once_key_of
+from converge.core._lineage import RUNS_AGAIN, digest, first_id
 from converge.core._task_text import show_task
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
@@ -75,7 +75,7 @@ class LeftOutRuns:
             return None
 
         batches = tuple(sorted({run.batch for run in left.values()}))
-        key = once_key_of(first.id, first.constraints)
+        key = first.once_key
         doubt = Doubt("differs", key, shown, this_try, batches, tuple(earlier), has_more=len(left) > len(earlier))
         attach(tasks.store, first, TASK_DOUBT, doubt.to_plain())
         return doubt.to_plain()
@@ -90,7 +90,7 @@ def _read_paid_runs(tasks: TaskStore, first: TaskRecord, answers: Answers) -> di
         # After `Retry`, other arguments mean other work.
         is_other_work = search.has_caller_raised_retry(run.submitted_at, first.submitted_at)
         if not is_other_work and payments_under(tasks, run.id, answers):
-            key = once_key_of(run.id, run.constraints)
+            key = run.once_key
             payment = Payment(key, show_task(tasks.one_whole(run)), run.id, is_certain=False, within="subtask")
             paid_runs[run.id] = _PaidRun(payment, _batch_of(run), run.submitted_at)
     return paid_runs

@@ -14,7 +14,7 @@ lazy from collections.abc import Mapping
 from converge.app._workflows.reruns.run import keyed_call_of
 from converge.coordination._attachments import attach
 from converge.coordination._payments.stored_calls import OutsideCall, outside_call_name, read_outside_calls
-from converge.core._lineage import digest, journal_id
+from converge.core._lineage import digest
 from converge.core._task_text import show_call
 lazy from converge.app._workflows.reruns.history import Choice
 lazy from converge.app._workflows.reruns.rerun import Rerun
@@ -31,7 +31,7 @@ class OutsideSteps:
     def __init__(self, store: VersionedStore, task: Task, rerun: Rerun | None, *, is_callee: bool) -> None:
         self._store = store
         self._task = task
-        self._journal = journal_id(task.id, task.constraints)
+        self._journal = task.journal_id
         self._rerun = rerun
         self._is_callee = is_callee
         self._lock = threading.Lock()

@@ -28,7 +28,6 @@ from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._journal import JournalLog
 from converge.coordination._payments.stored_calls import StoredRun, payments_under, read_doubt, read_outside_calls
 from converge.core._doubts import Doubt
-from converge.core._lineage import journal_id
 from converge.core._migrations.journal_rules import CALLS_OUTSIDE_STEPS, RUN_HISTORY
 from converge.core._type_name import type_name
 lazy from converge.app._workflows.reruns.history import Choice
@@ -71,7 +70,7 @@ class _EarlierRun:
     def has_failed(self) -> bool:
         """Whether the run has failed for good or was cancelled. Only then can its retry have another journal."""
         task = self.task
-        return task is not None and (task.has_failed or journal_id(task.id, task.constraints) != self.journal)
+        return task is not None and (task.has_failed or task.journal_id != self.journal)
 
     @property
     def owes_compensations(self) -> bool:
@@ -104,7 +103,7 @@ class Rerun:
         self._tasks = attempt.tasks
         self._log = log
         self._task = attempt.task
-        self._journal = journal_id(self._task.id, self._task.constraints)
+        self._journal = self._task.journal_id
         self._has_checkpoints = attempt.agent.runs_own_tools
         self._lock = threading.Lock()
         self._stored = History()

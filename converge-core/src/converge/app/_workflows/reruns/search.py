@@ -7,7 +7,7 @@ lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._payments.stored_calls import read_subtasks
 from converge.coordination._tasks.ends.executions import ids_with_retries, is_keyed
-from converge.core._lineage import first_id, journal_id
+from converge.core._lineage import first_id
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned
 lazy from converge.coordination._tasks.record import TaskEvent, TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
@@ -144,4 +144,4 @@ def _is_retry(ending: TaskEvent) -> bool:
 
 def _begins_journal(record: TaskRecord) -> bool:
     """Return whether a task runs with an empty journal: it is no retry or cleanup, and stands for no other task."""
-    return journal_id(record.id, record.constraints) == record.id and not record.stands_for
+    return record.journal_id == record.id and not record.stands_for

@@ -104,6 +104,6 @@ def _is_prompt(record: TaskRecord, objective: str) -> bool:
     # An app is known by its TTL. If the task has `adopted` that from its claimant, the submitter is no app.
     is_of_app = record.constraints.get("claim_ttl_sec") == APP_CLAIM_TTL_SEC
     is_submitted_by_app = is_of_app and "claim_ttl_sec" not in (record.adopted or ())
-    if "session" in record.constraints or is_submitted_by_app:
+    if record.session is not None or is_submitted_by_app:
         return True
     return record.submitted_by is not None and (is_of_app or not _NAME.fullmatch(objective))

@@ -341,7 +341,7 @@ class Dependents:
 
         `left` has their states by id. For a shared subtask, this also takes them off its stored list.
         """
-        parent = parent_of(record.constraints)
+        parent = record.parent
         if not record.is_open or parent is None:
             return record
         if is_joined(self._tasks.store, record):  # another call of its session waits for its result
@@ -365,7 +365,7 @@ class Dependents:
         for record, _ in self._tasks.read_each([task_id]):
             is_due = record.has_failed if after_any_failure else record.was_interrupted
             # A cleanup gets no cleanup of its own, and neither does a task whose retry goes on with its journal.
-            needs_cleanup = is_due and "cleans_up" not in record.constraints and not self._tasks.is_resumed(record)
+            needs_cleanup = is_due and not record.is_cleanup and not self._tasks.is_resumed(record)
             if needs_cleanup:
                 try:
                     new = self._tasks.one_whole(record).to_cleanup(self._clock.time())
@@ -373,7 +373,7 @@ class Dependents:
                     _log.warning("the cleanup of task %s cannot be submitted: %s", task_id, error)
                 else:
                     # The next task of a session removes the place of this one when it begins.
-                    if "session" in record.constraints and self._tasks.store.versions_of([turn_key(record)]):
+                    if record.session is not None and self._tasks.store.versions_of([turn_key(record)]):
                         new = new.relabelled(keeps_turn=True)
                     # If the cleanup exists already, it stays as it is.
                     return {new.id: Change(new.id, lambda known, _now: known, new=new)}
@@ -475,8 +475,8 @@ def _parents_in(value: Any, record: TaskRecord) -> list[str]:  # noqa: ANN401  #
     """Return who wants a subtask: those in its side record `value`, or without one, its first submitter."""
     if value is not None:
         return [*value["parents"]]
-    parent = parent_of(record.constraints)
-    return [FOR_GOOD if parent is None or record.constraints.get("detached") else parent.id]
+    parent = record.parent
+    return [FOR_GOOD if parent is None or record.is_detached else parent.id]
 
 
 def _mark_as_retried(record: TaskRecord, version: int, _now: float) -> TaskRecord:

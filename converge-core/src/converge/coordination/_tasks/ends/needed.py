@@ -13,8 +13,8 @@ from converge.coordination._journal import restart_in
 from converge.coordination._tasks.ends.chat_turns import was_handed_unread_turn
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.starts.joiners import joiners_of
-from converge.core._constraints import Parent, parent_of
-from converge.core._lineage import PUBLISHER, first_id, journal_id
+from converge.core._constraints import Parent
+from converge.core._lineage import PUBLISHER, first_id
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import JOURNAL, TASK, owned
 from converge.core._store.updates import batches_by_size, read_some
@@ -42,7 +42,7 @@ def still_needed(tasks: TaskStore, ended: Sequence[TaskRecord], going: Collectio
     ties = []
     for record in ended:
         # A publisher may run for ever, and takes no result from the tasks of its events.
-        if (parent := parent_of(record.constraints)) is not None and PUBLISHER not in record.constraints:
+        if (parent := record.parent) is not None and PUBLISHER not in record.constraints:
             ties.append(_Tie(record, parent, has_once_key="once_key" in record.constraints))
         ties += [_Tie(record, Parent(joiner, None), has_once_key=True) for joiner in joiners.get(record.id, ())]
     ties = [tie for tie in ties if tie.parent.id not in going]
@@ -82,7 +82,7 @@ class _Parents:
 
     def _may_have_successor(self, task_id: str) -> bool:
         record = self._records.get(task_id)
-        return record is None or record.has_failed or "cleans_up" in record.constraints
+        return record is None or record.has_failed or record.is_cleanup
 
     def may_run_again(self, parent_id: str, *, has_once_key: bool) -> bool:
         """Return whether a parent that is not durable could still look for a subtask."""
@@ -95,13 +95,11 @@ class _Parents:
         """Return the ids of the journals with which a durable parent, a retry or a cleanup could still go on."""
         latest = self._latest_retry_or_self(parent_id)
         executions = [latest]
-        if latest is None or "cleans_up" in latest.constraints:  # others may go on with its journal
+        if latest is None or latest.is_cleanup:  # others may go on with its journal
             first = first_id(parent_id)
             executions = [self._latest_retry_or_self(task_id) for task_id in (first, *self._relatives[first])]
         return {
-            journal_id(execution.id, execution.constraints)
-            for execution in filter(None, executions)
-            if execution.is_open or execution.has_failed
+            execution.journal_id for execution in filter(None, executions) if execution.is_open or execution.has_failed
         }
 
     def _latest_retry_or_self(self, task_id: str) -> TaskRecord | None:

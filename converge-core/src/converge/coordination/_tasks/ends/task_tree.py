@@ -11,8 +11,7 @@ lazy from collections.abc import Iterable
 
 from converge.coordination._tasks.ends.executions import RECENT, call_of
 from converge.coordination._tasks.record import retry_id
-from converge.core._constraints import parent_of
-from converge.core._lineage import cleanup_id, journal_id
+from converge.core._lineage import cleanup_id
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -58,7 +57,7 @@ class TaskTree:
         replaced: dict[str, str] = {}  # ids, by the key of the edge that ties the subtask to its parent
         for (parent_id, attempt), prefixes in calls.items():
             for record, _ in self._tasks.read_each(self._subtasks_of_calls(parent_id, prefixes)):
-                parent = parent_of(record.constraints)
+                parent = record.parent
                 is_earlier = parent is not None and (parent.attempt or attempt) < attempt
                 if record.is_open and is_earlier and record.token:
                     replaced[parent_edge_key(record.token)] = record.id
@@ -87,7 +86,7 @@ def _ids_up_to(record: TaskRecord) -> list[str]:
     """Return the ids of the tasks that a task resumes, and its own."""
     # Begin at the task that started the journal or, for a cleanup, at the first cleanup of the same task.
     cleaned = record.constraints.get("cleans_up")
-    first = journal_id(record.id, record.constraints) if cleaned is None else cleanup_id(str(cleaned))
+    first = record.journal_id if cleaned is None else cleanup_id(str(cleaned))
     retries = [first]
     while retries[-1] != record.id and len(retries) < _MAX_RETRIES:
         retries.append(retry_id(retries[-1]))

@@ -16,7 +16,6 @@ from converge.coordination._sessions.note_layout import facts_key
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, sessions_prefix
 from converge.coordination._tasks.ends.graph_erasure import ITEM, THREAD, erase_from_graphs
 from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords
-from converge.core._constraints import parent_of
 from converge.core._lineage import first_id
 from converge.core._store.schedule_layout import by_user, schedule_of
 from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_lane, user_lane
@@ -141,7 +140,7 @@ class UserErasure:
         own_ids = {first_id(task.id) for task in own}
         subtasks: defaultdict[str, list[str]] = defaultdict(list)
         for task in own:
-            if (parent := parent_of(task.constraints)) is not None:
+            if (parent := task.parent) is not None:
                 subtasks[first_id(parent.id)].append(first_id(task.id))
 
         holders: dict[str, str] = {}

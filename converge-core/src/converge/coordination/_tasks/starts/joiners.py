@@ -34,11 +34,11 @@ def note_joiner(store: VersionedStore, joined: TaskRecord, workflow_id: str | No
 
 def joiners_of(store: VersionedStore, records: Iterable[TaskRecord]) -> dict[str, list[str]]:
     """Return the ids of those tasks for which `note_joiner` was called, each with the workflows among its joiners."""
-    keys = [f"{WANTED}{record.token}" for record in records if "session" in record.constraints]
+    keys = [f"{WANTED}{record.token}" for record in records if record.session is not None]
     found: dict[str, Any] = store.get_many(keys) if keys else {}
     return {wanted["task"]: wanted[_JOINED_BY] for wanted, _ in found.values() if _JOINED_BY in wanted}
 
 
 def is_joined(store: VersionedStore, record: TaskRecord) -> bool:
     """Return whether others than its submitter want a task, because they have joined it."""
-    return "session" in record.constraints and record.id in joiners_of(store, [record])
+    return record.session is not None and record.id in joiners_of(store, [record])

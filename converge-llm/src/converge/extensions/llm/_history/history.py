@@ -42,7 +42,7 @@ class History:
     def __init__(self, task: Task, window: MemoryWindow, hidden: Collection[str]) -> None:
         self._window = window
         self._hidden = (*hidden, HISTORY_INPUT)
-        self._has_session = "session" in task.constraints
+        self._has_session = task.session is not None
         self._turn = current_journal()._turn
         self._unfinished: list[Unfinished] = []
         self._replacement: Any = None  # as core has found it
