@@ -23,7 +23,7 @@ from converge.coordination._sessions.kept_turns import with_whole_turns
 from converge.coordination._sessions.replacements import Replacement
 from converge.coordination._sessions.snapshots import FOUND_MARK, SNAPSHOT, find_by_fingerprint
 from converge.coordination._sessions.unfinished_turns import TURN_MARK, UnfinishedTurn, as_unfinished_turn
-from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
+from converge.coordination._tasks.rules import HISTORY_INPUT
 from converge.core._lineage import journal_id
 lazy from converge._backtest.past import PastReader, PastTask
 lazy from converge._backtest.trial import Trial
@@ -117,7 +117,7 @@ class Histories:
 
     def _stored_history(self, task: Task, mark: Mark) -> History | None:
         """Return the history that a turn has found, if that takes no replay. `mark` is its `TURN_MARK`."""
-        is_replaced_whole = task.constraints.get(REPLACES_HISTORY) is True
+        is_replaced_whole = task.constraints.get("replaces_history") is True
         if mark["after"] is None or is_replaced_whole:
             return _EMPTY
         found = read_marks(self.tasks.store, task.journal_id).get(FOUND_MARK)
@@ -170,10 +170,10 @@ class Histories:
         if "replacement" not in mark:
             return Session(mark["session"], state, turns, mark["after"], False, None, [])
 
-        replacing = task if REPLACES_HISTORY in task.constraints else self.tasks.get_task(mark["replacement"])
+        replacing = task if "replaces_history" in task.constraints else self.tasks.get_task(mark["replacement"])
         if replacing is None:
             raise Skipped(_DELETED)
-        constraints = since.get("replacements") or [replacing.constraints[REPLACES_HISTORY]]
+        constraints = since.get("replacements") or [replacing.constraints["replaces_history"]]
         notes = notes_of(self.tasks, task)
         given, lost_ids = with_whole_turns(replacing.inputs.get(HISTORY_INPUT), notes, self.tasks._tasks)
         if lost_ids:

@@ -4,7 +4,7 @@ from collections import defaultdict
 from typing import NamedTuple
 lazy from collections.abc import Callable, Iterable, Iterator
 
-from converge.core._grants.chain import GRANTS, user_of
+from converge.core._grants.chain import user_of
 from converge.core._store.task_layout import HANDOFF
 lazy from converge._backtest.past import PastCall
 lazy from converge.core.task import Task
@@ -113,4 +113,4 @@ def _addressee_of(task: Task) -> tuple[object, ...]:
     """Return who is asked, in which session and for which user. The session of a handoff is named after its step."""
     session = task.session
     is_handoff = isinstance(session, str) and session.startswith(HANDOFF)
-    return task.required_capabilities[0], HANDOFF if is_handoff else session, user_of(task.constraints.get(GRANTS))
+    return task.required_capabilities[0], HANDOFF if is_handoff else session, user_of(task.constraints.get("grants"))

@@ -40,7 +40,7 @@ from converge.app._workflows.identity.call_terms import WaitTerms
 from converge.coordination._grants import ending_of
 from converge.coordination._sessions.unfinished_turns import TURN_MARK
 from converge.core._exact_form import plain_inputs, plain_part
-from converge.core._grants.chain import GRANTS, Grants, Use
+from converge.core._grants.chain import Grants, Use
 from converge.core._lineage import digest
 from converge.core.task import TaskState
 lazy from converge._backtest.histories import Histories
@@ -124,7 +124,7 @@ class Rerun:
         copy.constraints.setdefault("max_retries", 0)  # or the `retries` of its function would apply
         if self.trial.mode is Mode.REBUILD:  # a rerun of that session may be waiting for this one
             copy.constraints["session"] = copy.id
-        if grants := past.task.constraints.get(GRANTS):
+        if grants := past.task.constraints.get("grants"):
             store = self._shared.histories.tasks.store
             self._grant_ending = await asyncio.to_thread(ending_of, Grants.of(grants), store)
         try:
@@ -425,7 +425,7 @@ class Rerun:
 
     def _remark_on_grant(self, request: Request, arguments: Plain) -> str:
         """Say so if the task's grant is against a new call. Its totals, and the callee's validation, are not known."""
-        grants = self._replay.attempt.task.constraints.get(GRANTS)
+        grants = self._replay.attempt.task.constraints.get("grants")
         if not grants or not isinstance(arguments, dict):
             return ""
         use = Use(request.name, plain_inputs(arguments), is_chosen=request.content is not None)

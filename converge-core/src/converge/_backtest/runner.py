@@ -20,7 +20,7 @@ from converge.application._program import config_of_target
 from converge.application._store_names import NamedStore, named_store
 from converge.coordination.task_manager import TaskManager
 from converge.core._budgets import check_budget
-from converge.core._grants.chain import GRANTS, user_of
+from converge.core._grants.chain import user_of
 from converge.core._hidden import HiddenValues
 from converge.core.errors import ForeignRecord
 from converge.core.task import Task
@@ -189,7 +189,7 @@ class Backtest:
             trial.stop()  # for the tasks that live code has left behind
             trial.replays.clear()  # these cycles would keep each trial until a full garbage collection
             trial.list_unreached.clear()
-            if (user := user_of(past.task.constraints.get(GRANTS))) is not None:
+            if (user := user_of(past.task.constraints.get("grants"))) is not None:
                 self._shared.scratch.tasks._grants.forget_totals(user)  # the trials of days would add up within seconds
 
     async def _rebuild_history(self, turn: PastTask) -> History:

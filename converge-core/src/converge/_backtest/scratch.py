@@ -6,22 +6,19 @@ from typing import Any, Final, Protocol, cast
 lazy from collections.abc import Callable, Collection
 
 from converge.app._endings import GiveUp
-from converge.coordination._tasks.rules import PAGE_TOOLS, REPLACES_HISTORY
 from converge.coordination.task_manager import TaskManager
-from converge.core._budgets import INHERITED
-from converge.core._digits import DIGITS
-from converge.core._grants.chain import GRANTS, StoredGrants
 from converge.core._store.memory import MemoryStore
 from converge.core.task import Task
 lazy from converge._backtest.trial import Trial
 lazy from converge.app._workflows.attempt.interceptor import Interceptor
 lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.core._grants.chain import StoredGrants
 lazy from converge.core.plain import Plain
 
 BUDGET_NAME: Final = "backtest"
 """The task that errors name as the holder of `--budget`."""
 # No time, limit or key of the past applies.
-_KEPT_CONSTRAINTS: Final = ("session", DIGITS, "budget", PAGE_TOOLS, REPLACES_HISTORY)
+_KEPT_CONSTRAINTS: Final = ("session", "digits", "budget", "page_tools", "replaces_history")
 _KEPT_OF_GRANTS: Final = ("to", "at", "user", "tenant", "may", "undoes")  # the real store says if a grant has ended
 _LEASE_SEC: Final = 3_600.0
 _LOOK_SEC: Final = 0.2
@@ -63,11 +60,11 @@ class Scratch:
     def copy_of(self, task: Task, *, once_key: str, retries: int = 0) -> Task:
         """Return a new task that asks for the same as `task`. Its id is new, as the keys of calls follow from it."""
         constraints = {name: task.constraints[name] for name in _KEPT_CONSTRAINTS if name in task.constraints}
-        constraints |= {INHERITED: self.budgets, "once_key": once_key, "claim_ttl_sec": _LEASE_SEC}
+        constraints |= {"inherited_budgets": self.budgets, "once_key": once_key, "claim_ttl_sec": _LEASE_SEC}
         if retries:
             constraints |= {"max_retries": retries, "retry_backoff_sec": 0}
-        if grants := cast("StoredGrants | None", task.constraints.get(GRANTS)):
-            constraints[GRANTS] = [*map(_without_end, grants)]
+        if grants := cast("StoredGrants | None", task.constraints.get("grants")):
+            constraints["grants"] = [*map(_without_end, grants)]
         return Task(
             id=f"backtest-{os.urandom(12).hex()}",
             objective=task.objective,

@@ -30,9 +30,6 @@ from converge.app._endings import GiveUp, Retry, details_of, reason_of, types_of
 from converge.app._hidden_values import may_hide_more
 from converge.app._hooks import TaskHooks
 from converge.app._typed_function import AppFunction, TypedFunction
-from converge.core._digits import DIGITS
-from converge.core._grants.chain import GRANTS
-from converge.core._lineage import DOUBT
 from converge.core._rejections import as_rejection, is_rejection
 from converge.core._user_code import as_exception, call_in_thread, describe, drop_tracebacks
 from converge.core.errors import ToolFailed, ToolNotImportable
@@ -53,7 +50,7 @@ lazy from converge.runtime._work.slots import Slot
 lazy from converge.runtime.context import AgentContext
 
 _MAX_RESULT_BYTES = 2**28
-_MORE_THAN_INPUTS = ("session", DIGITS, GRANTS, DOUBT)  # constraints with which a task is not sent in a batch
+_MORE_THAN_INPUTS = ("session", "digits", "grants", "doubt")  # constraints with which a task is not sent in a batch
 _RUNNER = ToolReference("module", __name__, "_runner", is_class=False)
 _log = logging.getLogger("converge")
 _NO_LIMITS = ToolLimits(memory_mb=None, cpu_sec=None, open_files=None, file_mb=None)
@@ -174,7 +171,7 @@ async def call_in_process(
 def _calls_behind(slot: Slot, number: int, context: AgentContext) -> list[tuple[ToolCall, object]]:
     """Return the calls of the later jobs in a slot, up to one that needs more than its inputs.
 
-    `number` is that of their function. `DIGITS` has the exact decimals of the inputs. Each job gets the trace
+    `number` is that of their function. `digits` has the exact decimals of the inputs. Each job gets the trace
     of its task.
     """
     calls: list[tuple[ToolCall, object]] = []

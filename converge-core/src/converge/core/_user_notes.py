@@ -11,8 +11,7 @@ from contextvars import ContextVar
 from typing import Final
 lazy from collections.abc import Iterable, Iterator, Mapping
 
-from converge.core._grants.chain import GRANTS, user_of
-from converge.core._lineage import NOTED_USERS
+from converge.core._grants.chain import user_of
 lazy from converge.core.plain import Plain
 lazy from converge.core.task import Task
 
@@ -45,16 +44,16 @@ def with_user(user_digests: Iterable[str], user: str | None) -> list[str]:
 
 def users_of_task(constraints: Mapping[str, Plain]) -> list[str]:
     """Return the note for what a task writes: its own note, and the user for whom it works."""
-    return with_user(user_digests_in(constraints.get(NOTED_USERS)), user_of(constraints.get(GRANTS)))
+    return with_user(user_digests_in(constraints.get("noted_users")), user_of(constraints.get("grants")))
 
 
 def note_users(task: Task, user_digests: Iterable[str]) -> None:
     """Add these digests to the note of a new task. Call it once the task has its grants, whose user needs no note."""
-    noted = {*user_digests, *user_digests_in(task.constraints.get(NOTED_USERS))}
-    if (user := user_of(task.constraints.get(GRANTS))) is not None:
+    noted = {*user_digests, *user_digests_in(task.constraints.get("noted_users"))}
+    if (user := user_of(task.constraints.get("grants"))) is not None:
         noted.discard(digest_of_user(user))
     if noted:
-        task.constraints[NOTED_USERS] = [*sorted(noted)]
+        task.constraints["noted_users"] = [*sorted(noted)]
 
 
 def noted_payload(payload: dict[str, Plain], user_digests: Iterable[str]) -> dict[str, Plain]:

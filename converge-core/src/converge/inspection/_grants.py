@@ -6,7 +6,7 @@ from typing import Any, Final
 lazy from collections.abc import Iterator, Sequence
 
 from converge.coordination._grants import ending_of, refusals_in
-from converge.core._grants.chain import GRANTS, Grants, check_grants
+from converge.core._grants.chain import Grants, check_grants
 from converge.core._store.task_layout import refusals_key
 from converge.core._store.updates import UNREADABLE, read_some
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 def describe_grants(store: VersionedStore, tree: Sequence[TaskRecord], limit: int) -> dict[str, Any]:
     """Return the `grants` of the first task and the `refusals` of all; nothing unless one of them has a grant."""
-    granted = [task.id for task in tree if GRANTS in task.constraints]
+    granted = [task.id for task in tree if "grants" in task.constraints]
     if not granted:
         return {}
     refusals = sorted(_read_refusals(store, granted), key=itemgetter("at"))
@@ -35,14 +35,14 @@ def describe_grants(store: VersionedStore, tree: Sequence[TaskRecord], limit: in
 
 def _why_grants_ended(store: VersionedStore, task: TaskRecord) -> str | None:
     try:
-        return ending_of(Grants.of(task.constraints[GRANTS]), store)
+        return ending_of(Grants.of(task.constraints["grants"]), store)
     except UNREADABLE as error:  # `store check` reports it
         _log.warning("ignoring the revocation for task %s: %s", task.id, error)
         return None
 
 
 def _describe_chain(task: TaskRecord) -> list[dict[str, Any]]:
-    stored = task.constraints.get(GRANTS)
+    stored = task.constraints.get("grants")
     try:
         check_grants(stored)
     except ValueError:  # it has none, or they are damaged and are shown as they are stored

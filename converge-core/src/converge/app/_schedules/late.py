@@ -18,7 +18,6 @@ from converge.coordination._schedules.overlap import holds_up
 from converge.coordination._schedules.reader import read_stored, schedules_in_code, stored_pages
 from converge.coordination._schedules.record import ScheduleRecord, schedule_key_of
 from converge.coordination._schedules.times import Schedule
-from converge.coordination._tasks.rules import IF_BUSY
 from converge.core._store.schedule_layout import NEXT_RUNS
 from converge.core._store.task_layout import milliseconds
 from converge.core._store.updates import UNREADABLE
@@ -146,7 +145,7 @@ def _holder_of(
     # Each new time joins the first task of the session, or replaces the task that waits behind the first.
     template = record.template
     session = _session_of(template.required_capabilities, template.constraints)
-    if session is None or template.constraints.get(IF_BUSY) not in ("join", "replace"):
+    if session is None or template.constraints.get("if_busy") not in ("join", "replace"):
         return None
     first_id = first_in_session.get(session)
     return None if first_id is None else view.task(first_id)

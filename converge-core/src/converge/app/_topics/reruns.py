@@ -30,7 +30,7 @@ from converge.coordination._payments.unrepeated import (
 from converge.coordination._tasks.record import TaskRecord
 from converge.core._doubts import Doubt, Payment, inherit
 from converge.core._exact_form import plain_part
-from converge.core._lineage import DOUBT, PUBLISHER, RUNS_AGAIN, digest
+from converge.core._lineage import digest
 from converge.core._task_text import show_task
 lazy from converge.coordination._tasks.store import TaskStore
 lazy from converge.coordination._topics.subscriptions import Subscription
@@ -61,7 +61,7 @@ class Tries:
         while self._present:
             task = self._present.pop(0)
             # A task with a `Doubt` cannot pay without a person's answer, so it does not count as an earlier payment.
-            if DOUBT not in task.constraints:
+            if "doubt" not in task.constraints:
                 payment = Payment(task.id, show_task(task), task.id, is_certain=False, within="subtask")
                 self._earlier[task.required_capabilities[0]].append(payment)
 
@@ -75,7 +75,7 @@ class Tries:
                 shown = show_task(task)
                 listed = tuple(most_similar_first(earlier, shown)[:MAX_LISTED])
                 doubt = Doubt("differs", task.id, shown, task.id, (task.id,), listed, len(earlier) > MAX_LISTED)
-                task.constraints[DOUBT] = doubt.to_plain()
+                task.constraints["doubt"] = doubt.to_plain()
         self._present += tasks
 
 
@@ -104,7 +104,7 @@ class StepEvent:
             if earlier or doubt.is_inherited:
                 listed = tuple(most_similar_first(earlier, show_task(task)))
                 own = Doubt("differs", task.id, show_task(task), task.id, (task.id,), listed, doubt.has_more)
-                task.constraints[DOUBT] = own.to_plain()
+                task.constraints["doubt"] = own.to_plain()
 
 
 class CallEvent:
@@ -127,14 +127,14 @@ class CallEvent:
             task.constraints |= {
                 "parent": [call.task_id, call.epoch],
                 "detached": True,
-                PUBLISHER: digest(call._once_key),
+                "publisher": digest(call._once_key),
             }
             doubt = inherit(call._doubt, show_task(task)) if call._doubt else None
             if call._runs_again is not None:
-                task.constraints[RUNS_AGAIN] = []
+                task.constraints["runs_again"] = []
                 doubt = _EarlierEvents.of(call, self._topic).doubt_about(store, task) or doubt
             if doubt is not None:
-                task.constraints[DOUBT] = doubt
+                task.constraints["doubt"] = doubt
 
 
 class _EarlierEvents:
@@ -196,7 +196,9 @@ class _EarlierEvents:
         if search.has_parent_just_raised_retry:
             return search
 
-        earlier = [run for run in search.siblings() if run.constraints.get(PUBLISHER) == task.constraints[PUBLISHER]]
+        earlier = [
+            run for run in search.siblings() if run.constraints.get("publisher") == task.constraints["publisher"]
+        ]
         for run in sorted(earlier, key=lambda run: run.submitted_at):
             if not search.has_caller_raised_retry(run.submitted_at, self._began_at):
                 subscriber = run.required_capabilities[0]
@@ -217,7 +219,7 @@ class _EarlierEvents:
         # After a crash, the event takes the place of the earlier one, with the doubt of that. The same holds if the
         # earlier task still waits for an answer, and so has no `payment`.
         if not has_raised or payment is None:
-            return earlier.constraints.get(DOUBT)
+            return earlier.constraints.get("doubt")
         return Doubt("equal event", self._run, shown, self._run, (self._run,), (payment,)).to_plain()
 
 
@@ -229,7 +231,7 @@ def _as_call(store: TaskStore, task: TaskRecord) -> EarlierCall:
     """Return the task of a subscriber as an `EarlierCall` of its publisher, with which later events are compared."""
     key = str(task.constraints["once_key"])
     # The events of one attempt of the publisher for one subscriber form a batch, which one answer can rule out.
-    batch = digest(task.constraints["parent"], task.constraints[PUBLISHER], [*task.required_capabilities])
+    batch = digest(task.constraints["parent"], task.constraints["publisher"], [*task.required_capabilities])
     shown = show_task(store.one_whole(task))
-    doubt = task.constraints.get(DOUBT)
+    doubt = task.constraints.get("doubt")
     return EarlierCall(task.required_capabilities[0], key, batch, task.id, shown=shown, within="subtask", doubt=doubt)

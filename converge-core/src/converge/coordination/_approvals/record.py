@@ -19,7 +19,6 @@ lazy from collections.abc import Callable, Iterable, Mapping
 from attrs import evolve, field, fields, frozen, has, validators
 
 from converge.coordination._protocols.checks import check_agent, is_time
-from converge.coordination._tasks.rules import MAY_APPROVE
 from converge.coordination.errors import ApprovalRefused
 from converge.core._exact_form import plain_inputs
 from converge.core._store.updates import Stored, without_empty
@@ -99,7 +98,7 @@ class ApprovalRecord(Stored):
         if self.needs > 1:
             return False
         for constraints in constraints_upwards:
-            tools = constraints.get(MAY_APPROVE)
+            tools = constraints.get("may_approve")
             if isinstance(tools, list):
                 return self.decision.get("tool_name") in tools
         return False

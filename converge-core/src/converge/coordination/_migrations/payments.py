@@ -13,7 +13,7 @@ lazy from collections.abc import Sequence
 from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import JournalLog
 from converge.core._inner_calls import inner_key
-from converge.core._lineage import RUNS_AGAIN, digest
+from converge.core._lineage import digest
 from converge.core._migrations.journal_rules import OWN_KEYS, OWN_KEYS_FOR_INFERRED
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.core._doubts import Reason
@@ -55,7 +55,7 @@ def has_shared_keys(store: Store, line: Sequence[TaskRecord], request: InnerRequ
     log = JournalLog(store, task.journal_id)
     log.read()
     if request.is_inferred:  # 0.8 may also have made an earlier run
-        return RUNS_AGAIN in task.constraints or not log.follows(OWN_KEYS_FOR_INFERRED)
+        return "runs_again" in task.constraints or not log.follows(OWN_KEYS_FOR_INFERRED)
     return not log.follows(OWN_KEYS)
 
 

@@ -8,7 +8,7 @@ from converge.coordination._attachments import attachment_key
 from converge.coordination._journal import PAID, JournalLog, is_done
 from converge.coordination._payments.inner_calls import read_inner_calls
 from converge.coordination._payments.unrepeated import EarlierCall
-from converge.core._lineage import DOUBT, digest
+from converge.core._lineage import digest
 from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._store.task_layout import CHILDREN, owned
 from converge.core._task_text import show_task
@@ -127,9 +127,9 @@ class StoredRun:
 def read_doubt(store: VersionedStore, task: Task | TaskRecord) -> Plain:
     """Return the `Doubt` of a whole task as plain data, if the task may repeat an earlier payment. Blocks.
 
-    The caller's doubt, in the constraint `DOUBT`, wins over the task's own, in the attachment `TASK_DOUBT`.
+    The caller's doubt, in the constraint `doubt`, wins over the task's own, in the attachment `TASK_DOUBT`.
     """
-    return task.constraints.get(DOUBT) or store.get(attachment_key(task, TASK_DOUBT))
+    return task.constraints.get("doubt") or store.get(attachment_key(task, TASK_DOUBT))
 
 
 def read_subtasks(tasks: TaskStore, prefixes: Iterable[str]) -> list[TaskRecord]:

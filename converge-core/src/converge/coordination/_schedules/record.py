@@ -10,10 +10,8 @@ lazy import msgspec
 
 from converge.coordination._schedules.overlap import Overlap
 from converge.coordination._schedules.times import Schedule, task_key
-from converge.coordination._tasks.rules import IF_BUSY
-from converge.core._budgets import INHERITED
 from converge.core._grants.accounts import grants_of, with_account
-from converge.core._grants.chain import GRANTS, Grants, check_grants, user_of
+from converge.core._grants.chain import Grants, check_grants, user_of
 from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
 from converge.core._store.records import decoded
@@ -65,10 +63,10 @@ class Template:
     def of(cls, task: Task, key: str) -> Self:
         """Return the template of the schedule `key`. All runs get one account, or each would have fresh totals."""
         constraints: dict[str, Any] = {**task.constraints}
-        if GRANTS in constraints and "session" in constraints:
-            constraints[GRANTS] = grants_of(task.id, task.required_capabilities, constraints)
-        elif GRANTS in constraints:
-            constraints[GRANTS] = with_account(constraints[GRANTS], key, holder=key)
+        if "grants" in constraints and "session" in constraints:
+            constraints["grants"] = grants_of(task.id, task.required_capabilities, constraints)
+        elif "grants" in constraints:
+            constraints["grants"] = with_account(constraints["grants"], key, holder=key)
         return cls(
             objective=task.objective,
             inputs=task.inputs,
@@ -108,7 +106,7 @@ class ScheduleRecord:
         return cls(
             function=function,
             name=name,
-            user=user_of(task.constraints.get(GRANTS)),
+            user=user_of(task.constraints.get("grants")),
             when=str(times),
             template=Template.of(task, schedule_key(function, name)),
             token=os.urandom(8).hex(),
@@ -123,8 +121,8 @@ class ScheduleRecord:
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None
         _parse(record.when)
-        if GRANTS in record.template.constraints:
-            check_grants(record.template.constraints[GRANTS])
+        if "grants" in record.template.constraints:
+            check_grants(record.template.constraints["grants"])
         return record
 
     def to_plain(self) -> dict[str, Plain]:
@@ -155,12 +153,12 @@ class ScheduleRecord:
     @property
     def grants(self) -> Grants:
         """The grants of its tasks."""
-        return Grants.of(self.template.constraints.get(GRANTS))
+        return Grants.of(self.template.constraints.get("grants"))
 
     @property
     def overlap(self) -> Overlap:
         """What its previous task may still be doing when the next one is submitted."""
-        match self.template.constraints.get(IF_BUSY):
+        match self.template.constraints.get("if_busy"):
             case "join":
                 return Overlap.NONE
             case "replace":
@@ -199,7 +197,7 @@ class ScheduleRecord:
         lanes = [] if self.user is None else [by_user(user_lane(self.user)) + place]
         lanes.append(BY_NAME + place)
         holders = {grant.holder for grant in self.grants.chain if grant.holder is not None}
-        budgets = {f"budget:{task_id}" for task_id in self.template.constraints.get(INHERITED, ())}
+        budgets = {f"budget:{task_id}" for task_id in self.template.constraints.get("inherited_budgets", ())}
         lanes += map(spenders_of, sorted(holders | budgets))
         return {f"{links_of(self.key)}{self.token}:{number}": {LANE: [lane, 0]} for number, lane in enumerate(lanes)}
 

@@ -21,7 +21,6 @@ from converge.coordination._schedules.missed import note_missed
 from converge.coordination._schedules.overlap import SkipLog, holds_up, is_parked
 from converge.coordination._schedules.record import Found
 from converge.coordination._tasks.moves import SubmitMove
-from converge.coordination._tasks.rules import IF_BUSY
 from converge.coordination.errors import TaskConflict
 from converge.core._batcher import commit_ranges
 from converge.core._store.checked_writes import task_sizes
@@ -115,7 +114,7 @@ class DueSchedules:
 
         Each of those needs statements of its own, while the others share theirs.
         """
-        indexes = [index for index, found in enumerate(self._batch) if IF_BUSY in found.record.template.constraints]
+        indexes = [index for index, found in enumerate(self._batch) if "if_busy" in found.record.template.constraints]
         end = indexes[_IF_BUSY_AT_ONCE] if len(indexes) > _IF_BUSY_AT_ONCE else len(self._batch)
         step = self._batch[:end]
         del self._batch[:end]

@@ -23,8 +23,8 @@ from converge.coordination._tasks.starts.session_queue import entries_around, ta
 from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._claim_id import claim_id
 from converge.core._constraints import parent_of
-from converge.core._grants.chain import GRANTS, user_of
-from converge.core._lineage import NOTED_USERS, digest
+from converge.core._grants.chain import user_of
+from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
 from converge.core._user_notes import user_digests_in
@@ -141,7 +141,7 @@ def load_session(
     """
     store = tasks._tasks.store
     key = _key(task)
-    user = user_of(task.constraints.get(GRANTS))
+    user = user_of(task.constraints.get("grants"))
     unfinished_key = note_key(key, user, UNFINISHED)
     replacement_key = note_key(key, user, REPLACEMENT)
     note_keys = {name: note_key(key, user, name) for name in note_names}
@@ -196,7 +196,7 @@ def stored_states(tasks: TaskManager, task: Task) -> list[Plain]:
 
 def notes_of(tasks: TaskManager, task: Task) -> Notes:
     """Return the notes beside the history that `task` adds to."""
-    return Notes(tasks._tasks.store, _key(task), _first_session(tasks, task), user_of(task.constraints.get(GRANTS)))
+    return Notes(tasks._tasks.store, _key(task), _first_session(tasks, task), user_of(task.constraints.get("grants")))
 
 
 def save_state(
@@ -228,9 +228,9 @@ def save_state(
     session = _first_session(tasks, task)
     lane = history_lane(session)
     owner: dict[str, Plain] = {}
-    user_digests = user_digests_in(task.constraints.get(NOTED_USERS))
+    user_digests = user_digests_in(task.constraints.get("noted_users"))
     listing_keys = [noted_sessions_prefix(user_digest) + digest(session) for user_digest in user_digests]
-    if (user := user_of(task.constraints.get(GRANTS))) is not None:
+    if (user := user_of(task.constraints.get("grants"))) is not None:
         owner["user"] = digest(user)
         listing_keys.append(user_session_key(user, session))
 
@@ -258,7 +258,7 @@ def _require_claim(tasks: TaskManager, task: Task) -> None:
 def _require_same_user(record: Plain, task: Task) -> None:
     """A history belongs to the first user who adds to it. One from before any user was named passes to that user."""
     owner = record.get("user") if isinstance(record, dict) else None
-    if owner is not None and owner != digest(user_of(task.constraints.get(GRANTS))):
+    if owner is not None and owner != digest(user_of(task.constraints.get("grants"))):
         text = "its session has the history of another user; name that user, or give each user a session of their own"
         raise TaskConflict(text, task.id)
 

@@ -1,6 +1,6 @@
 """Tasks that replace the history of their session, and how a replacement outlasts a turn that saves nothing.
 
-Such a task has the constraint `REPLACES_HISTORY`, and the new history as an input. Only its agent can check and word
+Such a task has the constraint `replaces_history`, and the new history as an input. Only its agent can check and word
 that input, and the turn may end before any agent has seen it. So the next turn, or else retention, copies the input of
 an unfinished turn into a note. Each later turn starts from that note, until one of them saves the history.
 
@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 from converge.coordination._sessions.notes import Notes
 from converge.coordination._sessions.unfinished_turns import saver_of
-from converge.coordination._tasks.rules import HISTORY_INPUT, REPLACES_HISTORY
+from converge.coordination._tasks.rules import HISTORY_INPUT
 from converge.coordination._tasks.starts.session_queue import turn_key
 from converge.coordination.errors import UnknownTask
 from converge.core._lineage import digest, first_id
@@ -60,8 +60,8 @@ class Replacement(NamedTuple):
 def replacement_for(task: Task, noted: NotedReplacement | None) -> Replacement | None:
     """Return the replacement that `task` brings, or else the `noted` one, if any."""
     earlier = [] if noted is None else [replacing["constraint"] for replacing in noted["tasks"]]
-    if REPLACES_HISTORY in task.constraints:
-        constraints = [*earlier, task.constraints[REPLACES_HISTORY]]
+    if "replaces_history" in task.constraints:
+        constraints = [*earlier, task.constraints["replaces_history"]]
         return Replacement(first_id(task.id), task.inputs.get(HISTORY_INPUT), constraints)
     if noted is None:
         return None
@@ -94,7 +94,7 @@ def _note_replacement(tasks: TaskStore, ended: TaskRecord) -> None:
     is_foreign = history.get("user") not in (None, digest(ended.user))
     if order is None or is_saved or is_foreign:
         return
-    replacing = NotedTask(id=first_id(ended.id), order=order, constraint=ended.constraints[REPLACES_HISTORY])
+    replacing = NotedTask(id=first_id(ended.id), order=order, constraint=ended.constraints["replaces_history"])
     given = tasks.one_whole(ended).inputs.get(HISTORY_INPUT)
     new = NotedReplacement(after=saved_by, tasks=[replacing], given=given)
     notes = Notes(store, key, session, ended.user, ended.ended_at)

@@ -11,7 +11,7 @@ from typing import Any, Final, NotRequired, TypedDict
 from converge.coordination._journal import MARK, read_marks
 from converge.coordination._sessions.notes import Notes
 from converge.coordination._tasks.ends.chat_turns import turn_identity
-from converge.core._grants.chain import GRANTS, user_of
+from converge.core._grants.chain import user_of
 from converge.core._lineage import first_id
 from converge.core._store.task_layout import session_name
 from converge.core._store.updates import UNREADABLE
@@ -85,7 +85,7 @@ def _note_unfinished_turn(store: VersionedStore, ended: TaskRecord) -> None:
     if mark is None or mark["after"] != saver_of(store.get(history)):
         return
     turn = as_unfinished_turn(store, ended, marks)
-    notes = Notes(store, history, mark["session"], user_of(ended.constraints.get(GRANTS)), ended.ended_at)
+    notes = Notes(store, history, mark["session"], user_of(ended.constraints.get("grants")), ended.ended_at)
     notes.update(UNFINISHED, lambda noted: _with_turn(noted or [], turn))
 
 

@@ -18,7 +18,6 @@ from functools import partial
 from typing import Final, NamedTuple
 lazy from collections.abc import Callable
 
-from converge.coordination._tasks.rules import IN_CHAT
 from converge.core._lineage import digest
 from converge.core.plain import repack, unpack_own
 lazy from converge.coordination.task_manager import TaskManager
@@ -58,7 +57,7 @@ def channel_of(tasks: TaskManager, task_id: str) -> str | None:
         return None
     record, _version = known
     # Any role of a database may listen on any channel, so the name comes from the task's random token.
-    return digest("drafts", record.token) if record.token and IN_CHAT in record.constraints else None
+    return digest("drafts", record.token) if record.token and "in_chat" in record.constraints else None
 
 
 class DraftExchange:

@@ -3,15 +3,15 @@
 from typing import cast
 lazy from collections.abc import Mapping
 
-from converge.core._grants.chain import GRANTS, StoredGrants
 from converge.core._lineage import digest, first_id, once_key_of
 from converge.core._store.task_layout import TASK, session_name
+lazy from converge.core._grants.chain import StoredGrants
 lazy from converge.core.plain import Plain
 
 
 def grants_of(task_id: str, capabilities: list[str], constraints: Mapping[str, Plain]) -> StoredGrants:
     """Return the grants of a task that has some, as its calls and its subtasks get them."""
-    stored = cast("StoredGrants", constraints[GRANTS])
+    stored = cast("StoredGrants", constraints["grants"])
     if "session" in constraints:
         session = session_name(capabilities, constraints["session"])
         return with_account(stored, session, holder=session)

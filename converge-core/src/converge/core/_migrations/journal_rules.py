@@ -13,7 +13,7 @@ Other differences need no rule, because a reader sees that a field is missing. T
 - 0.5 recorded no `identity` for a call with a key, and so not its arguments.
 - 0.6 recorded no `choices` with a model's reply, and no mark of the history that a turn had found.
 - 0.7 named a branch after a tracer's wrapper. It marked a rerun by the field `rerun` of the task, and not by the
-  constraint `RUNS_AGAIN`. It stored no `sender` with an event, and no `object_digests` for the calls of a graph. Its
+  constraint `runs_again`. It stored no `sender` with an event, and no `object_digests` for the calls of a graph. Its
   turns showed no calls of earlier turns, and it gave up after a reply that `is_forgiven`.
 - 0.8 ran a graph's workflow tools inline, and its steps lack `submits`. It left out a turn that did not fit.
 

@@ -5,7 +5,7 @@ from typing import Any
 lazy from collections.abc import Awaitable, Callable, Collection
 
 from converge.coordination._grants import Asker, Receipt
-from converge.core._grants.chain import GRANTS, Grants, inherit_grants
+from converge.core._grants.chain import Grants, inherit_grants
 from converge.core.decisions import InvokeTool, SubmitTask
 from converge.runtime._agent.grants import DecisionCheck, checking_grant, claim_with_grants, lacks_task, task_named_by
 from converge.runtime._tools.handover import Permit, current_handover
@@ -84,7 +84,7 @@ class GrantChecks:
         with checking_grant():
             found = await self._on_store(self._tasks._tasks.read_many, [*task_ids])
         has_unknown = any(task_id not in found for task_id in task_ids)
-        return has_unknown or any(GRANTS in task.constraints for task, _version in found.values())
+        return has_unknown or any("grants" in task.constraints for task, _version in found.values())
 
     async def withdraw_permit(self, decision: Decision) -> None:
         """Give back what an earlier check has counted for `decision`, which a plugin has passed on and cannot run."""

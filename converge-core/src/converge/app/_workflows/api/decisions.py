@@ -19,7 +19,7 @@ from converge.coordination._grants import Asker
 from converge.core._budgets import inherit_budgets
 from converge.core._call_values import executing_approved
 from converge.core._grants.chain import inherit_grants
-from converge.core._lineage import RUNS_AGAIN, digest
+from converge.core._lineage import digest
 from converge.core._stop_witness import may_stop_cause_failures
 from converge.core._tool_traits import values_of_registered
 from converge.core._typed_values import as_plain
@@ -205,5 +205,5 @@ def _bind_to_task(replay: Replay, call: Call, decision: Decision) -> Decision:
             task.id = str(UUID(digest(replay.writer.log.salt, call.entry_key)))
             task.constraints["once_key"] = replay.once_key(call)
             if replay.writer.rerun is not None:
-                task.constraints[RUNS_AGAIN] = []
+                task.constraints["runs_again"] = []
     return decision

@@ -17,7 +17,6 @@ from converge.coordination._sessions.snapshots import FOUND_MARK, fingerprint
 from converge.coordination._sessions.unfinished_turns import CALL_MARK, HANDOFF_MARK, TURN_MARK
 from converge.coordination._streams.page_events import page_event
 from converge.coordination._streams.pages import HANDOFF, RESULT, note_handoff
-from converge.coordination._tasks.rules import REPLACES_HISTORY, SHOWN
 from converge.coordination.errors import TaskConflict
 from converge.core._grants.chain import inherit_grants
 from converge.core._lineage import digest, first_id
@@ -124,7 +123,7 @@ class SessionTurn:
         """For backtests, return what else has made the history of this turn since it was saved. Mostly None."""
         turns: list[Plain] = [turn["task"] for turn in (*session.replaced, *session.unfinished)]
         replacements = [] if session.replacement is None else session.replacement.constraints
-        own_replacements = 1 if REPLACES_HISTORY in self._task.constraints else 0
+        own_replacements = 1 if "replaces_history" in self._task.constraints else 0
         if not turns and len(replacements) <= own_replacements:
             return None
         return {"turns": turns, "replacements": replacements}
@@ -145,7 +144,7 @@ class SessionTurn:
         """
         if self._replay.attempt.agent._is_function:
             return False
-        return self._session is not None or SHOWN in self._task.constraints
+        return self._session is not None or "shown" in self._task.constraints
 
     # -- what a workflow shows
 

@@ -30,7 +30,6 @@ from converge.app._workflows.identity.added_defaults import earlier_forms
 from converge.app._workflows.identity.call_identity import Request
 from converge.app._workflows.identity.call_terms import FunctionTerms
 from converge.coordination._grants import Receipt
-from converge.coordination._tasks.rules import MAY_APPROVE
 from converge.core._approval_rules import Approval, ApprovalRule
 from converge.core._call_values import CallValues
 from converge.core._exact_form import POSITIONAL, UNNAMED, plain_inputs
@@ -172,7 +171,7 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
         run = functools.partial(self._run, inputs, journal._replay)
         screen = functools.partial(self._screen, inputs)
         attempt = journal._replay.attempt
-        may_approve: Any = attempt.task.constraints.get(MAY_APPROVE, ())
+        may_approve: Any = attempt.task.constraints.get("may_approve", ())
         is_shown = self.name in may_approve and attempt.agent._is_function
         stored = journal._identify_step(
             request, run, self._asks(inputs), self._tries, screen, self._bind(inputs), is_shown=is_shown

@@ -32,11 +32,10 @@ from converge.app._workflows.identity.call_identity import Request
 from converge.app._workflows.identity.call_terms import FunctionTerms
 from converge.coordination._journal import IF_CANCELLED
 from converge.coordination._tasks.moves import AbandonMove, CancelLatestMove, CancelMove
-from converge.coordination._tasks.rules import IF_BUSY, IN_CHAT, MAY_APPROVE, SHOWN
 from converge.coordination._tasks.starts.if_busy import was_replaced
 from converge.core._constraints import Parent
-from converge.core._grants.chain import GRANTS, inherit_grants
-from converge.core._lineage import DOUBT, RUNS_AGAIN, digest
+from converge.core._grants.chain import inherit_grants
+from converge.core._lineage import digest
 from converge.core._task_text import arguments_of
 from converge.core._user_notes import note_users
 from converge.core.plain import Plain, check, repack
@@ -81,7 +80,7 @@ class Subtask(Handle[R_co]):
         compensation = None if typed is None else compensation_of(typed, task.inputs, replay)
         if compensation is not None and key is not None:
             raise GiveUp(f"{name} has a compensation, so it cannot have a key: other tasks could share its work")
-        self._if_busy = task.constraints.get(IF_BUSY)
+        self._if_busy = task.constraints.get("if_busy")
         joins = self._if_busy == "join"
         if compensation is not None and joins:
             raise GiveUp(f'{name} has a compensation, so it cannot have if_busy="join": others could share its work')
@@ -114,14 +113,14 @@ class Subtask(Handle[R_co]):
             task.id = str(UUID(digest(replay.writer.log.salt, call.entry_key)))
             task.constraints["once_key"] = replay.once_key(call)
             if replay.writer.rerun is not None or repeats is not None:
-                task.constraints[RUNS_AGAIN] = []
+                task.constraints["runs_again"] = []
             if doubt := replay.doubt_of(call):
-                task.constraints[DOUBT] = doubt
+                task.constraints["doubt"] = doubt
         task.constraints["parent"] = [replay.attempt.task.id, None]  # None: tied to no single attempt
         if _is_hidden_from_chat(task, replay):
-            task.constraints[MAY_APPROVE] = []  # so that the staff are alerted at once
-        if SHOWN in task.constraints and IN_CHAT in replay.attempt.task.constraints:
-            task.constraints[IN_CHAT] = True
+            task.constraints["may_approve"] = []  # so that the staff are alerted at once
+        if "shown" in task.constraints and "in_chat" in replay.attempt.task.constraints:
+            task.constraints["in_chat"] = True
         if is_cleaning_up() or is_shielded():
             task.constraints["protected"] = True
 
@@ -223,10 +222,10 @@ class Subtask(Handle[R_co]):
         """Wait until the new call may take effect, and store its entry, which has to precede the task."""
         replay = self._replay
         await replay.admit(self._call)
-        if RUNS_AGAIN in self._task.constraints:  # `admit` has chosen its key
+        if "runs_again" in self._task.constraints:  # `admit` has chosen its key
             self._task.constraints["once_key"] = replay.once_key(self._call)
             if doubt := replay.doubt_of(self._call):
-                self._task.constraints[DOUBT] = doubt
+                self._task.constraints["doubt"] = doubt
         fields: Entry = {"task": self._task.id}
         replay.record(self._call, **fields)
         replay.record_compensation(self._call)
@@ -399,8 +398,8 @@ class Subtask(Handle[R_co]):
 
 def _is_hidden_from_chat(subtask: Task, replay: Replay) -> bool:
     """Return whether the parent is a workflow whose user may approve calls, but will not see those of `subtask`."""
-    has_user = MAY_APPROVE in replay.attempt.task.constraints and replay.attempt.agent._is_function
-    return has_user and SHOWN not in subtask.constraints
+    has_user = "may_approve" in replay.attempt.task.constraints and replay.attempt.agent._is_function
+    return has_user and "shown" not in subtask.constraints
 
 
 def _earlier_requests(task: Task, typed: TypedFunction | None) -> Iterator[Plain]:
@@ -409,7 +408,7 @@ def _earlier_requests(task: Task, typed: TypedFunction | None) -> Iterator[Plain
     So if a deploy adds `user` to a workflow's call, a subtask that has already begun goes on without a grant.
     """
     forms = [task]
-    addable = [GRANTS] if typed is None else [GRANTS, "session"]  # an agent's answer depends on its session
+    addable = ["grants"] if typed is None else ["grants", "session"]  # an agent's answer depends on its session
     for added in addable:
         for form in [form for form in forms if added in form.constraints]:
             without = {name: value for name, value in form.constraints.items() if name != added}

@@ -36,7 +36,6 @@ from converge.app._workflows.undo.unbegun import has_never_begun
 from converge.coordination._journal import WARNING, drop_facts_since
 from converge.coordination._refunds import NOT_RESUMED, is_retry_by_person, possible_refunds, question_about
 from converge.coordination._streams.questions import store_reply
-from converge.core._digits import DIGITS
 from converge.core._holds import Hold
 from converge.core._user_code import call_user_code
 from converge.core.errors import CallFailed
@@ -168,8 +167,8 @@ class BodyRun:
             _log.warning("task %s: %s", task.id, warning)
             self._writer.note(WARNING, {"text": None})
         if log.restarted:
-            # `DIGITS` has the exact decimals of the first inputs.
-            rules = {name: value for name, value in task.constraints.items() if name != DIGITS}
+            # `digits` has the exact decimals of the first inputs.
+            rules = {name: value for name, value in task.constraints.items() if name != "digits"}
             task = evolve(task, inputs=log.restarted["inputs"], constraints=rules)
         if replay.interceptor is not None:
             task = replay.interceptor.task_for_body(task)

@@ -24,9 +24,8 @@ from converge.app._workflows.undo.step_leases import open_for_cleanup
 from converge.coordination._journal import MARK, is_done
 from converge.coordination._payments.stops import Stops
 from converge.coordination.errors import ClaimLost
-from converge.core._grants.chain import GRANTS
 from converge.core._holds import Hold
-from converge.core._lineage import RUNS_AGAIN, cleanup_id, workflow_kind
+from converge.core._lineage import cleanup_id, workflow_kind
 from converge.core._user_code import call_user_code
 from converge.core.text import command_text
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -78,7 +77,7 @@ class Runner:
         await writer.open()
         # Only a task without calls is refused as a whole. Once work has begun, an ended grant refuses it call by call,
         # so that it can still clean up.
-        if GRANTS in task.constraints and not writer.log.calls:
+        if "grants" in task.constraints and not writer.log.calls:
             await require_grant(writer.attempt)
         if self._is_workflow and (stop := refund_stop(task, writer.log)) is not None:
             raise GiveUp(stop)
@@ -107,9 +106,9 @@ class Runner:
         """If the task is a rerun, read what its earlier runs have called, and set `writer.rerun`."""
         task = writer.attempt.task
         # The search reads the store, so it is made only if the submitter has said that there may be earlier runs. It
-        # says so by the constraint `RUNS_AGAIN`. That may be missing from a task whose record has the field `rerun`.
+        # says so by the constraint `runs_again`. That may be missing from a task whose record has the field `rerun`.
         record = _last_known_record(writer)
-        may_be_rerun = RUNS_AGAIN in task.constraints or (record is not None and record.rerun is not None)
+        may_be_rerun = "runs_again" in task.constraints or (record is not None and record.rerun is not None)
         # `is_callee`: the task has its `once_key` from its caller, so that all its runs have the same.
         if may_be_rerun and writer.is_callee:
             rerun = Rerun(writer.attempt, writer.log)

@@ -29,7 +29,6 @@ from converge.application._store_names import NamedStore, named_store
 from converge.coordination._journal import JournalLog, read_together
 from converge.coordination._tasks.known.ready import Filter
 from converge.coordination.task_manager import TaskManager
-from converge.core._digits import DIGITS
 from converge.core._lineage import CLEANUP_KIND, WORKFLOW_KIND, can_resume, for_any_code, journal_id, workflow_kind
 from converge.core.identity import Identity
 from converge.core.text import did_you_mean
@@ -263,7 +262,7 @@ def _why_arguments_misfit(
     try:
         if restart_inputs is not None:
             inputs = restart_inputs
-        elif DIGITS in task.constraints:
+        elif "digits" in task.constraints:
             inputs = function.inputs_with_digits(task.to_task())
         else:
             inputs = task.own_inputs()

@@ -11,7 +11,7 @@ Such a workflow or agent is a *callee*. Each *run* of a callee has a journal of 
 A key other than the usual one, and a doubt, are stored before their call.
 
 A first run reads and writes nothing for this, apart from `outside_steps`. The submitter marks a subtask that may be a
-rerun with the constraint `RUNS_AGAIN`.
+rerun with the constraint `runs_again`.
 
 The files:
 

@@ -10,7 +10,7 @@ from converge.coordination._attachments import attach
 from converge.coordination._payments.stored_calls import TASK_DOUBT, payments_under
 from converge.coordination._payments.unrepeated import MAX_LISTED, most_similar_first
 from converge.core._doubts import Doubt, Payment
-from converge.core._lineage import RUNS_AGAIN, digest, first_id
+from converge.core._lineage import digest, first_id
 from converge.core._task_text import show_task
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
@@ -44,7 +44,7 @@ class LeftOutRuns:
         """
         parent = first.rules.parent
         # These are the Unix times at which the first try and the present try of the caller began.
-        times = first.constraints.get(RUNS_AGAIN)
+        times = first.constraints.get("runs_again")
         # A parent without an `attempt` is durable. It has its subtasks in its journal, and finds their doubts itself.
         if parent is None or parent.attempt is None or not times:
             return None
@@ -83,7 +83,7 @@ class LeftOutRuns:
 
 def _read_paid_runs(tasks: TaskStore, first: TaskRecord, answers: Answers) -> dict[str, _PaidRun]:
     """Return the runs of the function of `first` that have paid, and that its caller has not submitted again."""
-    first_try_at, this_try_at, *_ = cast("list[float]", first.constraints[RUNS_AGAIN])
+    first_try_at, this_try_at, *_ = cast("list[float]", first.constraints["runs_again"])
     search = RunSearch(tasks, first)
     paid_runs = {}
     for run in search.runs_with_other_arguments(first_try_at, this_try_at):
@@ -100,4 +100,4 @@ def _batch_of(run: TaskRecord) -> str:
     """Return what all callees of one function have in common that one try of their caller has submitted."""
     parent = run.rules.parent
     assert parent is not None  # it is a callee
-    return digest(first_id(parent.id), parent.attempt, run.constraints.get(RUNS_AGAIN), [*run.required_capabilities])
+    return digest(first_id(parent.id), parent.attempt, run.constraints.get("runs_again"), [*run.required_capabilities])

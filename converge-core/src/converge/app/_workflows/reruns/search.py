@@ -96,7 +96,7 @@ class RunSearch:
     def runs_with_other_arguments(self, first_try_at: float, this_try_at: float) -> list[TaskRecord]:
         """Return the runs of the same function that the calling code has submitted before, and not again, latest first.
 
-        The Unix times are those of the constraint `RUNS_AGAIN`. What the parent has submitted before `first_try_at`
+        The Unix times are those of the constraint `runs_again`. What the parent has submitted before `first_try_at`
         comes from its other steps.
         """
         parent = self._first.rules.parent

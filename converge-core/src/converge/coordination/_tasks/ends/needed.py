@@ -14,7 +14,7 @@ from converge.coordination._tasks.ends.chat_turns import was_handed_unread_turn
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.starts.joiners import joiners_of
 from converge.core._constraints import Parent
-from converge.core._lineage import PUBLISHER, first_id
+from converge.core._lineage import first_id
 from converge.core._store.key_search import keys_under
 from converge.core._store.task_layout import JOURNAL, TASK, owned
 from converge.core._store.updates import batches_by_size, read_some
@@ -42,7 +42,7 @@ def still_needed(tasks: TaskStore, ended: Sequence[TaskRecord], going: Collectio
     ties = []
     for record in ended:
         # A publisher may run for ever, and takes no result from the tasks of its events.
-        if (parent := record.parent) is not None and PUBLISHER not in record.constraints:
+        if (parent := record.parent) is not None and "publisher" not in record.constraints:
             ties.append(_Tie(record, parent, has_once_key="once_key" in record.constraints))
         ties += [_Tie(record, Parent(joiner, None), has_once_key=True) for joiner in joiners.get(record.id, ())]
     ties = [tie for tie in ties if tie.parent.id not in going]

@@ -7,8 +7,8 @@ data, because the features that own them are in a higher layer. `core/_user_note
 from typing import Any, Final
 lazy from collections.abc import Callable, Collection, Iterator
 
-from converge.core._grants.chain import GRANTS, user_of
-from converge.core._lineage import NOTED_USERS, first_id
+from converge.core._grants.chain import user_of
+from converge.core._lineage import first_id
 from converge.core._store.schedule_layout import SCHEDULE
 from converge.core._store.task_layout import EVENTS, TASK
 from converge.core._store.updates import batches_by_size, read_some
@@ -54,7 +54,7 @@ class NotedRecords:
         over: dict[str, str] = {}  # the id of the poll, by the key of a poll request
         open_polls: set[str] = set()
         for key, call in self._dicts(_POOL_CALL):
-            if user_of(call.get(GRANTS)) != self._user and not self._has_user(call):
+            if user_of(call.get("grants")) != self._user and not self._has_user(call):
                 continue
             caller = first_id(call["parent"][0]) if call.get("parent") else None
             is_abandoned = call["deadline"] <= self._now and caller not in staying
@@ -125,7 +125,7 @@ class NotedRecords:
         for key, schedule in self._dicts(SCHEDULE):
             match schedule:
                 case {"function": str(function), "name": str(name), "template": {"constraints": dict(constraints)}}:
-                    if self._user_digest in user_digests_in(constraints.get(NOTED_USERS)):
+                    if self._user_digest in user_digests_in(constraints.get("noted_users")):
                         self.left[key] = _IS_SCHEDULED.format(command_text("schedules delete", function, name))
 
     def _has_user(self, record: dict[str, Any]) -> bool:

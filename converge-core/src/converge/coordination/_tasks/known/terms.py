@@ -15,11 +15,10 @@ lazy from collections.abc import Callable, Collection, Iterable, Mapping
 
 from converge.coordination._task_options import OPTION_CONSTRAINTS
 from converge.coordination._tasks.known.hidden import HiddenInputs
-from converge.coordination._tasks.starts.limits import LIMITS, Limits
 from converge.core._lineage import can_resume, for_any_code
 from converge.core._shapes import PARAMETERS
-from converge.core._store.task_layout import INDEX
 lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination._tasks.starts.limits import Limits
 lazy from converge.core.capability import Capability
 lazy from converge.core.plain import Plain
 
@@ -102,7 +101,7 @@ class AgentTerms:
         found: dict[str, Limits] = {}
         for functions in self._functions.copy().values():
             for name, constraints in functions.items():
-                found[name] = constraints.get(LIMITS) or found.get(name, [])
+                found[name] = constraints.get("limits") or found.get(name, [])
         return found
 
     def may_have_input(self, function: str, name: str) -> bool:
@@ -129,5 +128,5 @@ class AgentTerms:
         offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if is_of_app else {}
         for name in required:
             offered.update(functions.get(name, ()))
-        offered.pop(INDEX, None)  # only its submitter can index a task
+        offered.pop("index", None)  # only its submitter can index a task
         return offered

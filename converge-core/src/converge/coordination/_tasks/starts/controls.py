@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any
 lazy from collections.abc import Collection, Iterable, Mapping
 
-from converge.coordination._tasks.starts.limits import LIMITS, digest_of
+from converge.coordination._tasks.starts.limits import digest_of
 from converge.coordination.controls import Control, _possible_values, read_controls
 from converge.core._store.tags import Tag, function_of
 from converge.core._store.task_layout import CONTROLS, MISSING, field_of
@@ -278,7 +278,7 @@ def with_controls(limits: Limits, controls: Iterable[Control], defaults: Mapping
                 _lift_limit(rules, kind, per, values)
 
         scope: dict[str, Any] = {"per": per} if per else {}
-        if per and (default := field_of(defaults, {LIMITS: limits}, per)) is not MISSING:
+        if per and (default := field_of(defaults, {"limits": limits}, per)) is not MISSING:
             scope["default"] = default
         if values:
             scope["only"] = values

@@ -10,16 +10,13 @@ name has their digests. A task leaves its queue when it gets a permit; `admissio
 import math
 from collections import Counter
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 from urllib.parse import parse_qsl, urlencode
 lazy from collections.abc import Container, Iterable, Mapping
 
 from converge.core._lineage import digest
 from converge.core._store.task_layout import LIMITED, MISSING, field_of
 lazy from converge.core.plain import Plain
-
-LIMITS: Final = "limits"
-"""The constraint. On a task it only chooses the queue: the numbers that apply are those of the running workers."""
 
 type Limits = list[dict[str, Any]]
 _START_SEC = 0.02  # a job begins a little after its claim
@@ -50,7 +47,7 @@ def check_limits(limits: object, capabilities: list[str]) -> Limits:
     match limits:
         case [*rules] if capabilities and all(map(_names_queue, rules)):
             return cast("Limits", rules)
-    raise ValueError(f"the constraint {LIMITS} is invalid; set it with @app.task(limits=[Limit(…)])")
+    raise ValueError("the constraint limits is invalid; set it with @app.task(limits=[Limit(…)])")
 
 
 def _names_queue(limit: object) -> bool:
@@ -72,7 +69,7 @@ def queue_for(function: str, limits: Limits, inputs: Mapping[str, Plain], before
     values = {}
     for limit in limits:
         if "per" in limit:
-            value = field_of(inputs, {LIMITS: limits}, limit["per"])
+            value = field_of(inputs, {"limits": limits}, limit["per"])
             values[limit["per"]] = digest_of(None if value is MISSING else value)
     values |= values_of(before or "")
     return queues_of(function) + urlencode(sorted(values.items()))

@@ -7,7 +7,7 @@ from typing import Final, Literal, TypedDict
 import msgspec
 
 from converge.app import GiveUp
-from converge.extensions.llm._agent.prompt import HISTORY_INPUT, REPLACES_HISTORY, printable
+from converge.extensions.llm._agent.prompt import HISTORY_INPUT, printable
 from converge.extensions.llm._history.exchanges import GAP, Exchange
 lazy from converge.core.task import Task
 
@@ -24,7 +24,7 @@ class GivenMessage(TypedDict):
 
 def given_messages(task: Task) -> list[GivenMessage]:
     """Return the history that came for `task` alone. Raises `GiveUp` for an input of that name with another form."""
-    if REPLACES_HISTORY in task.constraints:  # the session has it
+    if "replaces_history" in task.constraints:  # the session has it
         return []
     try:
         return msgspec.convert(task.inputs.get(HISTORY_INPUT, []), list[GivenMessage])
