@@ -137,6 +137,15 @@ def main(folder: Path) -> None:
     manager.report(identity.fingerprint, task_id, {"lines": 2})
     store.close()
 
+    numbers = {"timeout_sec": 30.0, "max_retries": 2}
+    plain: dict[str, Plain] = {"session": "ann"}
+    mapping: Mapping[str, object] = plain
+    for task in (Task(constraints=numbers), Task(constraints=plain), Task(constraints=mapping)):
+        assert_type(task.constraints.get("timeout_sec"), float | None)
+        assert_type(task.session, str | None)
+        assert_type(Task(constraints=task.constraints).is_cleanup, bool)
+    assert_type(Task(constraints={"max_retries": 2}).constraints.get("max_retries"), int | None)
+
     assert_type(count("one"), int)
     runtime = AgentRuntime(Reviewer(identity), LocalTransport(identity.fingerprint))
     assert_type(runtime.running, bool)
@@ -156,6 +165,7 @@ def main(folder: Path) -> None:
         add.submit_many(["1"])  # type: ignore[list-item]  # the mistake
         add.submit_many([1], ["2"])  # type: ignore[list-item]  # as above
         add.submit_many([1], b="2")  # type: ignore[call-overload]  # as above
+        Task().constraints["timeout"] = 30  # type: ignore[typeddict-unknown-key]  # the mistake
         add.submit("1")  # type: ignore[arg-type]  # the mistake
         add.submit()  # type: ignore[call-arg]  # as above
         add.submit(1, c=3)  # type: ignore[call-arg]  # as above

@@ -8,7 +8,6 @@ import pytest
 
 from converge.app import App, GiveUp
 from converge.coordination.errors import InvalidTransition
-from converge.core._lineage import journal_id
 from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.task import TaskState
 from converge.extensions.storage.memory import MemoryStore
@@ -135,7 +134,7 @@ async def test_each_unit_of_work_succeeds_once_and_is_forgotten_whole(seed):
     if not expired:  # else what was below a deleted task is a piece of work of its own
         assert {*left} == {*tasks.find_ids("")}
     staying = tasks.get_tasks(tasks.find_ids(""))
-    journals = tuple(owned(JOURNAL, journal_id(each.id, each.constraints)) for each in staying)
+    journals = tuple(owned(JOURNAL, each.journal_id) for each in staying)
     for key in tasks.store.list():
         if MARKER in repr(value := tasks.store.get(key)) and not key.startswith(journals):
             assert (value.get("task") or value["id"]) in [each.id for each in staying], key

@@ -24,7 +24,6 @@ from converge.coordination._sessions.replacements import Replacement
 from converge.coordination._sessions.snapshots import FOUND_MARK, SNAPSHOT, find_by_fingerprint
 from converge.coordination._sessions.unfinished_turns import TURN_MARK, UnfinishedTurn, as_unfinished_turn
 from converge.coordination._tasks.rules import HISTORY_INPUT
-from converge.core._lineage import journal_id
 lazy from converge._backtest.past import PastReader, PastTask
 lazy from converge._backtest.trial import Trial
 lazy from converge.coordination._journal import Mark
@@ -186,7 +185,7 @@ class Histories:
     def _unfinished_turn(self, task_id: str) -> UnfinishedTurn:
         store = self.tasks._tasks.store
         found = self.tasks._tasks.read(task_id)
-        marks = {} if found is None else read_marks(store, journal_id(task_id, found[0].constraints))
+        marks = {} if found is None else read_marks(store, found[0].journal_id)
         if found is None or TURN_MARK not in marks:
             raise Skipped(_DELETED)
         return as_unfinished_turn(store, found[0], marks)

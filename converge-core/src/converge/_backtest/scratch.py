@@ -2,7 +2,7 @@
 
 import os
 from contextlib import suppress
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol
 lazy from collections.abc import Callable, Collection
 
 from converge.app._endings import GiveUp
@@ -12,7 +12,7 @@ from converge.core.task import Task
 lazy from converge._backtest.trial import Trial
 lazy from converge.app._workflows.attempt.interceptor import Interceptor
 lazy from converge.app._workflows.attempt.replay import Replay
-lazy from converge.core._grants.chain import StoredGrants
+lazy from converge.core._constraints import Constraints
 lazy from converge.core.plain import Plain
 
 BUDGET_NAME: Final = "backtest"
@@ -59,18 +59,20 @@ class Scratch:
 
     def copy_of(self, task: Task, *, once_key: str, retries: int = 0) -> Task:
         """Return a new task that asks for the same as `task`. Its id is new, as the keys of calls follow from it."""
-        constraints = {name: task.constraints[name] for name in _KEPT_CONSTRAINTS if name in task.constraints}
-        constraints |= {"inherited_budgets": self.budgets, "once_key": once_key, "claim_ttl_sec": _LEASE_SEC}
+        kept: dict[str, object] = {
+            name: task.constraints[name] for name in _KEPT_CONSTRAINTS if name in task.constraints
+        }
+        own: Constraints = {"inherited_budgets": self.budgets, "once_key": once_key, "claim_ttl_sec": _LEASE_SEC}
         if retries:
-            constraints |= {"max_retries": retries, "retry_backoff_sec": 0}
-        if grants := cast("StoredGrants | None", task.constraints.get("grants")):
-            constraints["grants"] = [*map(_without_end, grants)]
+            own |= {"max_retries": retries, "retry_backoff_sec": 0}
+        if grants := task.constraints.get("grants"):
+            own["grants"] = [*map(_without_end, grants)]
         return Task(
             id=f"backtest-{os.urandom(12).hex()}",
             objective=task.objective,
             inputs=task.inputs,
             outputs=task.outputs,
-            constraints=constraints,
+            constraints={**kept, **own},
             evaluator=task.evaluator,
             required_capabilities=task.required_capabilities,
         )
@@ -128,5 +130,5 @@ class Scratch:
         return None
 
 
-def _without_end(grant: dict[str, Plain]) -> Plain:
+def _without_end(grant: dict[str, Plain]) -> dict[str, Plain]:
     return {name: grant[name] for name in _KEPT_OF_GRANTS if name in grant}

@@ -10,6 +10,7 @@ lazy from collections.abc import Collection, Sequence
 
 from attrs import asdict, frozen
 
+lazy from converge.core._constraints import Constraints
 lazy from converge.core.plain import Plain
 
 
@@ -71,7 +72,7 @@ class Limit:
             raise ValueError(f"per must be the name of one parameter, not {self.per!r}")
 
 
-def limit_constraints(function: Function, limits: Sequence[Limit]) -> dict[str, Plain]:
+def limit_constraints(function: Function, limits: Sequence[Limit]) -> Constraints:
     """Return `limits` as constraints. Raises `TypeError` or `ValueError` if they do not fit the function."""
     if not _is_list_of(Limit, limits):
         raise TypeError(f"{function.name}: limits must be a list such as [Limit(running=3)], not {limits!r:.80}")
@@ -79,7 +80,7 @@ def limit_constraints(function: Function, limits: Sequence[Limit]) -> dict[str, 
     return {"limits": rules} if rules else {}
 
 
-def _stored_limit(function: Function, limit: Limit) -> Plain:
+def _stored_limit(function: Function, limit: Limit) -> dict[str, Plain]:
     """Return the fields of `limit` that are set, and the `default` under which a call without `per` counts."""
     rule = {field: value for field, value in asdict(limit).items() if value is not None}
     if limit.per is None:
@@ -92,7 +93,7 @@ def _stored_limit(function: Function, limit: Limit) -> Plain:
     return rule
 
 
-def index_constraints(function: Function, index: Sequence[str]) -> dict[str, Plain]:
+def index_constraints(function: Function, index: Sequence[str]) -> Constraints:
     """Return `index` as constraints. Raises `TypeError` or `ValueError` if it does not fit the function."""
     name = function.name
     if not _is_list_of(str, index):

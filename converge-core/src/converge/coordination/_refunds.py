@@ -7,14 +7,14 @@ payment, so it has to wait for the answer: `--redo` pays anew, and `--same` says
 """
 
 from typing import NamedTuple
-lazy from collections.abc import Iterator, Mapping, Sequence
+lazy from collections.abc import Iterator, Sequence
 
 from converge.coordination._journal import WARNING, is_done
 from converge.core._migrations.journal_rules import PAYMENTS
 from converge.core._migrations.undos import unnoted_refunds
 from converge.core.text import command_text, shell_quoted
 lazy from converge.coordination._journal import Entry, Fields, JournalLog
-lazy from converge.core.plain import Plain
+lazy from converge.core._constraints import Lineage
 
 NOT_RESUMED = "it is not resumed, as"
 """In the error of a workflow, these words begin the question."""
@@ -46,9 +46,9 @@ def possible_refunds(log: JournalLog) -> list[PossibleRefund]:
     return sorted(found.values(), key=lambda refund: not refund.is_likely)
 
 
-def is_retry_by_person(constraints: Mapping[str, Plain]) -> bool:
+def is_retry_by_person(task: Lineage) -> bool:
     """Return whether a task is a retry that no parent has made. A person's retry of a subtask is detached."""
-    return "resumes" in constraints and ("parent" not in constraints or bool(constraints.get("detached")))
+    return task.shares_journal and ("parent" not in task.constraints or task.is_detached)
 
 
 def names_in(refunds: Sequence[PossibleRefund], log: JournalLog) -> tuple[list[str], list[str]]:

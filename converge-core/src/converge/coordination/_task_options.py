@@ -21,6 +21,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDi
 from converge.coordination._limit_options import Function, Limit, index_constraints, limit_constraints
 from converge.core._budgets import BudgetKeys, check_budget
 from converge.core.plain import MAX_INT, Plain
+lazy from converge.core._constraints import Constraints
 
 DEFAULT_MAX_ATTEMPTS: Final = 20
 """The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
@@ -43,7 +44,7 @@ class Default(NamedTuple):
 class Stored(NamedTuple):
     """Marks an option that is stored with each task."""
 
-    convert: Callable[[Any, Any], dict[str, Plain]]
+    convert: Callable[[Any, Any], Constraints]
     """Takes the owner and the value, and returns the constraints. Raises `TypeError` or `ValueError` for a bad one."""
     constraints: tuple[str, ...]
     """The names of all the constraints that `convert` may return."""
@@ -58,31 +59,31 @@ def check_number(name: str, option: str, value: object, *, least: float, is_coun
         raise ValueError(f"{name}: {option} must be {what} of at least {least}, not {value!r}")
 
 
-def retry_constraints(retries: int) -> dict[str, Plain]:
+def retry_constraints(retries: int) -> Constraints:
     """Return the constraints under which a failed task is retried this many times."""
     # Only failures use up retries; attempts lost with their worker, as in a deploy, do not.
     attempts = min(retries + DEFAULT_MAX_ATTEMPTS, MAX_INT)
     return {"max_retries": retries, "max_attempts": attempts}
 
 
-def _retries_to_constraints(owner: Owner, retries: int) -> dict[str, Plain]:
+def _retries_to_constraints(owner: Owner, retries: int) -> Constraints:
     check_number(owner.name, "retries", retries, least=0, is_count=True)
     return retry_constraints(retries) | {"retry_backoff_sec": _DEFAULT_BACKOFF_SEC}
 
 
-def _backoff_to_constraints(owner: Owner, seconds: float) -> dict[str, Plain]:
+def _backoff_to_constraints(owner: Owner, seconds: float) -> Constraints:
     check_number(owner.name, "backoff", seconds, least=0)
     return {"retry_backoff_sec": seconds}
 
 
-def _timeout_to_constraints(owner: Owner, timeout: float | timedelta | None) -> dict[str, Plain]:
+def _timeout_to_constraints(owner: Owner, timeout: float | timedelta | None) -> Constraints:
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     if seconds is not None:
         check_number(owner.name, "timeout", seconds, least=0.1)
     return {"timeout_sec": seconds}
 
 
-def _budget_to_constraints(_owner: Owner, budget: Plain) -> dict[str, Plain]:
+def _budget_to_constraints(_owner: Owner, budget: dict[str, Plain] | None) -> Constraints:
     if budget is not None:
         check_budget(budget)
     return {"budget": copy(budget)}
@@ -132,12 +133,12 @@ OPTION_CONSTRAINTS: Final = tuple(name for stored in STORED_OPTIONS.values() for
 """The constraints that the options of a function may give to its tasks."""
 
 
-def constraints_for(function: Function, options: Mapping[str, object]) -> dict[str, Plain]:
+def constraints_for(function: Function, options: Mapping[str, object]) -> Constraints:
     """Return the constraints that `options` give to each task of `function`. A default needs none.
 
     Raises `TypeError` or `ValueError` for an invalid value.
     """
-    constraints: dict[str, Plain] = {}
+    constraints: Constraints = {}
     for option, stored in STORED_OPTIONS.items():
         if option not in options:
             continue

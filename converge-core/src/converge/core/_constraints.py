@@ -16,6 +16,7 @@ class Constraints(TypedDict, total=False, closed=True):
     the keys that say so. The *submitter* is whoever writes `Task(constraints=…)`.
 
     A stored task may also have keys that only another release knows. Its retry and its cleanup keep those.
+    Most values are checked only at the submission, so code that reads a task of an early release may check again.
     """
 
     # -- its attempts. A worker adds those of its function where the task has none; see `AgentTerms.adopt`.

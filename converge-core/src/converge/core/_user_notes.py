@@ -9,9 +9,10 @@ import hashlib
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
-lazy from collections.abc import Iterable, Iterator, Mapping
+lazy from collections.abc import Iterable, Iterator
 
 from converge.core._grants.chain import user_of
+lazy from converge.core._constraints import Constraints
 lazy from converge.core.plain import Plain
 lazy from converge.core.task import Task
 
@@ -42,7 +43,7 @@ def with_user(user_digests: Iterable[str], user: str | None) -> list[str]:
     return sorted({*user_digests} if user is None else {*user_digests, digest_of_user(user)})
 
 
-def users_of_task(constraints: Mapping[str, Plain]) -> list[str]:
+def users_of_task(constraints: Constraints) -> list[str]:
     """Return the note for what a task writes: its own note, and the user for whom it works."""
     return with_user(user_digests_in(constraints.get("noted_users")), user_of(constraints.get("grants")))
 
@@ -53,7 +54,7 @@ def note_users(task: Task, user_digests: Iterable[str]) -> None:
     if (user := user_of(task.constraints.get("grants"))) is not None:
         noted.discard(digest_of_user(user))
     if noted:
-        task.constraints["noted_users"] = [*sorted(noted)]
+        task.constraints["noted_users"] = sorted(noted)
 
 
 def noted_payload(payload: dict[str, Plain], user_digests: Iterable[str]) -> dict[str, Plain]:

@@ -9,7 +9,6 @@ lazy from collections.abc import Iterable
 from converge.coordination.task_manager import TaskManager
 from converge.inspection import TaskSubmitter
 from converge.outbox._request import submit_request
-lazy from converge.core.plain import Plain
 lazy from converge.core.store import Store
 lazy from converge.core.task import Task
 
@@ -39,18 +38,18 @@ class BatchBuilder:
     def build(self, requests: Iterable[str]) -> list[Task]:
         """Return a task for each request. Raises like `submit_request`."""
         tasks = []
-        published: dict[str, dict[str, Plain]] = {}
+        published: dict[str, Task] = {}
         for request in requests:
             submit_request(self._submitter_in_memory, request)
             task = self._in_memory.latest
             name = task.required_capabilities[0]
             if name not in published:
-                published[name] = self._read_published_constraints(name)
-            task.constraints = published[name] | task.constraints
+                published[name] = self._task_with_published_constraints(name)
+            task.constraints = published[name].constraints | task.constraints
             tasks.append(task)
         return tasks
 
-    def _read_published_constraints(self, name: str) -> dict[str, Plain]:
-        """Return what the running workers of `name` want on each of its tasks, such as retries and limits."""
+    def _task_with_published_constraints(self, name: str) -> Task:
+        """Return a task with what the running workers of `name` want on its tasks, such as retries and limits."""
         self._submitter_on_store.submit(name, {})
-        return self._on_store.latest.constraints
+        return self._on_store.latest

@@ -10,7 +10,6 @@ import pytest
 from converge.app._options import with_options
 from converge.app._workflows.identity.call_identity import Calls
 from converge.coordination._journal import read_calls
-from converge.core._lineage import journal_id
 from converge.core.task import TaskState
 from converge.testing.simulation import Faults, Simulation, _simulation
 from converge.testing.simulation._world import SimulatedStore
@@ -55,7 +54,7 @@ def store_that_calls(hook):
 def stored_outcomes(tasks):
     for task in tasks.list_tasks(limit=1000):
         yield f"{task.result} {task.error}"
-        for call in read_calls(tasks.store, journal_id(task.id, task.constraints)).values():
+        for call in read_calls(tasks.store, task.journal_id).values():
             yield f"{call.get('result')} {call.get('error')}"
 
 

@@ -28,6 +28,7 @@ from converge.observability._error_copy import copy_error, rebuild_error
 from converge.observability.logging import log_with_details, logged_agent
 from converge.observability.tracing import continuing
 lazy from converge.app._worker import Worker
+lazy from converge.core._constraints import Constraints
 lazy from converge.core.agent import Agent
 lazy from converge.core.plain import Plain
 
@@ -97,7 +98,7 @@ class SeatAnswer:
         task = _task_for(self._call, capability)
         assert tasks is not None  # a worker has them
         for offer in self._agent.capabilities:
-            task.constraints |= cast("dict[str, Plain]", offer.constraints.get(TASK_DEFAULTS, {}))
+            task.constraints |= cast("Constraints", offer.constraints.get(TASK_DEFAULTS, {}))
         with suppress(TaskConflict):  # another version of the agent has submitted it
             await self._on_store(partial(tasks.submit, task))
         slots = cast("Worker", self._agent)._task_slots

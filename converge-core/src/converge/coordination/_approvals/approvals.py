@@ -4,9 +4,9 @@ import logging
 import math
 import threading
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 from uuid import uuid4
-lazy from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+lazy from collections.abc import Awaitable, Callable, Iterable, Iterator
 
 from attrs import evolve
 
@@ -29,8 +29,8 @@ from converge.core.errors import StoreError
 from converge.core.store import DELETED
 from converge.core.text import command_text
 from converge.observability._run_log import log_advice
+lazy from converge.core._constraints import Constraints
 lazy from converge.core.decisions import Decision
-lazy from converge.core.plain import Plain
 lazy from converge.core.store import Change, Store
 
 DEFAULT_APPROVAL_TIMEOUT_SEC = 86_400.0
@@ -194,7 +194,7 @@ class Approvals:
         assert isinstance(data, dict)  # a copy of one
         now = self._clock.time()
         if (task_id := fields.get("task_id")) is not None:
-            fields["users"] = users_of_task(next(self._constraints_upwards(task_id), {}))
+            fields["users"] = users_of_task(next(self._constraints_upwards(task_id), None) or {})
         record = ApprovalRecord(
             id=approval_id,
             agent_id=agent_id,
@@ -220,7 +220,7 @@ class Approvals:
             how = f'call Approvals(app.tasks.store).approve("{record.id}", by="NAME")'
         log_advice(_log, "%s waits for a person to approve %r; %s", who, what, how)
 
-    def _constraints_upwards(self, task_id: str | None) -> Iterator[Mapping[str, Plain]]:
+    def _constraints_upwards(self, task_id: str | None) -> Iterator[Constraints]:
         """Yield the constraints of a task, and then those of each ancestor that can be read."""
         seen = set()  # an id that is used again can make a cycle
         while task_id is not None and task_id not in seen:
@@ -229,9 +229,10 @@ class Approvals:
                 task = self._records.store.get(TASK + task_id)
             except StoreError, OSError:  # a line of the log, or a note for erasure, must not fail the request
                 return
-            constraints = task.get("constraints") if isinstance(task, dict) else None
-            if not isinstance(constraints, dict):
+            stored = task.get("constraints") if isinstance(task, dict) else None
+            if not isinstance(stored, dict):
                 return
+            constraints = cast("Constraints", stored)
             yield constraints
             parent = parent_of(constraints)
             task_id = None if parent is None else parent.id

@@ -27,6 +27,7 @@ from converge.core.plain import Plain, check_text, pack, unpack_own
 from converge.core.task import Task
 from converge.core.topic import Topic
 from converge.policy.approval import _DECISIONS
+lazy from converge.core._constraints import Constraints
 lazy from converge.core.decisions import Decision
 
 MAX_ABOUT = 200
@@ -89,7 +90,7 @@ class ApprovalRecord(Stored):
             del plain["given"]
         return plain
 
-    def _is_for_chat_user(self, constraints_upwards: Iterable[Mapping[str, Plain]]) -> bool:
+    def _is_for_chat_user(self, constraints_upwards: Iterable[Constraints]) -> bool:
         """Return whether a chat's `may_approve` lets its user answer alone, even if the chat has not asked yet.
 
         `constraints_upwards` are those of the request's task, and then of its ancestors: behind a handoff, the chat's

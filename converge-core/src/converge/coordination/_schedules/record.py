@@ -55,6 +55,7 @@ class Template:
     inputs: dict[str, Any]
     outputs: dict[str, Any] | None
     constraints: dict[str, Any]
+    """Not `Constraints`, or msgspec would drop the keys that only another release knows."""
     required_capabilities: list[str]
     pool_id: str | None
     priority: int
@@ -64,7 +65,7 @@ class Template:
         """Return the template of the schedule `key`. All runs get one account, or each would have fresh totals."""
         constraints: dict[str, Any] = {**task.constraints}
         if "grants" in constraints and "session" in constraints:
-            constraints["grants"] = grants_of(task.id, task.required_capabilities, constraints)
+            constraints["grants"] = grants_of(task, task.required_capabilities)
         elif "grants" in constraints:
             constraints["grants"] = with_account(constraints["grants"], key, holder=key)
         return cls(

@@ -22,7 +22,6 @@ from converge.coordination._tasks.ends.chat_turns import turn_identity
 from converge.coordination._tasks.starts.session_queue import entries_around, tasks_at, turn_key
 from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._claim_id import claim_id
-from converge.core._constraints import parent_of
 from converge.core._grants.chain import user_of
 from converge.core._lineage import digest
 from converge.core._store.lanes import LANE
@@ -32,6 +31,7 @@ from converge.core.store import Write
 lazy from converge.coordination._sessions.snapshots import SnapshotLedger
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager
+lazy from converge.core._constraints import Lineage
 lazy from converge.core.plain import Plain
 lazy from converge.core.task import Task
 
@@ -161,7 +161,7 @@ def load_session(
     if is_in_history and not has_own_turn:
         store.delete_unchanged({unfinished_key: note_version})
         noted = []
-    own_identity = turn_identity(task.id, task.constraints)
+    own_identity = turn_identity(task)
     others = [turn for turn in noted if identity_of(turn) != own_identity]  # a retry goes on with its turn
 
     pending = value_in(replacement_note)
@@ -265,13 +265,13 @@ def _require_same_user(record: Plain, task: Task) -> None:
 
 def _first_session(tasks: TaskManager, task: Task) -> str:
     """Return the session of `task`, or the one that was handed over to it through any number of agents."""
-    rules: Any = task.constraints
-    while rules["session"].startswith(HANDOFF) and (parent := parent_of(rules)) is not None:
+    turn: Lineage = task
+    while turn.constraints["session"].startswith(HANDOFF) and (parent := turn.parent) is not None:
         found = tasks._tasks.last_known(parent.id) or tasks._tasks.read(parent.id)
         if found is None or found[0].session is None:
             break
-        rules = found[0].constraints
-    return str(rules["session"])
+        turn = found[0]
+    return str(turn.session)
 
 
 def _state_before(record: Plain, task: Task) -> Plain:

@@ -101,7 +101,7 @@ def as_unfinished_turn(store: VersionedStore, ended: TaskRecord, marks: dict[str
     )
     if "replacement" in mark:
         turn["replacement"] = mark["replacement"]
-    if (run := turn_identity(ended.id, ended.constraints)) != first_id(ended.id):
+    if (run := turn_identity(ended)) != first_id(ended.id):
         turn["run"] = run
     return turn
 

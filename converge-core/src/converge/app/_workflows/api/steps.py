@@ -171,7 +171,7 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
         run = functools.partial(self._run, inputs, journal._replay)
         screen = functools.partial(self._screen, inputs)
         attempt = journal._replay.attempt
-        may_approve: Any = attempt.task.constraints.get("may_approve", ())
+        may_approve = attempt.task.constraints.get("may_approve", ())
         is_shown = self.name in may_approve and attempt.agent._is_function
         stored = journal._identify_step(
             request, run, self._asks(inputs), self._tries, screen, self._bind(inputs), is_shown=is_shown

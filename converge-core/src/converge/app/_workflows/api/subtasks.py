@@ -45,6 +45,7 @@ lazy from converge.app._client import Client
 lazy from converge.app._typed_function import TypedFunction
 lazy from converge.app._workflows.attempt.replay import Replay
 lazy from converge.coordination._journal import Entry
+lazy from converge.core._constraints import Constraints
 
 R_co = TypeVar("R_co", covariant=True)
 _MAX_COPIED_BYTES = 16_384  # a larger result is read from its task, which retention keeps
@@ -290,8 +291,8 @@ class Subtask(Handle[R_co]):
             task_id = latest.id
             stays_ended = was_replaced(latest.error) or (latest.is_dead and again == IF_CANCELLED)
             if latest.has_failed and not stays_ended:
-                parent: Plain = [self._replay.attempt.task.id, None]
-                rules = {"parent": parent, "detached": bool(self._task.is_detached)}
+                parent_id = self._replay.attempt.task.id
+                rules: Constraints = {"parent": [parent_id, None], "detached": self._task.is_detached}
                 task_id = tasks.requeue(task_id, constraints=rules, by=self._replay.attempt.task.assigned_to)
         return tasks.get_task(task_id)
 

@@ -487,7 +487,7 @@ def refund_stop(task: Task, log: JournalLog) -> str | None:
     # A likely refund always needs an answer. An unlikely one needs it if a person has retried the task, and an earlier
     # task has recorded the step: that may have been after her retry, as in a cleanup, so she was not asked about it.
     has_earlier_step = any(log.calls[refund.step_key].get("by", task.id) != task.id for refund in refunds)
-    is_unasked = has_earlier_step and is_retry_by_person(task.constraints)
+    is_unasked = has_earlier_step and is_retry_by_person(task)
     if is_unasked or any(refund.is_likely for refund in refunds):
         return f"{NOT_RESUMED} {question_about(refunds, log, task.id)}"
     return None

@@ -29,7 +29,7 @@ from converge.application._store_names import NamedStore, named_store
 from converge.coordination._journal import JournalLog, read_together
 from converge.coordination._tasks.known.ready import Filter
 from converge.coordination.task_manager import TaskManager
-from converge.core._lineage import CLEANUP_KIND, WORKFLOW_KIND, can_resume, for_any_code, journal_id, workflow_kind
+from converge.core._lineage import CLEANUP_KIND, WORKFLOW_KIND, can_resume, for_any_code, workflow_kind
 from converge.core.identity import Identity
 from converge.core.text import did_you_mean
 from converge.core.tools import calling
@@ -194,7 +194,7 @@ class _Checker:
             elif (verdict := self._verdict_on_arguments(task)) is not None:
                 others.append(verdict)
 
-        logs = [JournalLog(self.store, journal_id(task.id, task._record.constraints)) for task, _ in found]
+        logs = [JournalLog(self.store, task._record.journal_id) for task, _ in found]
         read_together(logs, _FIRST_PAGES)
         verdicts = [self._verdict(task, worker, log) for (task, worker), log in zip(found, logs, strict=True)]
         return [*await asyncio.gather(*verdicts), *others]

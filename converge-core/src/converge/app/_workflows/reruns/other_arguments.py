@@ -3,7 +3,7 @@
 Other arguments give other keys. So if the caller has left out a run that has paid, the whole callee is in doubt.
 """
 
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from converge.app._workflows.reruns.search import RunSearch
 from converge.coordination._attachments import attach
@@ -83,7 +83,7 @@ class LeftOutRuns:
 
 def _read_paid_runs(tasks: TaskStore, first: TaskRecord, answers: Answers) -> dict[str, _PaidRun]:
     """Return the runs of the function of `first` that have paid, and that its caller has not submitted again."""
-    first_try_at, this_try_at, *_ = cast("list[float]", first.constraints["runs_again"])
+    first_try_at, this_try_at, *_ = first.constraints["runs_again"]
     search = RunSearch(tasks, first)
     paid_runs = {}
     for run in search.runs_with_other_arguments(first_try_at, this_try_at):

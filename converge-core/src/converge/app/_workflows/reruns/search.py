@@ -11,7 +11,7 @@ from converge.core._lineage import first_id
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned
 lazy from converge.coordination._tasks.record import TaskEvent, TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
-lazy from converge.core.plain import Plain
+lazy from converge.core._constraints import Constraints
 
 _MAX_DEPTH: Final = 50  # of the ancestors that are followed; parents may form a cycle
 _ERRORS: Final = frozenset({"failed", "timed out"})
@@ -54,7 +54,7 @@ class RunSearch:
         runs = [run for run in executions if _begins_journal(run) and run.id != self._first.id]
         return sorted(runs, key=attrgetter("submitted_at"))
 
-    def executions_of(self, constraints: dict[str, Plain]) -> list[TaskRecord]:
+    def executions_of(self, constraints: Constraints) -> list[TaskRecord]:
         """Return the subtasks with the `once_key` in `constraints` that any run of the parent has submitted."""
         return read_subtasks(self._tasks, [call_prefix(caller, constraints) for caller in self._caller_ids])
 
