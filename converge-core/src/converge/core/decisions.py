@@ -5,7 +5,7 @@ from typing import Any
 
 from attrs import Factory, field, frozen
 
-from converge.core._claim_id import ClaimId
+from converge.core._lineage import ClaimId
 from converge.core._type_name import type_name
 from converge.core.message import Message
 from converge.core.plain import Plain

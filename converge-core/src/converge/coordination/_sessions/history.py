@@ -21,9 +21,8 @@ from converge.coordination._sessions.user_sessions import noted_sessions_prefix,
 from converge.coordination._tasks.ends.chat_turns import turn_identity
 from converge.coordination._tasks.starts.session_queue import entries_around, tasks_at, turn_key
 from converge.coordination.errors import ClaimLost, TaskConflict
-from converge.core._claim_id import claim_id
 from converge.core._grants.chain import user_of
-from converge.core._lineage import digest
+from converge.core._lineage import claim_id, digest
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
 from converge.core._user_notes import user_digests_in

@@ -26,7 +26,7 @@ from converge.core.store import Write, versioned
 lazy from converge.coordination._streams.drafts import Draft
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager
-lazy from converge.core._claim_id import ClaimId
+lazy from converge.core._lineage import ClaimId
 lazy from converge.core.plain import Plain
 lazy from converge.core.store import Store
 

@@ -28,7 +28,7 @@ from converge.coordination._approvals.record import DECISIONS, ApprovalState, de
 from converge.coordination._protocols.checks import bounded
 from converge.coordination.errors import ApprovalRefused
 from converge.core._call_values import VALUES_HAVE_CHANGED, executing_approved
-from converge.core._claim_id import ClaimId, claim_id
+from converge.core._lineage import ClaimId, claim_id
 from converge.core._tool_traits import registered_tool_asks, values_of_registered
 from converge.core._user_code import describe
 from converge.core.agent import Outcome

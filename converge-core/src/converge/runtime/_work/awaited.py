@@ -13,7 +13,7 @@ from converge.coordination._tasks.starts.loans import ancestor_ids
 from converge.coordination.errors import ClaimLost, UnknownTask
 from converge.core._user_code import FailureStreak
 lazy from converge.coordination.task_manager import TaskManager
-lazy from converge.core._claim_id import ClaimId
+lazy from converge.core._lineage import ClaimId
 
 _MAX_STORED = 100  # ids; the later ones take their places as these end
 _PAUSE_SEC = 0.05  # many waits share one write, and a short one needs none

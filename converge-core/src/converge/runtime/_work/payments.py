@@ -13,8 +13,8 @@ from converge.coordination._payments.questions import ask
 from converge.coordination._payments.stops import Stops
 from converge.coordination._payments.unrepeated import function_in
 from converge.coordination._tasks.record import TaskRecord
-from converge.core._claim_id import claim_id
 from converge.core._doubts import Answers, Doubt, Stopped
+from converge.core._lineage import claim_id
 from converge.core._running_task import InnerRequest
 from converge.core._user_code import FailureStreak, may_pass
 lazy from converge.coordination._tasks.store import TaskStore

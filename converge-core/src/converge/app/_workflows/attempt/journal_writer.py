@@ -25,8 +25,7 @@ from converge.coordination._journal import MARK, Fields, JournalLog, Restarted
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import ClaimLost
-from converge.core._claim_id import claim_id
-from converge.core._lineage import first_id
+from converge.core._lineage import claim_id, first_id
 from converge.core.plain import repack
 lazy from converge.app._workflows.reruns.rerun import Rerun
 lazy from converge.core.plain import Plain

@@ -17,7 +17,7 @@ from attrs import define
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import TaskError
-from converge.core._claim_id import claim_id
+from converge.core._lineage import claim_id
 lazy from converge.coordination._tasks.known.cache import TaskCache
 lazy from converge.coordination._tasks.writer import TaskWriter
 lazy from converge.core.clock import AwakeClock
