@@ -8,7 +8,7 @@ only for type checkers, and `inspect.signature` then raises `NameError`. The fun
 import functools
 import inspect
 from annotationlib import Format, get_annotations
-from typing import Any
+from typing import Any, get_type_hints
 lazy from collections.abc import Callable
 
 
@@ -23,9 +23,9 @@ def annotations_of(function: Callable[..., object]) -> dict[str, Any]:
 
 
 def has_pending_hints(function: Callable[..., object]) -> bool:
-    """Return whether a hint without quotes uses a name that is not defined yet."""
+    """Return whether a hint uses a name that is not defined yet, also under the future import."""
     try:
-        get_annotations(function)
+        get_type_hints(function)
     except NameError:
         return True
     return False
