@@ -14,7 +14,7 @@ from converge.core.message import Message
 lazy from converge.core.plain import Plain
 lazy from converge.core.store import Store, VersionedStore
 
-type OnStore = Callable[..., Awaitable[Any]]
+type _OnStore = Callable[..., Awaitable[Any]]
 
 __all__ = ["DeadLetter", "DeadLetterQueue"]
 
@@ -107,7 +107,7 @@ class DeadLetterQueue:
         self._is_loaded = True
         self._letters = dict(sorted({**self._letters, **new}.items(), key=lambda item: item[1].since))
 
-    async def add(self, message: Message, error: str, failures: int, on_store: OnStore) -> int:
+    async def add(self, message: Message, error: str, failures: int, on_store: _OnStore) -> int:
         """Set `message` aside. Returns how many old letters were dropped to make room."""
         shown = error[:_MAX_ERROR_CHARS].encode(errors="backslashreplace").decode()
         key = self._key(message)
@@ -139,7 +139,7 @@ class DeadLetterQueue:
         self._letters = {**self._requeued, **self._letters}
         self._requeued = {}
 
-    async def handled(self, message: Message, on_store: OnStore) -> None:
+    async def handled(self, message: Message, on_store: _OnStore) -> None:
         """Remove the record of a requeued `message` that the agent has handled now."""
         if not self._requeued:
             return
@@ -148,18 +148,18 @@ class DeadLetterQueue:
             await self._delete([key], on_store)
             self._requeued.pop(key, None)
 
-    async def drop(self, message_id: str, on_store: OnStore) -> int:
+    async def drop(self, message_id: str, on_store: _OnStore) -> int:
         """Delete the messages with this id. Returns how many there were."""
         keys = self._keys(message_id)
         await self._forget(keys, on_store)
         return len(keys)
 
-    async def _forget(self, keys: list[str], on_store: OnStore) -> None:
+    async def _forget(self, keys: list[str], on_store: _OnStore) -> None:
         await self._delete(keys, on_store)
         for key in keys:
             self._letters.pop(key, None)
 
-    async def _delete(self, keys: list[str], on_store: OnStore) -> None:
+    async def _delete(self, keys: list[str], on_store: _OnStore) -> None:
         if self._store is not None:
             for key in keys:
                 await on_store(self._store.delete, key)

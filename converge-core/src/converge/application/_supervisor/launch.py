@@ -24,7 +24,7 @@ class RunCallbacks(TypedDict, total=False):
     """No other run has these agents, and they are about to start."""
     on_listening: Callable[[str], None]
     """The URL of `[http]`."""
-    on_progress: Callable[[TaskProgress], None]
+    on_progress: "Callable[[TaskProgress], None]"  # noqa: UP037  # or the class would load the task manager
     """The counts of tasks, a few times a second."""
     on_output: Callable[[str, bool], None]
     """A line that a child process has printed, and whether it went to standard error."""

@@ -3,12 +3,11 @@
 import logging
 import time
 from typing import Any
-lazy from collections.abc import Iterable, Sequence
+lazy from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from converge.runtime.dead_letters import _digest
 lazy from converge.core.message import Message
 lazy from converge.core.store import Store
-lazy from converge.runtime.dead_letters import OnStore
 
 MAX_CRASHES = 3
 """A message becomes a dead letter when the process has died that often while it was shown alone."""
@@ -25,7 +24,7 @@ class CrashRecord:
     removed if the process survives. Store errors are logged, and the message is shown all the same.
     """
 
-    def __init__(self, agent_id: str, store: Store | None, on_store: OnStore) -> None:
+    def __init__(self, agent_id: str, store: Store | None, on_store: Callable[..., Awaitable[Any]]) -> None:
         self._key = f"deliveries:{agent_id}"
         self._store = store
         self._on_store = on_store
