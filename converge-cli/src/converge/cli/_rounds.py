@@ -8,6 +8,7 @@ import click
 from converge.cli._output import counted, printable, table
 from converge.cli._tree import cut, short_json, step_detail, with_repeat_mark
 lazy from converge.core.plain import Plain
+lazy from converge.inspection import is_recorded_outcome
 
 _MAX_NAME: Final = 30
 _MAX_ARGUMENT: Final = 40
@@ -90,10 +91,11 @@ def _readable_result(step: dict[str, Any]) -> str | None:
             said = _one_line(text, _MAX_RESULT if calls else _MAX_LINE)
             asked = "→ " + ", ".join(map(_call_text, calls)) if calls else ""
             return cut(f"{said} {asked}".strip(), _MAX_LINE)
-        case {"result": {"status": str(), "value": None, "error": str(error)}}:
-            return _one_line(error, _MAX_LINE)
-        case {"result": {"status": "done", "value": value, "error": None}}:
-            return short_json(value, _MAX_RESULT)
+        case {"result": outcome} if is_recorded_outcome(outcome):
+            if outcome["value"] is None and outcome["error"] is not None:
+                return _one_line(outcome["error"], _MAX_LINE)
+            if outcome["status"] == "done" and outcome["error"] is None:
+                return short_json(outcome["value"], _MAX_RESULT)
     return None
 
 

@@ -12,6 +12,7 @@ from converge._backtest.call_texts import describe_call, describe_subtask
 from converge.app._workflows.identity.call_identity import Request, digest_in, identity_of
 from converge.coordination._journal import MARK, Entry, Fields, JournalLog, Mark
 from converge.coordination._sessions.unfinished_turns import TURN_MARK
+from converge.coordination._step_results import is_recorded_outcome
 from converge.core._exact_form import plain_inputs
 from converge.core._hidden import HiddenValues
 from converge.core._migrations.journal_rules import CALL_TERMS
@@ -65,8 +66,7 @@ class PastCall:
     def was_refused(self) -> bool:
         """Whether it is a decision of an agent that a grant or a rule has kept from running."""
         result = None if self.outcome is None else self.outcome.get("result")
-        is_decision = isinstance(result, dict) and result.keys() == {"status", "value", "error"}
-        return is_decision and self.outcome is not None and self.outcome["result"]["status"] == "refused"
+        return is_recorded_outcome(result) and result["status"] == "refused"
 
 
 class PastRequest(NamedTuple):

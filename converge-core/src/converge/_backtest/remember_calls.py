@@ -6,6 +6,7 @@ That holds for `LLMAgent`. In Pydantic AI and the Agents SDK, a new call of `rem
 from typing import Final
 lazy from collections.abc import Iterable
 
+from converge.coordination._step_results import RecordedOutcome
 lazy from converge._backtest.past import PastCall
 lazy from converge.app._workflows.identity.call_identity import Request
 lazy from converge.coordination._journal import Entry
@@ -48,4 +49,4 @@ def usual_outcome(request: Request) -> Entry:
     answer = "stored" if arguments["fact"] else "deleted"
     if request.content is None:
         return {"result": answer}
-    return {"result": {"status": "done", "value": answer, "error": None}}
+    return {"result": RecordedOutcome(status="done", value=answer, error=None)}

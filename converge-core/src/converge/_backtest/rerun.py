@@ -39,6 +39,7 @@ from converge.app._workflows.identity.call_identity import entry_key_digest
 from converge.app._workflows.identity.call_terms import WaitTerms
 from converge.coordination._grants import ending_of
 from converge.coordination._sessions.unfinished_turns import TURN_MARK
+from converge.coordination._step_results import RecordedOutcome
 from converge.core._exact_form import plain_inputs, plain_part
 from converge.core._grants.chain import Grants, Use
 from converge.core._lineage import digest
@@ -59,7 +60,7 @@ type _Perform = Callable[[], Awaitable[Entry]]
 
 _SLEPT: Final[Entry] = {"result": None}
 # As `LLMAgent` records a decision.
-_NO_FACTS: Final[Entry] = {"result": {"status": "done", "value": {}, "error": None}}
+_NO_FACTS: Final[Entry] = {"result": RecordedOutcome(status="done", value={}, error=None)}
 
 
 class Shared(NamedTuple):

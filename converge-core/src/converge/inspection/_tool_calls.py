@@ -12,6 +12,7 @@ lazy from collections.abc import Iterable, Iterator
 
 from converge.inspection._conversation import replies_in
 lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._step_results import RecordedOutcome, is_recorded_outcome
 lazy from converge.coordination._tasks.record import TaskRecord
 
 _PERCENTILE = 0.95
@@ -38,10 +39,9 @@ def calls_in(entries: list[Entry], task: TaskRecord, now: float) -> Iterator[Jou
             case {"records": list(), "timed_tools": list(timed)}:  # LangGraph runs its tools inside the step of a node
                 for name, began_at, seconds, has_failed, *_ in timed:
                     yield JournalToolCall(name, task.id, began_at, seconds, has_failed)
-            case {"status": "refused", "value": None} | {"value": {"kind": "approval_required"}}:
-                pass
-            case {"status": str(), "value": _, "error": _}:
-                yield from _runs_of(step, task, now)
+            case result if is_recorded_outcome(result):
+                if _has_run(result):
+                    yield from _runs_of(step, task, now)
             case _ if is_function or step["name"] in asked_for:  # an agent's other steps are its own machinery
                 yield from _runs_of(step, task, now)
 
@@ -117,12 +117,22 @@ def _runs_of(step: Entry, task: TaskRecord, now: float) -> Iterator[JournalToolC
         yield untimed._replace(seconds=max(0.0, until - step["at"]), has_failed=task.is_dead)
 
 
+def _has_run(outcome: RecordedOutcome) -> bool:
+    match outcome["status"], outcome["value"]:
+        case ("refused", None) | (_, {"kind": "approval_required"}):
+            return False
+    return True
+
+
 def _has_failed(step: Entry) -> bool:
-    match step.get("result"):
-        case {"status": "failed", "value": None, "error": _}:
+    result = step.get("result")
+    if not is_recorded_outcome(result):
+        return "error" in step
+    match result["status"], result["value"]:
+        case "failed", None:
             return True
-        case {"status": "done", "value": {"kind": "model_retry" | "tool_failed" | "validation_error"}}:  # Pydantic AI
+        case "done", {"kind": "model_retry" | "tool_failed" | "validation_error"}:  # Pydantic AI
             return True
-        case {"status": "done", "value": {"sent": str(text)}}:
+        case "done", {"sent": str(text)}:
             return text.startswith(_OPENAI_FAILURE)
     return "error" in step

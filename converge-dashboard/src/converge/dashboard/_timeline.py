@@ -9,7 +9,7 @@ from typing import Any
 from attrs import Factory, define
 
 from converge.core.text import readable_json
-from converge.inspection import TaskSummary
+from converge.inspection import TaskSummary, is_recorded_outcome
 lazy from converge.inspection import StoreView
 
 _MAX_ITEMS = 100  # steps, and subtasks, of one task
@@ -161,10 +161,12 @@ class Timeline:
                 span.texts = _without_empty({"Error": error, "Traceback": traceback if has_failed_task else None})
             case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()} as reply}:
                 _describe_reply(span, reply)
-            case {"result": {"status": str(), "value": _, "error": str(error)}}:  # of a model's tool
+            case {"result": outcome} if is_recorded_outcome(outcome) and outcome["error"] is not None:
                 span.status = "failed"
-                span.texts = {"Error": error}
-            case {"result": {"status": "done", "value": result, "error": None}} | {"result": result}:
+                span.texts = {"Error": outcome["error"]}
+            case {"result": result}:
+                if is_recorded_outcome(result) and result["status"] == "done":
+                    result = result["value"]
                 span.texts = {} if result is None else {"Result": _text(result)}
         if step["repeats"] is not None:
             span.is_repeat = True

@@ -33,6 +33,7 @@ from converge.runtime._agent.grants import DecisionCheck, argument_error
 from converge.runtime._tools.limits import UNSTORABLE_REMEDY
 lazy from converge.app._workflows.attempt.replay import Replay
 lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.coordination._step_results import RecordedOutcome, StepBody
 lazy from converge.core._call_values import Approved
 lazy from converge.core.plain import Plain
 lazy from converge.core.tools import ToolCall
@@ -80,7 +81,7 @@ class RegisteredCall:
         self._approved = approved
         self._decision = evolve(self._decision, params=approved.arguments)
 
-    async def execute(self) -> Plain:
+    async def execute(self) -> RecordedOutcome:
         """Like the function `execute`."""
         with executing_approved(self._decision.tool_name, self._approved):
             return await execute(self._replay, self._call, self._decision, None, None)
@@ -92,8 +93,8 @@ async def execute(
     decision: Decision,
     body: Callable[[], Awaitable[Plain]] | None,
     foreign: ForeignCall | None,
-) -> Plain:
-    """Execute `decision`, which needs no further approval, and return its outcome as plain data.
+) -> RecordedOutcome:
+    """Execute `decision`, which needs no further approval, and return its outcome.
 
     If `body` stands in for its tool, a failure is raised instead.
     """
@@ -141,7 +142,7 @@ async def screen_decision(
     body: Callable[[], Awaitable[Plain]] | None,
     foreign: ForeignCall | None,
     call: ToolCall,
-) -> Callable[[], Awaitable[Plain]] | None:
+) -> StepBody | None:
     """Return a body that refuses `decision` if the grants of `call` do, or fails it for its arguments; else None.
 
     This runs before a person is asked, so it counts nothing against the limits of the grants.
@@ -179,11 +180,11 @@ async def _refusal(replay: Replay, decision: Decision, call: ToolCall) -> str | 
     return reason
 
 
-async def _refused_outcome(reason: str) -> Plain:
+async def _refused_outcome(reason: str) -> RecordedOutcome:
     return {"status": "refused", "value": None, "error": reason}
 
 
-async def _failed_outcome(error: str) -> Plain:
+async def _failed_outcome(error: str) -> RecordedOutcome:
     return {"status": "failed", "value": None, "error": error.encode(errors="backslashreplace").decode()}
 
 

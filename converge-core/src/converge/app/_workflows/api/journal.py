@@ -62,6 +62,7 @@ lazy from converge.app._workflows.identity.call_identity import Call
 lazy from converge.app._workflows.identity.call_sites import Site
 lazy from converge.coordination._approvals.record import decision_to_plain
 lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._step_results import RecordedOutcome, StepBody
 lazy from converge.coordination._streams.events import check_event_name
 lazy from converge.core._call_values import Approved, CallValues
 lazy from converge.core.decisions import Decision
@@ -70,7 +71,7 @@ lazy from converge.policy.approval import ApprovalPolicy
 
 type Asks = bool | Callable[[], bool]
 """Whether a call needs a person. A function evaluates its rule, which a replay of an ended call does not do."""
-type Screen = Callable[[ToolCall], Awaitable[Callable[[], Awaitable[Plain]] | None]]
+type Screen = Callable[[ToolCall], Awaitable[StepBody | None]]
 """Checks the grants and the arguments of a call before a person is asked. Returns a body that ends it, or None."""
 
 MAX_RESULT_BYTES = 8 * 2**20
@@ -136,7 +137,7 @@ class Journal:
     def _identify_step(
         self,
         request: Request,
-        body: Callable[[], Awaitable[Plain]],
+        body: StepBody,
         approval: Asks,
         tries: StepRetries = _ONE_TRY,
         screen: Screen | None = None,
@@ -301,7 +302,7 @@ class Journal:
         stand_in = None
         if tool is not None:
             stand_in = partial(_run_approved, call.name, tool) if asks else partial(tool, False)
-        body: Callable[[], Awaitable[Plain]] = partial(execute, replay, call, decision, stand_in, foreign)
+        body: StepBody = partial(execute, replay, call, decision, stand_in, foreign)
         if asks and tool is None and isinstance(decision, InvokeTool) and not replay.is_dry:
             registered = RegisteredCall(replay, call, decision)
             body = registered.execute
@@ -309,7 +310,7 @@ class Journal:
         to_approve = decision if asks else None
         screen = partial(screen_decision, replay, decision, stand_in, foreign) if asks else None
         try:
-            outcome: Any = await self._step(call, body, to_approve, self._error_of, screen=screen, binding=binding)
+            result = await self._step(call, body, to_approve, self._error_of, screen=screen, binding=binding)
         except StepFailed as failed:
             # If the step has no outcome, it is its approval that has failed.
             if not replay.has_ended(call):
@@ -318,12 +319,13 @@ class Journal:
             if tool is not None:
                 raise
             return Outcome(decision, "failed", error=failed.reason)
+        outcome = cast("RecordedOutcome", result)
         return Outcome(decision, outcome["status"], outcome["value"], outcome["error"])
 
     async def _step(
         self,
         call: Call,
-        body: Callable[[], Awaitable[Plain]],
+        body: StepBody,
         to_approve: Decision | None,
         error_of: Callable[[Entry], Exception],
         tries: StepRetries = _ONE_TRY,
@@ -354,8 +356,8 @@ class Journal:
         return await replay.result(call, partial(self._perform, call, body, tries), error_of)
 
     async def _approve_step(
-        self, call: Call, body: Callable[[], Awaitable[Plain]], decision: Decision, binding: Binding | None
-    ) -> tuple[Call, Callable[[], Awaitable[Plain]]]:
+        self, call: Call, body: StepBody, decision: Decision, binding: Binding | None
+    ) -> tuple[Call, StepBody]:
         """Wait for the approval of a step. Return the step and its body as they run with the approved values."""
         approval = self._identify_approval(decision, call.entry_key)
         try:
@@ -378,7 +380,7 @@ class Journal:
             call = call._replace(compensation=(step_name, offered | approved.arguments))
         return call, body
 
-    async def _screen_call(self, call: Call, screen: Screen | None) -> Callable[[], Awaitable[Plain]] | None:
+    async def _screen_call(self, call: Call, screen: Screen | None) -> StepBody | None:
         """Before a person is asked about `call`, have `screen` check its grants and its arguments.
 
         Return None if the call may run. Otherwise return a function that gives the refusal, to run in its place.
@@ -391,7 +393,7 @@ class Journal:
             own = evolve(outer, task_id=self._replay.attempt.task.id, once_key=self._replay.once_key(call))
             return await screen(own)
 
-    async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: StepRetries) -> Entry:
+    async def _perform(self, call: Call, body: StepBody, tries: StepRetries) -> Entry:
         """Try a step until it succeeds or has no tries left, and return its outcome as the fields of an entry."""
         replay = self._replay
         while True:
@@ -467,7 +469,7 @@ class Journal:
             "cause": cause,
         }
 
-    async def _try_once(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: StepRetries) -> Plain:
+    async def _try_once(self, call: Call, body: StepBody, tries: StepRetries) -> Plain:
         """Record that a step begins, run `body` once, and return its result as a replay would read it."""
         replay = self._replay
         tool_call = self._tool_call_for(call)

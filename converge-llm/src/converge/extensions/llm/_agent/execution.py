@@ -2,7 +2,7 @@
 
 import asyncio
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 lazy from collections.abc import Awaitable, Callable, Mapping
 
 from attrs import evolve
@@ -21,13 +21,13 @@ from converge.extensions.llm._agent.page_calls import PageCalls
 from converge.extensions.llm._agent.prompt import without
 from converge.extensions.llm._agent.reply_reader import ENDINGS
 from converge.extensions.llm._agent.specialists import AgentTool, Handoff, permitted_params
-lazy from converge.core.plain import Plain
 lazy from converge.core.task import Task
 lazy from converge.extensions.llm._agent.delegation import Delegation
 lazy from converge.extensions.llm._agent.host import Host
 lazy from converge.extensions.llm._agent.long.choices import Choices, Repeat
 lazy from converge.extensions.llm._agent.long.rounds import CalledFunction
 lazy from converge.extensions.llm._agent.memory import Talk
+lazy from converge.inspection import RecordedOutcome
 
 
 class _Step(NamedTuple):
@@ -185,14 +185,14 @@ class Execution:
     async def _read_result(self, call: InvokeTool, key: str) -> Outcome:
         """Call the reader. Its step has the form of any tool's."""
 
-        async def answer() -> Plain:
+        async def answer() -> RecordedOutcome:
             try:
                 value = read(call.params, self._talk.transcript.find, self._prompt_room())
             except ValueError as error:
                 return {"status": "failed", "value": None, "error": str(error)}
             return {"status": "done", "value": value, "error": None}
 
-        recorded: Any = await self._steps.step(READER, answer, key=key, purpose="bookkeeping")
+        recorded: RecordedOutcome = await self._steps.step(READER, answer, key=key, purpose="bookkeeping")
         return Outcome(call, recorded["status"], recorded["value"], recorded["error"])
 
     async def _take_outcome(self, step: _Step, outcome: Outcome) -> None:
