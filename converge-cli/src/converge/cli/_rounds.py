@@ -8,7 +8,7 @@ import click
 from converge.cli._output import counted, printable, table
 from converge.cli._tree import cut, short_json, step_detail, with_repeat_mark
 lazy from converge.core.plain import Plain
-lazy from converge.inspection import is_recorded_outcome
+lazy from converge.inspection import RecordedCall, RecordedReply, is_recorded_outcome
 
 _MAX_NAME: Final = 30
 _MAX_ARGUMENT: Final = 40
@@ -87,8 +87,10 @@ def _readable_result(step: dict[str, Any]) -> str | None:
     match step:
         case {"name": "model", "result": {"usage": dict(), "summary": {"before": int(before)}}}:
             return f"summary of rounds {_rounds_before(before)}"
-        case {"name": "model", "result": {"usage": dict(), "text": str(text), "tool_calls": list(calls)}}:
-            said = _one_line(text, _MAX_RESULT if calls else _MAX_LINE)
+        case {"name": "model", "result": {"usage": dict(), "text": str(), "tool_calls": list()}}:
+            reply: RecordedReply = step["result"]
+            calls = reply["tool_calls"]
+            said = _one_line(reply["text"], _MAX_RESULT if calls else _MAX_LINE)
             asked = "→ " + ", ".join(map(_call_text, calls)) if calls else ""
             return cut(f"{said} {asked}".strip(), _MAX_LINE)
         case {"result": outcome} if is_recorded_outcome(outcome):
@@ -99,7 +101,7 @@ def _readable_result(step: dict[str, Any]) -> str | None:
     return None
 
 
-def _call_text(call: dict[str, Any]) -> str:
+def _call_text(call: RecordedCall) -> str:
     given = call["arguments"] if isinstance(call["arguments"], dict) else {}
     arguments = ", ".join(f"{name}={short_json(value, _MAX_ARGUMENT)}" for name, value in given.items())
     return f"{call['name']}({arguments})"

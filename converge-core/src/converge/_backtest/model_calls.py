@@ -11,6 +11,7 @@ lazy from converge._backtest.past import PastRequest
 lazy from converge._backtest.trial import Totals, Trial
 lazy from converge.app._workflows.identity.call_identity import Call
 lazy from converge.coordination._journal import Entry
+lazy from converge.coordination._step_results import RecordedReply
 
 
 class _NotSent(Retry):
@@ -49,7 +50,8 @@ class ModelCalls:
         if "error" in outcome:
             self._skip(outcome["error"])
 
-        cost = outcome["result"].get("cost")
+        reply: RecordedReply = outcome["result"]
+        cost = reply.get("cost")
         self._totals.requests += 1
         self._totals.cost += cost or 0.0
         self._totals.has_unknown_cost |= cost is None

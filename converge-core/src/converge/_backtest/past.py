@@ -17,6 +17,7 @@ from converge.core._exact_form import plain_inputs
 from converge.core._hidden import HiddenValues
 from converge.core._migrations.journal_rules import CALL_TERMS
 from converge.core.task import Task, TaskState
+lazy from converge.coordination._step_results import RecordedCall, RecordedReply
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.store import Store
@@ -155,7 +156,7 @@ class PastReader:
         past.is_workflow = MARK + "workflow" in log.marks
         past.has_terms = log.follows(CALL_TERMS)
         hidden = self.hidden_in([task])
-        asked: list[dict[str, Any]] = []  # the calls in the replies of its models
+        asked: list[RecordedCall] = []  # the calls in the replies of its models
         last_entry_key = next(reversed(log.calls), None)
         for entry_key, entry in log.calls.items():
             outcome = _outcome_in(entry)
@@ -173,7 +174,7 @@ class PastReader:
                 past.bookkeeping[entry_key] = outcome
         return past
 
-    def _call_of(self, entry_key: str, entry: Entry, asked: list[dict[str, Any]], hidden: HiddenValues) -> PastCall:
+    def _call_of(self, entry_key: str, entry: Entry, asked: list[RecordedCall], hidden: HiddenValues) -> PastCall:
         """Return the call that a journal's `entry` records. Raises `Skipped` if it lacks a digest of its arguments.
 
         `asked` are the tool calls in the model's replies so far, which give the arguments that the entry has only as a
@@ -334,21 +335,23 @@ def _timers_in(log: JournalLog) -> list[PastTimer]:
     return sorted(timers)
 
 
-def _calls_in_reply(reply: object) -> list[dict[str, Any]]:
+def _calls_in_reply(result: object) -> list[RecordedCall]:
     """Return the tool calls in the result of a model step. A model without native calls writes one as its text."""
-    if not isinstance(reply, dict):
+    if not isinstance(result, dict):
         return []
+    reply = cast("RecordedReply", result)
     if calls := reply.get("tool_calls"):
         return [*calls]
     with suppress(ValueError, RecursionError):
         text = str(reply.get("text"))
         written, _ = json.JSONDecoder().raw_decode(text, max(text.find("{"), 0))
         if isinstance(written, dict) and "name" in written:
-            return [{"name": written["name"], "arguments": written.get("arguments", written.get("parameters"))}]
+            arguments = written.get("arguments", written.get("parameters"))
+            return [{"id": "", "name": written["name"], "arguments": arguments}]
     return []
 
 
-def _arguments_of(identity: str, entry: Entry, asked: list[dict[str, Any]]) -> Any:  # noqa: ANN401  # plain data
+def _arguments_of(identity: str, entry: Entry, asked: list[RecordedCall]) -> Any:  # noqa: ANN401  # plain data
     """Return the arguments of a call if a model has `asked` for it, and else None: a journal has only their digest."""
     name = entry["name"]
     candidates = [call["arguments"] or {} for call in reversed(asked) if call["name"] == name]
@@ -358,7 +361,7 @@ def _arguments_of(identity: str, entry: Entry, asked: list[dict[str, Any]]) -> A
     return None
 
 
-def _only_call(entry: Entry, asked: list[dict[str, Any]]) -> Any:  # noqa: ANN401  # plain data
+def _only_call(entry: Entry, asked: list[RecordedCall]) -> Any:  # noqa: ANN401  # plain data
     """Return the arguments of the only call of this name that a model has `asked` for. Its agent may convert them."""
     candidates = [call["arguments"] or {} for call in asked if call["name"] == entry["name"]]
     return candidates[0] if len(candidates) == 1 else None

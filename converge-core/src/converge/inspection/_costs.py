@@ -11,6 +11,7 @@ from converge.coordination._usage.reader import has_opening_balance, read_beginn
 from converge.coordination._usage.records import NANO, Amounts, total_of
 from converge.core._lineage import first_id
 from converge.inspection._conversation import journal_entries, replies_in
+lazy from converge.coordination._step_results import RecordedReply
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
 lazy from converge.inspection._view import StoreView
@@ -57,7 +58,7 @@ class TaskCosts:
         return {task_id: total_of(amounts) for task_id, amounts in by_task.items()}
 
 
-def _amounts_of(reply: dict[str, Any]) -> Amounts:
+def _amounts_of(reply: RecordedReply) -> Amounts:
     tokens = {name: reply["usage"].get(name) or 0 for name in ("input_tokens", "output_tokens", "cached_tokens")}
     return Amounts(1, unpriced=int(reply["cost"] is None), nano_money=round((reply["cost"] or 0) * NANO), **tokens)
 

@@ -10,7 +10,7 @@ from attrs import Factory, define
 
 from converge.core.text import readable_json
 from converge.inspection import TaskSummary, is_recorded_outcome
-lazy from converge.inspection import StoreView
+lazy from converge.inspection import RecordedReply, StoreView
 
 _MAX_ITEMS = 100  # steps, and subtasks, of one task
 _MAX_UNFOLDED = 12  # subtasks whose own steps are shown too; each costs several reads of the store
@@ -159,8 +159,8 @@ class Timeline:
             case {"error": str(error)}:
                 has_failed_task = error in (task.to_task().error or "")  # only then is its traceback stored
                 span.texts = _without_empty({"Error": error, "Traceback": traceback if has_failed_task else None})
-            case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()} as reply}:
-                _describe_reply(span, reply)
+            case {"name": "model", "result": {"usage": dict(), "sent": list(), "tool_calls": list()}}:
+                _describe_reply(span, step["result"])
             case {"result": outcome} if is_recorded_outcome(outcome) and outcome["error"] is not None:
                 span.status = "failed"
                 span.texts = {"Error": outcome["error"]}
@@ -223,11 +223,12 @@ def _number_rounds(spans: list[Span], steps: list[dict[str, Any]]) -> None:
         if span.round is not None and (span.kind == "model" or is_unanswered):
             span.kind = "model"
             span.name = f"round {span.round:,}"
-        model = step["result"].get("model") if span.kind == "model" and not is_unanswered else None
+        reply: RecordedReply | None = step["result"] if span.kind == "model" else None
+        model = None if reply is None else reply.get("model")
         span.note = " · ".join(filter(None, [f"step {step['number']}", model, span.note]))
 
 
-def _describe_reply(span: Span, reply: dict[str, Any]) -> None:
+def _describe_reply(span: Span, reply: RecordedReply) -> None:
     """Turn `span` into that of a model call, with the tokens, cost, messages and tool calls of the stored `reply`."""
     usage = reply["usage"]
     span.kind, span.name = "model", reply.get("model") or "call"

@@ -9,12 +9,13 @@ The model is also asked anew after `raise Retry`.
 
 from collections import defaultdict, deque
 from copy import deepcopy
-from typing import Any
+from typing import cast
 lazy from collections.abc import Callable, Iterator
 
 from converge.app._workflows.concurrency.facts import is_optional
 from converge.core._migrations.journal_rules import PAYMENTS
 lazy from converge.coordination._journal import Entry, JournalLog
+lazy from converge.coordination._step_results import RecordedReply
 
 
 class EarlierReplies:
@@ -24,7 +25,7 @@ class EarlierReplies:
     """
 
     def __init__(self, earlier: JournalLog | None, own: JournalLog, is_lookup: Callable[[str], bool]) -> None:
-        self._by_digest: defaultdict[str, deque[dict[str, Any]]] = defaultdict(deque)
+        self._by_digest: defaultdict[str, deque[RecordedReply]] = defaultdict(deque)
         if earlier is None:
             return
         for entry in _entries_up_to_last_payment(earlier, is_lookup):
@@ -36,7 +37,7 @@ class EarlierReplies:
             for request_digest, _reply in _replies_in(entry):
                 self._pop(request_digest)
 
-    def take(self, request_digest: str) -> dict[str, Any] | None:
+    def take(self, request_digest: str) -> RecordedReply | None:
         """Return the next stored reply to this request, without its tokens and its cost, or None."""
         reply = self._pop(request_digest)
         if reply is None:
@@ -44,7 +45,7 @@ class EarlierReplies:
         no_usage = dict.fromkeys(reply["usage"], 0)
         return deepcopy(reply) | {"usage": no_usage, "cost": 0.0, "is_reused": True}
 
-    def _pop(self, request_digest: str) -> dict[str, Any] | None:
+    def _pop(self, request_digest: str) -> RecordedReply | None:
         try:
             return self._by_digest[request_digest].popleft()
         except IndexError:
@@ -78,11 +79,11 @@ def _may_have_paid(entry: Entry, is_lookup: Callable[[str], bool], *, marks_paym
     return not would_show_payment
 
 
-def _replies_in(entry: Entry) -> Iterator[tuple[str, dict[str, Any]]]:
+def _replies_in(entry: Entry) -> Iterator[tuple[str, RecordedReply]]:
     """Yield the replies that a step has stored, each with the digest of its request."""
     match entry:
         case {"request": str(request_digest), "result": {"usage": dict()} as reply}:
-            yield request_digest, dict(reply)
+            yield request_digest, cast("RecordedReply", reply)
         # A framework with checkpoints makes its model calls inside a larger step.
         case {"result": {"calls": list(calls)}}:
             for call in calls:
