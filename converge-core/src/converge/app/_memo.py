@@ -27,7 +27,7 @@ class Memo:
             if self._taken.setdefault(self.key, self) is self:
                 break
         if isinstance(job, RemoteJob):  # a task process reaches the store through its worker
-            self._access = partial(job.request, "memo")
+            self._access = partial(_access_remote_memo, job)
         else:
             self._access = partial(access_memo, Attempt.current())
 
@@ -42,3 +42,7 @@ class Memo:
     def release(self) -> None:
         """Let the next memo with this `name` and `about` take the place of this one, as after a call that failed."""
         del self._taken[self.key]
+
+
+def _access_remote_memo(job: RemoteJob, key: str, *value: Plain) -> Any:  # noqa: ANN401  # plain data
+    return job.request(("memo", key, value[0]) if value else ("memo", key))

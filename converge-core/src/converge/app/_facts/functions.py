@@ -20,11 +20,10 @@ from converge.app._handle import StepFailed
 from converge.app._spending import attempt_state
 from converge.app._workflows.api.steps import Step
 from converge.app._writes import outlast_outage
-from converge.coordination._sessions.user_facts import ACCESSES
+from converge.coordination._sessions.user_facts import FactsRequest, access_facts
 from converge.core._user_code import _library_prefixes
 from converge.core.tools import current_call, tool
 from converge.runtime._work.job import RemoteJob, current_job
-lazy from converge.core.plain import Plain
 lazy from converge.core.tools import Tool, ToolCall
 
 _NO_TASK = "facts need a running task; call this in a submitted task, or in one of its steps or tools"
@@ -81,7 +80,7 @@ async def _read() -> dict[str, str]:
     if call.user is None:
         return {}
     sys.audit("converge.recall", call.task_id)  # a backtest listens, as its store does not have the facts
-    facts: dict[str, str] = await _access_store("recall", call.user)
+    facts: dict[str, str] = await _access_store(("recall", call.user))
     return facts
 
 
@@ -123,7 +122,7 @@ async def _change_fact(about: str, fact: str | None, *, is_of_model: bool) -> st
         raise RuntimeError("not stored: the task has ended")
     once_key = call._next_key("remember", [about, fact])
     label = about.strip().casefold()
-    removed: str | None = await _access_store("remember", call.user, label, fact, once_key, is_of_model)
+    removed: str | None = await _access_store(("remember", call.user, label, fact, once_key, is_of_model))
     return removed
 
 
@@ -144,14 +143,13 @@ def _call_in_task() -> ToolCall:
         raise RuntimeError(_NO_TASK) from None
 
 
-async def _access_store(name: str, *arguments: Plain) -> Any:  # noqa: ANN401  # what that access returns
+async def _access_store(request: FactsRequest) -> Any:  # noqa: ANN401  # what that access returns
     job = current_job.get()
     if isinstance(job, RemoteJob):  # a task process reaches the store through its runtime
-        return await asyncio.to_thread(job.request, name, *arguments)
+        return await asyncio.to_thread(job.request, request)
     if job is None or job.tasks is None:
         raise RuntimeError(_NO_TASK)
     store = job.tasks._tasks.store
-    access: Any = ACCESSES[name]
     if not store.blocking:
-        return access(store, *arguments)
-    return await outlast_outage(str(current_call().task_id), partial(asyncio.to_thread, access, store, *arguments))
+        return access_facts(store, request)
+    return await outlast_outage(str(current_call().task_id), partial(asyncio.to_thread, access_facts, store, request))

@@ -69,7 +69,7 @@ def emit(item: object) -> Awaitable[None]:
     job = current_job.get()
     if isinstance(job, RemoteJob):
         checked_size(value, "the item")
-        job.request("emit", value)
+        job.request(("emit", value))
         return _Done()
     if job is None or (loop := job.loop) is None:
         raise RuntimeError(NO_TASK)

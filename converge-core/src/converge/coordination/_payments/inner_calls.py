@@ -27,6 +27,7 @@ _RECORD: Final = "inner-call:"  # then a digest of the outer call's key, and the
 
 def record_inner_call(store: VersionedStore, task: Task | TaskRecord, use: KeyUse) -> None:
     """Store that an inner call is about to pay with its key, or to derive another key from it. Blocks."""
+    assert use.inner is not None  # only an inner call is recorded
     request = InnerRequest(*use.inner)
     call = EarlierCall(request.tool, use.key, request.run, task.id, True, request.shown, doubt=use.doubt)
     if not use.is_payment:  # what it submits may pay

@@ -10,7 +10,7 @@ surrounding spaces.
 """
 
 import time
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from converge.coordination._sessions.note_layout import FACTS_USED_AT, facts_key, facts_session, value_in
 from converge.coordination._sessions.user_sessions import user_session_key, with_turn
@@ -27,6 +27,9 @@ _CALL_KEY_CHARS: Final = 16
 _RENEWAL_SEC: Final = 86_400.0
 _LOSSES: Final = "losses"
 _REMEMBERED_LOSSES: Final = 8  # the calls that one crash may interrupt
+
+type FactsRequest = tuple[Literal["recall"], str] | tuple[Literal["remember"], str, str, str | None, str, bool]
+"""The arguments of `read_facts` or of `write_fact` that follow the store."""
 
 
 class _Loss(NamedTuple):
@@ -114,5 +117,8 @@ def _with_fact(known: dict[str, str], about: str, fact: str | None) -> dict[str,
     return dict(sorted(facts.items()))
 
 
-ACCESSES: Final = {"recall": read_facts, "remember": write_fact}
-"""By the name under which a task process asks its runtime for them."""
+def access_facts(store: VersionedStore, request: FactsRequest) -> dict[str, str] | str | None:
+    """Return what `read_facts` or `write_fact` does for a request, which a task process can send to its runtime."""
+    if request[0] == "recall":
+        return read_facts(store, *request[1:])
+    return write_fact(store, *request[1:])

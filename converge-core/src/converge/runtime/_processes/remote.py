@@ -8,7 +8,7 @@ import asyncio
 import os
 import threading
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Final, Literal
 lazy import mmap
 lazy import socket
 
@@ -17,11 +17,12 @@ from converge.runtime._budget_records import access
 from converge.runtime._processes.frames import CANCELLED, encode, receive
 from converge.runtime._work.job import NO_TASK, Attempt, Job, RemoteJob, access_memo, current_job, report
 from converge.runtime._work.plain_waits import add_wait, enclosing_waits, remove_wait
-lazy from converge.coordination._sessions.user_facts import ACCESSES
+lazy from converge.coordination._sessions.user_facts import access_facts
 lazy from converge.core.plain import Plain
 lazy from converge.core.tools import ToolCall
+lazy from converge.runtime._work.job import RemoteRequest, ReportKind
 
-REQUESTS = (
+REQUESTS: Final = (
     "emit",
     "budget",
     "memo",
@@ -35,6 +36,7 @@ REQUESTS = (
     "report",
     "key",
 )
+"""The kinds of `RemoteRequest`, by which the runtime tells a request from an answer."""
 
 
 class ChannelJob(RemoteJob):
@@ -61,18 +63,18 @@ class ChannelJob(RemoteJob):
 
     def note_wait(self, task_id: str, is_waiting: bool, *, may_abandon: bool = False) -> None:
         """Tell the runtime that the call begins or stops waiting for the task `task_id`."""
-        self.request("wait", task_id, is_waiting, may_abandon)
+        self.request(("wait", task_id, is_waiting, may_abandon))
 
-    def request(self, kind: str, *arguments: Plain) -> Any:  # noqa: ANN401  # plain data
+    def request(self, request: RemoteRequest) -> Any:  # noqa: ANN401  # plain data
         """Return the runtime's answer to one of `REQUESTS`."""
         with self._lock:
             if self._process != os.getpid():  # a fork, or a thread that outlives its call, would garble the channel
                 raise RuntimeError(NO_TASK)
             if self._flags[CANCELLED]:  # nobody would answer
-                if kind == "emit":  # an error would cut the clean-up short
+                if request[0] == "emit":  # an error would cut the clean-up short
                     return None
                 raise RuntimeError(NO_TASK)
-            self._channel.sendall(encode([kind, *arguments]))
+            self._channel.sendall(encode([*request]))
             match receive(self._channel):
                 case ["ok", answer]:
                     return answer
@@ -81,47 +83,54 @@ class ChannelJob(RemoteJob):
         return None
 
 
-async def serve_request(kind: str, *arguments: Any) -> bytes:
+async def serve_request(request: RemoteRequest) -> bytes:
     """In the runtime: do what a `RemoteJob` asks for the current job, and return the frame of the reply."""
-    if kind == "wait":  # first, as a tool that is called for no task has no job
-        _note_for_timeout(*arguments)
-    if kind == "report":  # which needs no task either
-        return _serve_report(*arguments)
+    if request[0] == "wait":  # first, as a tool that is called for no task has no job
+        _note_for_timeout(*request[1:])
+    if request[0] == "report":  # which needs no task either
+        return _serve_report(*request[1:])
     job = current_job.get()
     if job is None or (writer := job.writer()) is None:
         return encode(["failed", NO_TASK])
     try:
-        if kind == "budget":
-            return encode(["ok", await writer.run(access, writer.tasks.store, *arguments)])
-        if kind == "memo":
-            return encode(["ok", await writer.run(access_memo, Attempt.current(), *arguments)])
-        if kind == "inner call":
-            return encode(["ok", job.check_inner_call(*arguments)])
-        if kind == "inner key":  # not in a thread of the store, which it would hold during an outage
-            return encode(["ok", await asyncio.to_thread(job.choose_inner_key, InnerRequest(*arguments))])
-        if kind == "inner wait":
-            return encode(["ok", await asyncio.to_thread(job.keeps_waiting, *arguments)])
-        if kind == "inner use":
-            return encode(["ok", await writer.run(job.admit_inner_call, InnerUse(*arguments))])
-        if kind == "key":
-            return encode(["ok", await asyncio.to_thread(job.use_key, KeyUse(*arguments))])
-        if kind in ("recall", "remember"):
-            return encode(["ok", await writer.run(ACCESSES[kind], writer.tasks._tasks.store, *arguments)])
-        if kind == "wait":
-            task_id, is_waiting, _may_abandon = arguments
+        if request[0] == "budget":
+            serve = partial(access, writer.tasks.store, *request[1:])
+            return encode(["ok", await writer.run(serve)])
+        if request[0] == "memo":
+            serve = partial(access_memo, Attempt.current(), *request[1:])
+            return encode(["ok", await writer.run(serve)])
+        if request[0] == "inner call":
+            return encode(["ok", job.check_inner_call(*request[1:])])
+        if request[0] == "inner key":  # not in a thread of the store, which it would hold during an outage
+            inner_request = InnerRequest(*request[1:])
+            return encode(["ok", await asyncio.to_thread(job.choose_inner_key, inner_request)])
+        if request[0] == "inner wait":
+            return encode(["ok", await asyncio.to_thread(job.keeps_waiting, *request[1:])])
+        if request[0] == "inner use":
+            inner_use = InnerUse(*request[1:])
+            return encode(["ok", await writer.run(job.admit_inner_call, inner_use)])
+        if request[0] == "key":
+            key_use = KeyUse(*request[1:])
+            return encode(["ok", await asyncio.to_thread(job.use_key, key_use)])
+        if request[0] == "recall" or request[0] == "remember":
+            serve = partial(access_facts, writer.tasks._tasks.store, request)
+            return encode(["ok", await writer.run(serve)])
+        if request[0] == "wait":
+            _, task_id, is_waiting, _may_abandon = request
             job.follow_wait(task_id, is_waiting)
-        else:  # "emit"
-            writer.add(arguments[0])
+        else:
+            _, item = request
+            writer.add(item)
     except Exception as error:  # noqa: BLE001  # raised in the worker
         return encode(["invalid" if isinstance(error, ValueError) else "failed", str(error)])
     await writer.drain()
     return encode(["ok"])
 
 
-def _serve_report(*arguments: Any) -> bytes:
+def _serve_report(kind: ReportKind, arguments: list[Plain]) -> bytes:
     """Call `job.report` with these arguments for a worker process, and return the frame of the reply."""
     try:
-        report(*arguments)
+        report(kind, *arguments)
     except Exception as error:  # noqa: BLE001  # raised in the worker
         return encode(["failed", str(error)])
     return encode(["ok"])

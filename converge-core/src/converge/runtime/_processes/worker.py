@@ -15,7 +15,7 @@ import tempfile
 from collections import deque
 from contextlib import ExitStack, suppress
 from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 lazy from collections.abc import Awaitable, Sequence
 
 from attrs import astuple, fields_dict
@@ -48,6 +48,7 @@ from converge.runtime._work.origins import Origin, with_origin
 lazy from converge.runtime._processes.backends import Backend
 lazy from converge.runtime._tools.limits import ToolLimits
 lazy from converge.runtime._tools.reference import ToolReference
+lazy from converge.runtime._work.job import RemoteRequest
 
 CLEANUP_SEC = 2.0
 """How long a cancelled call has for its `finally` blocks. At its own timeout a tool has `GRACE_SEC`, as on the loop."""
@@ -289,7 +290,8 @@ class ToolWorker:
                 await self._receive(gathers=gathers)
             elif frame[0] in REQUESTS:
                 gathers = False
-                await self.loop.sock_sendall(self._channel, await serve_request(*frame))
+                request = cast("RemoteRequest", tuple(frame))
+                await self.loop.sock_sendall(self._channel, await serve_request(request))
             else:
                 return frame
 

@@ -28,6 +28,7 @@ from converge.runtime._work.origins import Origin, traceback_of_bug, with_origin
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.plain import Plain
 lazy from converge.core.tools import Tool
+lazy from converge.runtime._work.job import RemoteRequest
 
 _REQUESTS: Final = {
     "emit": "call emit()",
@@ -52,8 +53,11 @@ class DetachedJob(RemoteJob):
     def __init__(self, call: ToolCall) -> None:
         self._call = call
 
-    def request(self, kind: str, *arguments: Plain) -> NoReturn:
+    def request(self, request: RemoteRequest) -> NoReturn:
         """Raise `RuntimeError`, which says what the tool cannot do."""
+        self._refuse(request[0])
+
+    def _refuse(self, kind: str) -> NoReturn:
         what = _REQUESTS.get(kind, f"make the request {kind!r}")
         raise RuntimeError(
             f"the tool {self._call.tool!r} cannot {what}, because its executor runs it away from its worker; "
@@ -63,7 +67,7 @@ class DetachedJob(RemoteJob):
     def check_store(self, open_tasks: Callable[[], TaskManager]) -> None:
         """Refuse a store without the call's task. On another machine, the path of a SQLite store gives a new file."""
         if self._call.task_id is not None and open_tasks().get_task(self._call.task_id) is None:
-            self.request("submit")
+            self._refuse("submit")
 
 
 @frozen(repr=False)
