@@ -17,6 +17,8 @@ from tests.agent_contract.approval_desk import AGENTS, CALLERS, submit
 from tests.agent_contract.test_grants import Model, refunds
 from tests.mcp.conftest import eventually
 
+pytestmark = pytest.mark.fork_frameworks
+
 CHANGED = "its values differ from those that were approved"
 
 

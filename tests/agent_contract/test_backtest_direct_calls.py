@@ -10,6 +10,8 @@ import pytest
 from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
 
+pytestmark = pytest.mark.fork_frameworks
+
 PROGRAM = '''
 import os
 

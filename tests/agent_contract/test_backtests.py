@@ -17,6 +17,8 @@ from converge.extensions.llm.testing._completions import error_body
 from converge.extensions.llm.testing._model import Model
 from converge.extensions.llm.testing._server import Raw
 
+pytestmark = pytest.mark.fork_frameworks
+
 PROGRAM = str(Path(__file__).with_name("backtest_program.py"))
 FRAMEWORKS = ["pydantic", "openai"]
 KINDS = ["llm", *FRAMEWORKS]

@@ -16,6 +16,8 @@ from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
 from tests.dashboard.browser import wait_until
 
+pytestmark = pytest.mark.fork_frameworks
+
 PROGRAM = str(Path(__file__).with_name("tutorials_program.py"))
 CONVERGE = [sys.executable, "-m", "converge.cli"]
 MAY = {"maths": {}, "choose": {}, "pay": {"euros": {"total": 60}}}

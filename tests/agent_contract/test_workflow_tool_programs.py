@@ -18,6 +18,8 @@ from tests.agent_contract.workflow_tool_program import add_pay, agent_with
 from tests.mcp.conftest import eventually
 from tests.releases.agent_kinds import add_graph, add_openai_agent, add_pydantic_ai
 
+pytestmark = pytest.mark.fork_frameworks
+
 PATIENCE_SEC = 120
 ANSWER = "paid-6 | paid-4"
 CONVERGE = [sys.executable, "-m", "converge.cli"]

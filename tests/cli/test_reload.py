@@ -14,6 +14,8 @@ from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.e2e.conftest import is_alive
 
+pytestmark = pytest.mark.real_starts
+
 PATIENCE_SEC = 60.0
 CONFIG = '[store]\nuse = "sqlite"\npath = "tasks.db"\n[run]\napp = "jobs"\ngrace_sec = 0\n'
 JOBS = """

@@ -17,6 +17,8 @@ from rich.file_proxy import FileProxy
 from converge.application._keys import run_lock
 from converge.cli._progress import _print_directly
 
+pytestmark = pytest.mark.real_starts
+
 CONFIG = """
 [store]
 use = "sqlite"

@@ -17,6 +17,8 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 from tests.e2e.conftest import is_alive, wait_for
 
+pytestmark = pytest.mark.real_starts
+
 PATIENCE_SEC = 60.0
 HOLDERS = 4
 CONFIG = f"""

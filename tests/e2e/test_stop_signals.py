@@ -17,7 +17,7 @@ from converge.extensions.llm.testing._server import LoopbackServer, Raw
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.e2e.conftest import DEADLINE_SEC, is_alive, wait_for
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"), pytest.mark.real_starts]
 
 KINDS = ("plain", "coroutine", "step", "order", "compensation", "tool", "mcp")
 CONVERGE_RUN = ("-m", "converge.cli", "run", "jobs.py")

@@ -12,6 +12,8 @@ from tests.matrix.shop.callees import CALLEES
 from tests.matrix.shop.callers import CALLERS
 from tests.releases import conftest
 
+pytestmark = pytest.mark.fork_frameworks
+
 postgres = conftest.postgres
 address = conftest.address
 

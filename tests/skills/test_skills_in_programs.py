@@ -13,6 +13,8 @@ import pytest
 from converge.extensions.llm.testing._completions import Completion, events
 from converge.extensions.llm.testing._server import LoopbackServer, Raw
 
+pytestmark = pytest.mark.fork_frameworks
+
 SKILL = "---\nname: refunds\ndescription: Use when: it broke\n---\nPay at most 50 euros."
 ADAPTERS = [pytest.param(kind, marks=pytest.mark.slow) for kind in ("pydantic_ai", "openai_agents")]
 

@@ -9,6 +9,8 @@ import pytest
 from converge.app import App
 from converge.runtime.errors import ConfigError
 
+pytestmark = pytest.mark.real_starts
+
 PLAIN = "@app.task\nasync def send() -> None: ..."
 NAMED = "@app.task(name='send')\nasync def send() -> None: ..."
 AGENT = "@app.agent\nasync def send() -> None: ..."

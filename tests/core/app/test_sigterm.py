@@ -9,7 +9,7 @@ import pytest
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
+pytestmark = [pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM"), pytest.mark.real_starts]
 
 HEAD = """
 import asyncio, os, signal, time

@@ -9,7 +9,7 @@ import pytest
 
 from converge.runtime._signals import stop_signals
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.real_starts]
 
 SCRIPT = """
 import asyncio, os, signal, sys, time

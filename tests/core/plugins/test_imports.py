@@ -1,9 +1,13 @@
 import json
 
+import pytest
+
 import converge.plugins
 lazy from converge.plugins._hooks import DriverSpecs
 lazy from converge.plugins._installed import KINDS
 lazy from tests.core.plugins.conftest import Site
+
+pytestmark = pytest.mark.real_starts
 
 HEAVY = (
     "asyncio",

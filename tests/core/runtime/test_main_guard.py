@@ -8,6 +8,8 @@ import pytest
 
 from converge.runtime._tools.reference import can_isolate
 
+pytestmark = pytest.mark.real_starts
+
 PROGRAM = """
 import asyncio
 import multiprocessing

@@ -12,6 +12,8 @@ from converge.application._supervisor import garbage
 from converge.application._supervisor.garbage import rarer_collections
 from tests.e2e.conftest import wait_for
 
+pytestmark = pytest.mark.real_starts
+
 USUAL = garbage._USUAL_FIRST
 PROGRAM = """
 import gc

@@ -10,7 +10,11 @@ from tests.core.runtime.conftest import until
 from tests.core.runtime.processes import buffering
 from tests.core.runtime.processes.buffering import app
 
-pytestmark = [pytest.mark.quick, pytest.mark.skipif(sys.platform != "linux", reason="the backend fork needs Linux")]
+pytestmark = [
+    pytest.mark.quick,
+    pytest.mark.skipif(sys.platform != "linux", reason="the backend fork needs Linux"),
+    pytest.mark.real_starts,
+]
 slow = pytest.mark.slow
 
 
