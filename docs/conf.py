@@ -1,9 +1,13 @@
 """Sphinx: MyST Markdown, the furo theme; no network at build time."""
 
+import gc
 import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
+
+# The pages are millions of objects that stay. At the default, collecting took half of the build.
+gc.set_threshold(1_000_000)
 
 project = "Converge"
 author = "The Converge authors"

@@ -209,6 +209,19 @@ def _convert_examples(_app: object, _what: str, _name: str, _obj: object, _optio
     lines[:] = re.sub(example, convert, "\n".join(lines) + "\n").splitlines()
 
 
+def _spell_parameter_specs(*event: Any) -> tuple[str | None, str | None]:
+    """Write `P.args` and `Callable[P, R]` as in the source. From a hint, Sphinx makes `~P` and `Callable[[P], R]`."""
+
+    def spell(text: str | None) -> str | None:
+        if text is None:
+            return None
+        text = re.sub(r"(\*(args|kwargs)): ~P\b", r"\1: P.\2", text)
+        return re.sub(r"Callable\[(\[~?P\]|~P), \+?", "Callable[P, ", text)
+
+    *_, parameters, result = event
+    return spell(parameters), spell(result)
+
+
 def _add_generated_part(_app: object, page: str, source: list[str]) -> None:
     if page in _DIRECTIVES:
         source[0] += f"\n```{{eval-rst}}\n{_DIRECTIVES[page]}\n```\n"
@@ -217,6 +230,7 @@ def _add_generated_part(_app: object, page: str, source: list[str]) -> None:
 def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` installs Sphinx
     """Write the pages before Sphinx looks for them."""
     app.connect("autodoc-process-docstring", _convert_examples)
+    app.connect("autodoc-process-signature", _spell_parameter_specs)
     app.connect("source-read", _add_generated_part)
     exporters = defaultdict(list)
     for module in MODULES:
