@@ -37,9 +37,13 @@ def test_the_quick_tier_has_the_example_of_the_readme_with_its_kill(quick_tests)
     assert "tests/docs/test_examples.py::test_a_reader_gets_what_the_page_shows[README.md]" in quick_tests
 
 
+# Without a cache, since `make test-failed` would take their errors for those of this run.
+COLLECT = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider"]
+
+
 def collected(paths, *options):
     """Return the ids of the tests that pytest selects. The ids and `paths` are relative to `tests`."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, *(f"tests/{path}" for path in paths)]
+    command = [*COLLECT, *options, *(f"tests/{path}" for path in paths)]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     return {line.removeprefix("tests/") for line in lines if "::" in line}
 
@@ -47,7 +51,7 @@ def collected(paths, *options):
 def collect_source(source, folder, *options, target=""):
     """Let pytest collect a file with this source, with the markers of this repository, and return the ended process."""
     (folder / "test_sample.py").write_text(f"import pytest\n{source}")
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-c", "pyproject.toml", "-p", "tests.markers"]
+    command = [*COLLECT, "-c", "pyproject.toml", "-p", "tests.markers"]
     command += [*options, f"{folder}/{target}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
