@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 lazy import ast
-lazy from collections.abc import Callable, Iterable, Iterator
+lazy from collections.abc import Callable, Iterable, Iterator, Mapping
 lazy from types import CodeType, FrameType
 
 from converge.app._workflows.identity.syntax import LOOP, Function, function_at, parse
@@ -197,7 +197,7 @@ def project_of(function: Callable[..., object], *, with_imports: bool = False, a
     package = getattr(function, "__globals__", {}).get("__package__") or ""
     other_sites = _other_site_packages()
     neighbours = _modules_around(code.co_filename, package, other_sites)
-    imported = {*_own_imports(), code.co_filename} if with_imports else set()
+    imported = {*_own_files(sys.modules.copy()), code.co_filename} if with_imports else set()
     to_read = {*neighbours, code.co_filename, *(name for name in imported if not name.startswith(other_sites))}
 
     sites = (sysconfig.get_path("purelib"), *other_sites)
@@ -268,11 +268,11 @@ def _modules_around(file: str, package: str, other_sites: tuple[str, ...]) -> li
     return list(islice(_modules_in(str(folder)), _MAX_FILES))
 
 
-def _own_imports() -> list[str]:
-    """Return the files of the imported modules that are neither the environment's libraries nor tracers."""
+def _own_files(modules: Mapping[str, object]) -> list[str]:
+    """Return the files of those `modules` that are neither the environment's libraries nor tracers."""
     library_prefixes = _library_prefixes()
     files = []
-    for name, module in sys.modules.copy().items():
+    for name, module in modules.items():
         file = module.__dict__.get("__file__") if type(module) is ModuleType else None
         # This comes first, because it rules out nearly all of the thousands of modules.
         if not isinstance(file, str) or file.startswith(library_prefixes):
