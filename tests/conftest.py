@@ -29,7 +29,7 @@ if not THOROUGH:
     # worker, and the examples would depend on which tests that worker has run before.
     providers.is_local_module_file = lambda _: False
 
-pytest_plugins = ["tests.collected", "tests.forks", "tests.leaks", "tests.markers"]
+pytest_plugins = ["tests.certificates", "tests.collected", "tests.forks", "tests.leaks", "tests.markers"]
 if os.name == "nt":
     pytest_plugins.append("tests.windows")
 
