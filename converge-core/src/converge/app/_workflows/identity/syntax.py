@@ -141,8 +141,13 @@ def checksum(text: str) -> int:
     return zlib.crc32(text.encode(errors="backslashreplace"))
 
 
-def _functions_in(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    return (node for node in ast.walk(tree) if isinstance(node, _DEFINITIONS))
+def _functions_in(node: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+    """Yield the functions below `node`. This skips the expressions, which are most of a tree and have no `def`."""
+    for field in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, field, ()):
+            if isinstance(child, _DEFINITIONS):
+                yield child
+            yield from _functions_in(child)
 
 
 def _arms_of(node: ast.AST) -> list[_Arm]:
