@@ -80,7 +80,7 @@ class Start(NamedTuple):
             return None
         if program.name in ("python", "python3", Path(sys.executable).name):
             return arguments
-        return [str(program), *arguments] if program.name in ("converge", "pytest", "uvicorn") else None
+        return [str(program), *arguments] if program.name in ("converge", "uvicorn") else None
 
     def streams(self):
         """The descriptors that become the child's 0, 1 and 2."""
@@ -105,6 +105,9 @@ def request_for(start):
     arguments = words[len(flags) :]
     folder = Path.cwd() / os.fsdecode(start.folder or "")
     if not arguments or not folder.is_dir() or not start.is_ordinary():
+        return None
+    # pytest has to import its plugins itself, to rewrite their assertions.
+    if arguments[:2] == ["-m", "pytest"]:
         return None
     if arguments[0] != "-m" and (arguments[0].startswith("-") or not (folder / arguments[0]).is_file()):
         return None

@@ -331,6 +331,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     ("run", "isolation"), [("with_pydantic_ai", "process"), ("with_the_sdk", "thread"), ("with_langgraph", "thread")]
 )
+@pytest.mark.real_starts
 def test_a_framework_that_a_task_imports_keeps_to_marks_and_to_the_config(run, isolation, tmp_path):
     (tmp_path / "converge.toml").write_text(rules_for("wire"))
     (tmp_path / "shop.py").write_text(LATE_IMPORT.format(run=run, isolation=isolation))

@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.real_starts
+
 PROGRAM = """
 from converge.app import App
 from converge.chat import chat_api

@@ -258,6 +258,7 @@ handler.setFormatter(ProcessorFormatter(processors=last, foreign_pre_chain=[*sha
 
 
 @pytest.mark.parametrize("has_twin", [True, False], ids=["in both processes", "only in the run"])
+@pytest.mark.real_starts  # the program tells its processes apart by what they have loaded
 def test_structlog_gets_the_same_from_a_plain_task_as_from_a_coroutine(run, tmp_path, has_twin):
     condition = "True" if has_twin else "'converge.runtime._processes.call_server' not in sys.modules"
     setup = f"{STRUCTLOG}\nif {condition}:\n    logging.basicConfig(handlers=[handler], level='INFO')"

@@ -9,6 +9,8 @@ import pytest
 
 from converge.extensions.storage.sqlite import SQLiteStore
 
+pytestmark = pytest.mark.real_starts
+
 WITHOUT_UNIX = """
 import asyncio, faulthandler, os, random, signal, socket, sys, zoneinfo  # first: they know that this is not Windows
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))

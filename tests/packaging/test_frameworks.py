@@ -5,10 +5,13 @@ import subprocess
 import sys
 from importlib import metadata
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.packaging.conftest import FOLDERS, NAMES, PROJECTS, ROOT, clean_environ
+
+pytestmark = pytest.mark.real_starts
 
 FRAMEWORKS = {
     "a2a-sdk": "a2a",

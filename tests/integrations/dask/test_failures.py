@@ -55,6 +55,7 @@ async def test_a_scheduler_that_is_away_is_named_and_the_call_gives_its_amount_b
         assert f"was not started: cannot reach the Dask scheduler at {cluster.address}" in result
 
 
+@pytest.mark.real_starts
 async def test_no_dask_worker_one_without_converge_and_a_frozen_scheduler_are_each_named(cluster):
     scheduler = await start(cluster, workers=0)
     async with caller(cluster.address, tool_timeout_sec=2) as call:
