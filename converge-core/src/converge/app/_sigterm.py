@@ -33,13 +33,13 @@ class SigtermGuard:
     def __init__(self) -> None:
         self.is_stopping = False
         """Whether SIGTERM has come."""
-        self._watched: list[weakref.ref[PendingWrites]] = []
+        self._watched: weakref.WeakSet[PendingWrites] = weakref.WeakSet()
         self._checked: object = None  # the handler that `wrap_handler` has last seen or set
         self._postponed: list[_Wrapper] = []  # those that have got the signal, and not passed it on yet
 
     def watch(self, writes: PendingWrites) -> None:
         """Wait for `writes` at SIGTERM, as long as they exist."""
-        self._watched = [*(watched for watched in self._watched if watched() is not None), weakref.ref(writes)]
+        self._watched.add(writes)
 
     def wrap_handler(self, *, also_default: bool) -> None:
         """Wrap the present handler, unless that is done. Only the main thread can.
@@ -81,13 +81,13 @@ class SigtermGuard:
         if isinstance(present, _Wrapper):
             signal.signal(signal.SIGTERM, present.wrapped or signal.SIG_DFL)
         self.is_stopping = False
-        self._watched = []
+        self._watched.clear()
         self._checked = None
         self._postponed = []
 
     def _open_writes(self) -> list[Write]:
-        alive = filter(None, [watched() for watched in self._watched])
-        return [write for writes in alive for write in writes.in_background()]
+        # A `WeakSet` iterates over a copy and takes no lock, so other threads may add to it meanwhile.
+        return [write for writes in self._watched for write in writes.in_background()]
 
     def _wait_for_writes(self) -> None:
         """Block until the writes have ended, or until one of them has taken as long as an exit allows."""
