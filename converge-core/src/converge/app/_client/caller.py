@@ -68,7 +68,7 @@ class Caller:
         if is_located:
             return None
         # Comparing blocks if the app's store has yet to be opened, or is on a disk or a network.
-        may_block = own_tasks is None or own_tasks.blocking
+        may_block = self.app_store.opening_may_block if own_tasks is None else own_tasks.blocking
         return context if may_block and in_event_loop() else None
 
     async def locate(self) -> None:

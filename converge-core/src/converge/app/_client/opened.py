@@ -52,6 +52,8 @@ class AppStore:
         """Set by the sandbox, which stands in for the workers of other processes. The number is a timeout."""
         self.check_chat_can_end: Callable[[], None] = lambda: None
         """Set by the sandbox, to raise `RuntimeError` where no worker would ever answer the message of a chat."""
+        self.opening_may_block = True
+        """Whether an event loop has to leave the opening of the store to a thread. The sandbox sets it to False."""
         self.forget()
 
     def forget(self) -> None:
@@ -117,9 +119,13 @@ class AppStore:
         return self.is_shared or self.run_until_ended is not None
 
     async def open(self) -> None:
-        """Open the store in a thread, if it is not open yet."""
-        if self.tasks_if_open is None:
+        """Open the store without blocking the event loop, if it is not open yet."""
+        if self.tasks_if_open is not None:
+            return
+        if self.opening_may_block:
             await call_in_thread("converge-open", lambda: self.tasks)
+        else:
+            self._open_tasks()
 
     def require_ended(self, task: Task, timeout: float | None = None) -> Task:
         """Read a task from a memory store that has no workers. Raises `NotOpen` unless it has ended."""
