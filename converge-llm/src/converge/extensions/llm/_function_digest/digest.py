@@ -25,8 +25,14 @@ lazy from collections.abc import Callable, Iterator
 
 from converge.extensions.llm._agent.specialists import AddedAgent
 from converge.extensions.llm._function_digest.constants import describe_constant
-from converge.extensions.llm._function_digest.source import Key, SourceFile, access_path, assigned_names, global_names
-lazy from converge.extensions.llm._function_digest.source import Definition
+from converge.extensions.llm._function_digest.source import (
+    Key,
+    access_path,
+    assigned_names,
+    global_names,
+    source_file_of,
+)
+lazy from converge.extensions.llm._function_digest.source import Definition, SourceFile
 
 _UNKNOWN: Final = sentinel("_UNKNOWN")
 _BUILT_IN: Final = ("<frozen", "<built-in>")
@@ -109,7 +115,7 @@ class _Program:
         """Return the source file of a function. Raises `NoSource`."""
         name = function.__code__.co_filename
         if name not in self._files:
-            self._files[name] = SourceFile(function)
+            self._files[name] = source_file_of(function)
         return self._files[name]
 
     def _has_parts(self, value: object) -> bool:
