@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import patch
 
 import agents
 import pydantic_ai
@@ -12,6 +13,7 @@ from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from converge.app import App, GiveUp, current_call, receive, tool
+from converge.app._workflows.attempt import body_run
 from tests.mcp.conftest import eventually
 
 
@@ -134,4 +136,6 @@ class Office:
             history = self.app.tasks.history(task_id)
             return self.state_of(task_id) == "pending" and history[-1].event == "waiting"
 
-        await eventually(lambda: all(map(is_parked, task_ids)))
+        # A task that waits for a subtask would stay on its worker for two real seconds before it parks.
+        with patch.object(body_run, "_SUBTASK_LINGER_SEC", 0.05):
+            await eventually(lambda: all(map(is_parked, task_ids)))
