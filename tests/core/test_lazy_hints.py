@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.quick, pytest.mark.real_starts]
+pytestmark = pytest.mark.quick
 
 HEAD = """
 import asyncio, typing

@@ -8,6 +8,7 @@ only for type checkers, and `inspect.signature` then raises `NameError`. The fun
 import functools
 import inspect
 from annotationlib import Format, get_annotations
+from traceback import walk_stack
 from typing import Any, get_type_hints
 lazy from collections.abc import Callable
 
@@ -23,12 +24,20 @@ def annotations_of(function: Callable[..., object]) -> dict[str, Any]:
 
 
 def has_pending_hints(function: Callable[..., object]) -> bool:
-    """Return whether a hint uses a name that is not defined yet, also under the future import."""
+    """Return whether a hint uses a name that is not defined yet."""
+    # A hint in quotes, or under the future import, can only find a later name while its module is still running.
+    read_hints = get_type_hints if _is_module_running(function) else get_annotations
     try:
-        get_type_hints(function)
+        read_hints(function)
     except NameError:
         return True
     return False
+
+
+def _is_module_running(function: Callable[..., object]) -> bool:
+    """Return whether the top-level code of the module that defines `function` has not ended."""
+    names = getattr(inspect.unwrap(function), "__globals__", None)
+    return any(frame.f_globals is names and frame.f_code.co_name == "<module>" for frame, _ in walk_stack(None))
 
 
 def update_wrapper(wrapper: Callable[..., object], function: Callable[..., object]) -> None:
