@@ -1,13 +1,9 @@
 """Sphinx: MyST Markdown, the furo theme; no network at build time."""
 
-import gc
 import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
-
-# The pages are millions of objects that stay. At the default, collecting took half of the build.
-gc.set_threshold(1_000_000)
 
 project = "Converge"
 author = "The Converge authors"
@@ -49,4 +45,4 @@ llms_txt_full_build = True
 llms_txt_nested_enabled = False
 llms_txt_suffix_mode = "replace"
 llms_txt_exclude = ["design/*"]
-llms_txt_build_parallel = False  # each build rewrites reference/generated
+llms_txt_build_parallel = False  # both builds write reference/generated

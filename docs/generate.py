@@ -5,7 +5,6 @@ import importlib
 import inspect
 import json
 import re
-import shutil
 import textwrap
 import tomllib
 from collections import defaultdict
@@ -215,7 +214,7 @@ def _spell_parameter_specs(*event: Any) -> tuple[str | None, str | None]:
     def spell(text: str | None) -> str | None:
         if text is None:
             return None
-        text = re.sub(r"(\*(args|kwargs)): ~P\b", r"\1: P.\2", text)
+        text = re.sub(r"(\*(args|kwargs)): ~+P\b", r"\1: P.\2", text)
         return re.sub(r"Callable\[(\[~?P\]|~P), \+?", "Callable[P, ", text)
 
     *_, parameters, result = event
@@ -239,8 +238,14 @@ def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` inst
     pages = {f"{module}.rst": _module(module, exporters) for module in MODULES}
     pages |= {"options.inc": _options(), "http.inc": _http(), "metrics.inc": _metrics()}
     folder = ROOT / "docs/reference/generated"
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
+    for file in folder.iterdir():
+        if file.name not in pages:
+            file.unlink()
     for name, paragraphs in pages.items():
-        (folder / name).write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8")
+        file = folder / name
+        text = "\n\n".join(paragraphs) + "\n"
+        # The build of the Markdown pages comes here too, and would read each rewritten file again.
+        if not file.exists() or file.read_text("utf-8") != text:
+            file.write_text(text, encoding="utf-8")
     return {"parallel_read_safe": True}

@@ -6,8 +6,13 @@
 
 import posixpath
 import re
+from functools import cache
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
+lazy from docutils import nodes
+lazy from sphinx.addnodes import toctree
 lazy from sphinx.application import Sphinx
 
 _DOCS = Path(__file__).parent
@@ -53,7 +58,37 @@ def _add_sidebar(_app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n{options}\n{entries}```\n"
 
 
+def _without_sections(contents: nodes.bullet_list) -> nodes.bullet_list:
+    """Return a copy of a page's table of contents with only its title, and the pages below it."""
+    contents = contents.deepcopy()
+    for title in contents.children:
+        for sections in [child for child in title.children if isinstance(child, nodes.bullet_list)]:
+            if sections.next_node(toctree) is None:
+                title.remove(sections)
+    return contents
+
+
+def _speed_up_sidebar(app: Sphinx) -> None:
+    """Draw the sidebar from the titles alone. For each page, Sphinx would copy the sections and names of all pages."""
+
+    @cache
+    def titles() -> dict[str, nodes.bullet_list]:
+        return {page: _without_sections(contents) for page, contents in app.env.tocs.items()}
+
+    def replace_toctree(_app: Sphinx, _page: str, _template: str, context: dict[str, Any], _tree: object) -> None:
+        draw = context["toctree"]
+
+        def draw_from_titles(**options: object) -> str:
+            with patch.object(app.env, "tocs", titles()):
+                return draw(**options)
+
+        context["toctree"] = draw_from_titles
+
+    app.connect("html-page-context", replace_toctree, priority=100)  # before the theme draws it
+
+
 def setup(app: Sphinx) -> dict[str, bool]:
     """Connect that step."""
+    _speed_up_sidebar(app)
     app.connect("source-read", _add_sidebar)
     return {"parallel_read_safe": True}
