@@ -214,7 +214,7 @@ def _spell_parameter_specs(*event: Any) -> tuple[str | None, str | None]:
     def spell(text: str | None) -> str | None:
         if text is None:
             return None
-        text = re.sub(r"(\*(args|kwargs)): ~+P\b", r"\1: P.\2", text)
+        text = re.sub(r"(\*(args|kwargs)): ~typing\.~P\b", r"\1: P.\2", text)
         return re.sub(r"Callable\[(\[~?P\]|~P), \+?", "Callable[P, ", text)
 
     *_, parameters, result = event
