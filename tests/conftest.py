@@ -6,6 +6,7 @@ import os
 import signal
 import tempfile
 import threading
+from functools import cache
 from pathlib import Path
 lazy from collections.abc import Generator
 
@@ -62,11 +63,20 @@ def pytest_xdist_auto_num_workers() -> int:
     return worker_count()
 
 
+@cache
+def forks_frameworks(file: str) -> bool:
+    """Whether a test file needs the fork servers that have the frameworks loaded, which take seconds to start."""
+    path = Path(__file__).parents[1] / file
+    return not THOROUGH and path.is_file() and b"mark.fork_frameworks" in path.read_bytes()
+
+
 class ByFile(LoadFileScheduling):  # type: ignore[misc]  # xdist ships no types
-    """One process runs all tests of a file, or of one of `SHARED_FOLDERS`."""
+    """One process runs all tests of a file, of one of `SHARED_FOLDERS`, or of the files that fork the frameworks."""
 
     def _split_scope(self, nodeid: str) -> str:
         file: str = super()._split_scope(nodeid)
+        if forks_frameworks(file):
+            return "frameworks"
         folder = file.rpartition("/")[0]
         return folder if folder in SHARED_FOLDERS else file
 
@@ -89,9 +99,13 @@ def pytest_make_collect_report(
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give all workers the same order, with the shared folders first, as they take longest."""
+    """Give all workers the same order, with the files that share a process first, as they take longest."""
+
+    def shares_process(item: pytest.Item) -> bool:
+        return item.nodeid.startswith(SHARED_FOLDERS) or forks_frameworks(item.nodeid.partition("::")[0])
+
     if WORKER:
-        items.sort(key=lambda item: (not item.nodeid.startswith(SHARED_FOLDERS), item.path.parts))
+        items.sort(key=lambda item: (not shares_process(item), item.path.parts))
 
 
 @pytest.hookimpl(tryfirst=True)

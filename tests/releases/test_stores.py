@@ -84,6 +84,8 @@ from tests.releases.samples import (
     until,
 )
 
+pytestmark = pytest.mark.fork_frameworks
+
 ANN, BOB = identity("ann"), identity("bob")
 
 

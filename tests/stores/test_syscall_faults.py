@@ -12,6 +12,8 @@ import pytest
 
 from tests.stores.harness import ENVIRONMENT, run_or_skip
 
+pytestmark = pytest.mark.real_starts
+
 PROBE = str(Path(__file__).with_name("probe.py"))
 
 
