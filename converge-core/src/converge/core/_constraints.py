@@ -13,7 +13,7 @@ class Constraints(TypedDict, total=False, closed=True):
 
     Three kinds of task follow from another one. A *retry* repeats a task that has ended, and a *cleanup* undoes its
     steps: both keep each key, unless that key says otherwise. A *handoff* is a subtask for another agent: it keeps only
-    the keys that say so. The *submitter* is whoever writes `Task(constraints=…)`.
+    the keys that say so. The *submitter* is the code that writes `Task(constraints=…)`.
 
     A stored task may also have keys that only another release knows. Its retry and its cleanup keep those.
     Most values are checked only at the submission, so code that reads a task of an early release may check again.
