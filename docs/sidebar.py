@@ -88,7 +88,7 @@ def _speed_up_sidebar(app: Sphinx) -> None:
 
 
 def setup(app: Sphinx) -> dict[str, bool]:
-    """Connect that step."""
+    """Connect the steps."""
     _speed_up_sidebar(app)
     app.connect("source-read", _add_sidebar)
     return {"parallel_read_safe": True}

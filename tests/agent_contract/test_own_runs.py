@@ -28,7 +28,6 @@ BILLED = Answer("One two three", input_tokens=1_000, output_tokens=10)
 
 
 async def pydantic_ai_run(client, model, stream):
-
     agent = Agent(OpenAIChatModel(model, provider=OpenAIProvider(openai_client=client)))
     if not stream:
         return (await agent.run("Count.")).output
@@ -37,7 +36,6 @@ async def pydantic_ai_run(client, model, stream):
 
 
 async def openai_agents_run(client, model, stream):
-
     agent = agents.Agent("counter", model=agents.OpenAIChatCompletionsModel(model, client))
     if stream:
         result = agents.Runner.run_streamed(agent, "Count.")
@@ -49,7 +47,6 @@ async def openai_agents_run(client, model, stream):
 
 
 async def langchain_run(client, model, stream):
-
     clients = {"async_client": client.chat.completions, "root_async_client": client, "client": object()}
     chat = ChatOpenAI(model=model, base_url=str(client.base_url), api_key="key", stream_usage=True, **clients)
     if stream:

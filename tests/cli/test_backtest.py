@@ -300,7 +300,6 @@ def test_ctrl_c_prints_the_totals_so_far(shop):
 
 @pytest.mark.skipif(IS_WINDOWS, reason="it starts PostgreSQL")
 def test_a_role_that_can_only_read_is_enough(tmp_path):
-
     with LocalPostgres() as server:
         shop = Shop(tmp_path, STORE=server.url)
         with psycopg.connect(server.url, autocommit=True) as connection:

@@ -185,7 +185,6 @@ def test_a_warning_about_a_broken_record_cannot_control_the_terminal(converge: C
 
 
 def test_a_raw_control_character_in_a_warning_is_escaped(converge):
-
     with (
         patch.object(logging.getLogger(), "handlers", []),
         patch.object(logging.lastResort, "formatter", None),  # an earlier command has set it

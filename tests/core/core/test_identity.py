@@ -336,7 +336,6 @@ def test_equality_goes_by_public_key_and_by_being_able_to_sign() -> None:
 
 
 def spellings(secret: bytes) -> list[str]:
-
     return [
         secret.hex(),
         repr(secret)[2:-1],

@@ -43,7 +43,6 @@ def foreign(payload: bytes, timestamp: bytes = b"\xcd\x03\xe8") -> bytes:
 
 
 def wire_leaf(body: bytes) -> bytes:
-
     return hashlib.sha256(b"\x00" + body).digest()
 
 

@@ -29,7 +29,6 @@ def test_each_example_of_the_page_runs(page: str, printed: list[str]) -> None:
 
 
 def test_every_refusal_that_can_be_counted_is_in_the_table() -> None:
-
     code = inspect.getsource(Transport) + inspect.getsource(ReplayWindow)
     reasons = set(re.findall(r'return "(\w+)"', code)) | {"malformed", RETIRED, REVOKED}
     table = set(re.findall(r"`refused_(\w+)`", (DOCS / "messages.md").read_text("utf-8")))

@@ -57,6 +57,5 @@ def test_what_the_package_exports_can_be_had() -> None:
 
 
 def test_every_hook_and_its_argument_is_documented() -> None:
-
     for kind in KINDS:
         assert "`name`" in (getattr(DriverSpecs, f"converge_find_{kind}").__doc__ or "")

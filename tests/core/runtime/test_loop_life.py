@@ -321,7 +321,6 @@ async def test_stop_returns_soon_whatever_ignores_being_cancelled(world: World, 
 
 
 def test_the_steps_of_a_stop_take_less_than_it_promises() -> None:
-
     steps = 4  # on_stop, unregistering, giving claims back, stopping the transport
     assert loop_module._LOOP_END_SEC + steps * (loop_module._STEP_SEC + GRACE_SEC) < _STOP_TIMEOUT_SEC <= 10.0
 

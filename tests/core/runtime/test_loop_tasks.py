@@ -317,7 +317,6 @@ async def test_the_context_of_a_runtime_without_a_task_manager_says_so(world: Wo
 
 
 async def test_the_context_runs_what_blocks_in_the_store_thread(world: World) -> None:
-
     agent = Scripted()
     runtime = await world.started(agent)
     context = agent.context

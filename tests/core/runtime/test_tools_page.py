@@ -40,7 +40,6 @@ def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() ->
 
 
 def test_the_configuration_on_the_page_is_one(tmp_path: Path) -> None:
-
     (text,) = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     file = tmp_path / "converge.toml"
     file.write_text(f'{text}[[agents]]\nuse = "researcher"')
@@ -49,7 +48,6 @@ def test_the_configuration_on_the_page_is_one(tmp_path: Path) -> None:
 
 
 async def test_the_handlers_on_the_page_of_the_runtime_carry_out_what_they_say() -> None:
-
     block = next(each for each in re.findall(r"```python\n(.*?)```", RUNTIME, re.DOTALL) if "HANDLERS" in each)
     made: dict[str, object] = {"__name__": "page"}
     exec(compile(block, "docs/reference/runtime.md", "exec", dont_inherit=True), made)

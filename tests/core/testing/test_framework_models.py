@@ -25,7 +25,6 @@ def check_advice(sandbox, agents, advice):
 
 
 def test_pydantic_ai_overrides_its_model(converge_sandbox):
-
     app, agent = App(), Agent("openai:gpt-5.4-mini", defer_model_check=True)
     sorter = app.add("sorter", agent)
     check_advice(converge_sandbox, [agent], "not an object of Pydantic AI; pass what app.add returned")
@@ -36,7 +35,6 @@ def test_pydantic_ai_overrides_its_model(converge_sandbox):
 
 
 def test_langgraph_gets_a_fake_chat_model(converge_sandbox, monkeypatch):
-
     module = SimpleNamespace(model=None)
 
     def sort(state):

@@ -50,16 +50,13 @@ class PydanticAI:
     run_option = "run"
 
     def agent(self, model=name, *, approval=False, **options):
-
         tools = [Tool(price, requires_approval=approval)]
         return Agent(model, instructions="Be brief.", tools=tools, defer_model_check=True, **options)
 
     def real_model(self):
-
         return OpenAIChatModel(MODEL, provider=OpenAIProvider(api_key="none"))
 
     def model_that_says(self, text):
-
         return TestModel(call_tools=[], custom_output_text=text)
 
 
@@ -74,11 +71,9 @@ class AgentsSDK:
         return Agent("desk", model=model, instructions="Be brief.", tools=tools, **options)
 
     def real_model(self):
-
         return OpenAIChatCompletionsModel(MODEL, AsyncOpenAI(api_key="none"))
 
     def model_that_says(self, text):
-
         return ScriptedModel([[assistant_message(text)]])
 
 
@@ -283,7 +278,6 @@ def test_one_script_serves_handoffs_and_agents_as_tools(converge_sandbox):
 
 
 def test_the_sdk_makes_no_trace_of_a_replaced_agent(converge_sandbox, monkeypatch):
-
     traces, processor = DefaultTraceProvider(), Mock()
     traces.set_disabled(False)
     traces.set_processors([processor])

@@ -65,7 +65,6 @@ async def test_whatever_a_provider_raises_is_counted_and_goes_no_further(kind: A
 @pytest.mark.parametrize("kind", [Model, pytest.param(TextModel, marks=pytest.mark.soak)])
 async def test_a_provider_that_hangs_is_given_up(kind: Any) -> None:
     def hang(_: Any) -> Any:
-
         return asyncio.sleep(120) if kind is Model else time.sleep(5)
 
     one = agent(kind(hang), timeout_sec=0.05)

@@ -81,7 +81,6 @@ async def from_an_mcp_server(app, monkeypatch):
 
 @asynccontextmanager
 async def to_an_mcp_client(app, monkeypatch):
-
     registry = ToolRegistry()
     async with on_the_loop(app, monkeypatch) as served:
         registry.register(served)
@@ -98,7 +97,6 @@ async def to_an_mcp_client(app, monkeypatch):
 
 @asynccontextmanager
 async def from_a_remote_agent(app, monkeypatch):
-
     to_parts = remote_agent.to_parts
     monkeypatch.setattr(remote_agent, "to_parts", lambda text: to_parts(text.replace("no luck", build_log("Ann"))))
     async with remote_agent.serving() as remote:

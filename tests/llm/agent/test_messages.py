@@ -477,7 +477,6 @@ async def test_a_provider_that_says_it_calls_no_functions_is_asked_for_text() ->
 
 
 def test_every_decision_has_a_shape() -> None:
-
     assert set(DECISIONS) == set(approvals.DECISIONS)
 
 

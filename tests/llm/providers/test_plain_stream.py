@@ -63,7 +63,6 @@ async def test_a_wrapper_sees_the_call_and_changes_neither_request_nor_reply(ven
 @pytest.mark.filterwarnings("ignore:.*opentelemetry:DeprecationWarning")  # the tracer imports a module that has moved
 @pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning:opentelemetry")
 async def test_a_tracer_for_opentelemetry_sees_each_call(monkeypatch):
-
     # These are restored here, because the `uninstrument` of older versions fails.
     for package in (anthropic.resources, anthropic.resources.beta):
         for resource in (package.Messages, package.AsyncMessages):

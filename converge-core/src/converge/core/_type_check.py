@@ -104,7 +104,6 @@ def _conformed_items(value: Any, kind: Any, args: tuple[Any, ...], where: str) -
 
 
 def _convert_to_hint(value: object, hint: Any, where: str) -> object:  # noqa: ANN401  # as above
-
     data = encode(value)
     try:
         converted = decode(data, for_msgspec(hint), is_json=False)

@@ -173,7 +173,6 @@ def _metadata_of(folders: dict[str, _Folder]) -> list[tuple[str, frozenset[tuple
 
 
 def _scan() -> Iterator[PluginInfo]:
-
     kinds = {group: kind for kind, group in GROUPS.items()}
     for name in sorted(_distributions_with_plugins()):
         try:

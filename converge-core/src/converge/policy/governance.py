@@ -425,7 +425,6 @@ def _electorate_size(context: Mapping[str, object], votes: object, counted: Tall
 
 
 def _exact_fraction(share: float) -> Fraction:
-
     return Fraction(repr(float(share)))
 
 

@@ -464,7 +464,6 @@ class CommandContract(PluginContract):
     """Pairs of arguments, as typed in a shell, and a text that the output contains."""
 
     def _invoke(self, plugin: str, arguments: str) -> str:
-
         command = default_manager().find(self.kind, plugin)
         assert isinstance(command, click.Command)
         assert command.help, "give the command a docstring, for --help"

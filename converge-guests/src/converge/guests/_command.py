@@ -365,7 +365,6 @@ def verify(
 
 
 def _read_receipts(file: io.BufferedReader) -> ReceiptFile:
-
     try:
         text = read_text(file, name=file.name, limit=_MAX_FILE_BYTES)
     except ValueError as error:

@@ -87,7 +87,6 @@ def revoke(name: str, app: App, *, reason: str | None = None) -> None:
 
 
 def _seconds(option: str, duration: float | timedelta) -> float:
-
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if type(seconds) not in (int, float) or not 0 < seconds < _LONGEST_SEC:
         raise GuestError(

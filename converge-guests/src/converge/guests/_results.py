@@ -58,7 +58,6 @@ class _Base64(str):
 
 
 def _problem(schema: dict[str, Any], value: Any, *, of_function: bool) -> str | None:  # noqa: ANN401  # as above
-
     kind = _stricter_validator(
         jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator), of_function
     )

@@ -104,7 +104,6 @@ def _is_django_connection(connection: object) -> bool:
 
 
 def _insert_with_sqlalchemy(connection: Any, request: str) -> object:  # noqa: ANN401  # see `_find_insert`
-
     # Not `text`, which a session that routes its reads would send to a replica.
     return connection.execute(insert(table("converge_outbox", column("request"))).values(request=request))
 

@@ -72,5 +72,4 @@ def needs(view: StoreView) -> Iterator[Need]:
 
 
 def _parse_problem(stored: object) -> Problem:
-
     return msgspec.convert(stored, Problem)

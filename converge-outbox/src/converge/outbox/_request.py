@@ -37,8 +37,6 @@ _FIELDS: Final = frozenset({"name", "inputs", "task_id", *_OPTIONS})
 
 def encode_request(name: str, inputs: Mapping[str, object], options: SubmitOptions) -> tuple[str, str]:
     """Return the id of a new task, and its request. Raises `TypeError` or `ValueError` if a worker would refuse it."""
-    # Every run and many commands import this package, and most submit nothing.
-
     _check_arguments(name, inputs, options)
     fields: dict[str, Any] = {"name": name, **options}
     fields["inputs"] = {parameter: _as_plain(value, f"the input {parameter!r}") for parameter, value in inputs.items()}

@@ -111,7 +111,6 @@ class PostgresTable(Table):
         self._password = self._settings.get("password", "")
 
     def _open_connection(self) -> object:
-
         if self._connection is None:
             # No prepared statements, which a pooler may not support.
             self._connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._settings)
@@ -122,7 +121,6 @@ class SQLiteTable(Table):
     _placeholder = "?"
 
     def __init__(self, path: Path) -> None:
-
         self._driver_errors = (sqlite3.Error, OSError)
         self._path = path.absolute()
         self._inode = 0
@@ -131,7 +129,6 @@ class SQLiteTable(Table):
             self._open_connection()
 
     def _open_connection(self) -> object:
-
         inode = self._path.stat().st_ino
         if inode != self._inode:  # a developer has deleted the database, and migrated again
             self.close()

@@ -173,7 +173,6 @@ async def test_an_award_to_another_kind_lapses(app, paid):
 
 
 def test_the_stored_names_of_the_kinds_do_not_change():
-
     kinds = {Renamed: "worker", LLMAgent: "llm", LangGraphAgent: "langgraph", PydanticAIAgent: "pydantic-ai"}
     assert {each: _kind_of(object.__new__(type("Mine", (each,), {}))) for each in kinds} == kinds
 

@@ -585,7 +585,6 @@ def test_workflows_that_ask_an_llm_agent(folder):
 @pytest.mark.soak
 @pytest.mark.timeout(1_800)
 def test_on_postgresql_in_real_time(folder):
-
     with LocalPostgres() as server, ExitStack() as stores:
         schemas = (f"test_{number}" for number in itertools.count())
 

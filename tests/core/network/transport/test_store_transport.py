@@ -578,7 +578,6 @@ async def test_the_plugin_named_store_takes_the_store_of_the_run() -> None:
 
 
 async def test_the_last_stop_leaves_no_task_and_no_thread(village: Village) -> None:
-
     before = {thread.name for thread in threading.enumerate()}
     alice = await village.start(ALICE)
     await alice.stop()

@@ -173,7 +173,6 @@ class AppPool:
         reserve_price: float | None,
         timeout: float | timedelta,
     ) -> Plain:
-
         await self._program._wait_for_runs()  # for members that were just added
         terms = {"reverse": reverse, "second_price": second_price, "reserve_price": reserve_price}
         call = self._new_poll_request("bid", item, timeout, terms=terms)
@@ -198,7 +197,6 @@ class AppPool:
         timeout: float | timedelta,
         rules: dict[str, Any],
     ) -> Plain:
-
         if not isinstance(options, list | tuple):
             raise ValueError(f"options must be a list, not {options!r}")
         await self._program._wait_for_runs()  # as above
@@ -218,7 +216,6 @@ class AppPool:
         return _ballot_report(ballot)
 
     def _new_poll_request(self, kind: str, question: Plain, timeout: float | timedelta, **fields: Any) -> Call:
-
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not issubclass(type(seconds), Real):
             raise TypeError(f"timeout must be a number of seconds or a timedelta, not {timeout!r}")

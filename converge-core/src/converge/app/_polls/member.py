@@ -126,7 +126,6 @@ class Member(Worker):
         return decision or SendMessage(call.reply({"pass": True}))
 
     async def _bid(self, call: Message) -> Decision | None:
-
         store = self.context.store
         auction_id = str(call.payload["auction"])
         assert store is not None  # an app has one
@@ -146,7 +145,6 @@ class Member(Worker):
         return None if amount is None else SubmitBid(auction_id, amount, self.name)
 
     async def _vote(self, call: Message) -> Decision | None:
-
         assert self.context.pools is not None  # an app has them
         ballot = await self.context.run(PoolBallots(self.context.pools).get, str(call.payload["ballot"]))
         if ballot is None or ballot.is_closed:

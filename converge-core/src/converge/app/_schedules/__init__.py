@@ -22,7 +22,6 @@ lazy from converge.runtime._lane_alarm import LaneAlarm
 
 @asynccontextmanager
 async def _serve(run: RunContext, _options: None) -> AsyncIterator[None]:
-
     await run._node.caller(run.store)(retire_removed_schedules, run._config, run.store)
     _follow_stored(run)
     yield
@@ -33,7 +32,6 @@ def _follow_stored(run: RunContext) -> None:
 
     @cache
     def schedules() -> DueSchedules:
-
         return DueSchedules(run.tasks)
 
     def submit_due() -> float:
@@ -46,7 +44,6 @@ def _follow_stored(run: RunContext) -> None:
 
 
 def _needs(view: StoreView) -> Iterable[Need]:
-
     return late_schedules(view)
 
 

@@ -218,7 +218,6 @@ class Stream:
                 yield item
 
     def _open(self) -> TaskStream:
-
         return TaskStream(self._client.caller.tasks(), self._handle._latest_id, after=self._after, **self._options)
 
     def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:

@@ -218,7 +218,6 @@ class _Tasks(Registered):
         return worker
 
     async def _subscribe(self, context: AgentContext) -> asyncio.Task[None]:
-
         assert context.tasks is not None  # a worker has them
         is_new = await context.node.caller(context.tasks)(self.subscription.save, versioned(context.tasks.store))
         if is_new and getattr(context.tasks.store, "networked", False):

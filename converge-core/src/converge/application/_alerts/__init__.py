@@ -64,12 +64,10 @@ class Options:
 
 
 def _serve(run: RunContext, options: Options) -> AbstractAsyncContextManager[None]:
-
     return serve(run, options)
 
 
 def _needs(view: StoreView) -> Iterable[Need]:
-
     return own_needs(view)
 
 

@@ -187,7 +187,6 @@ class RunLease:
         return attrs.asdict(attrs.evolve(self._record, agents=[], settings={}, renewed_at=self._clock.time()))
 
     def _read(self) -> None:
-
         with self._follower.applying() as (is_complete, changes):
             new = [key for key, _, _ in changes if key not in self._seen and key != self._key]
             setups: dict[str, Any] = self._store.get_many(map(_setup_key, new))

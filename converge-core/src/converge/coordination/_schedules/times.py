@@ -36,7 +36,6 @@ class Schedule:
     """
 
     def __init__(self, when: str | float | timedelta, timezone: str = "UTC") -> None:
-
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
         except ZoneInfoNotFoundError, ValueError, OSError:

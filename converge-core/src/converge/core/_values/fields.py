@@ -202,7 +202,6 @@ def _field_of_attrs(field: Any, hint: object) -> Field:  # noqa: ANN401  # an at
 
 
 def _fields_of_struct(kind: Any) -> list[Field]:  # noqa: ANN401  # a class of msgspec
-
     try:
         infos = structs.fields(kind)
     except NameError:  # as in `_resolved_hints`
@@ -231,7 +230,6 @@ def _field_of_pydantic(name: str, info: Any) -> Field:  # noqa: ANN401  # pydant
 
 
 def _default_of_pydantic(info: Any) -> object:  # noqa: ANN401  # as above
-
     return MISSING if info.default is PydanticUndefined else info.default
 
 

@@ -56,7 +56,6 @@ def _refused_in_class(data: Plain, hint: Hint) -> list[str]:
 
 
 def _refused_by_pydantic(data: dict[str, Plain], kind: Any) -> list[Field]:  # noqa: ANN401  # pydantic is optional
-
     try:
         kind.__pydantic_validator__.validate_python(copied(data))
     except ValidationError as error:

@@ -211,7 +211,6 @@ class HttpServer:
             writer.transport.abort()  # what was to be sent is sent by now, or never will be
 
     async def _answer_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
         response, head = await self._build_response(connection, reader, writer)
         if response is not None:
@@ -310,7 +309,6 @@ async def _wait_closed(reader: asyncio.StreamReader) -> None:
 
 
 async def _read_body(connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
-
     if connection.they_are_waiting_for_100_continue:
         writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     body = bytearray()
@@ -330,7 +328,6 @@ async def _read_body(connection: h11.Connection, reader: asyncio.StreamReader, w
 async def _read_request(
     connection: h11.Connection, reader: asyncio.StreamReader, count: Callable[[int], None]
 ) -> h11.Request | None:
-
     received = 0
     while True:
         event: Any = connection.next_event()

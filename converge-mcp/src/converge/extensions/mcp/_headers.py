@@ -57,7 +57,6 @@ async def header_value(name: str, function: HeaderFunction) -> Secret | None:
 
 
 async def _result_of(function: HeaderFunction) -> object:
-
     if inspect.iscoroutinefunction(function):
         return await function()
     # A limiter of its own: functions that hang for one user must not use up the threads of the others.

@@ -218,7 +218,6 @@ class OpenTelemetry:
             await self.stop_async()
 
     def _open(self) -> None:
-
         options = self._options
         headers = {key: value.reveal() for key, value in self._options.headers.items()}
         endpoint = None if options.endpoint is None else options.endpoint.rstrip("/")

@@ -247,7 +247,6 @@ class Controls:
 
     @cached_property
     def _nodes(self) -> NodeDirectory:
-
         return NodeDirectory(self._tasks.store)
 
 
