@@ -9,7 +9,8 @@ lazy from collections.abc import Collection, Iterable, Iterator, Mapping
 from attrs import Factory, define
 
 from converge._backtest.call_texts import describe_call, describe_subtask
-from converge.app._workflows.identity.call_identity import Request, digest_in, identity_of
+from converge.app._workflows.identity.call_identity import Request, identity_of
+from converge.app._workflows.identity.equal_calls import digest_in
 from converge.coordination._journal import MARK, Entry, Fields, JournalLog, Mark
 from converge.coordination._sessions.unfinished_turns import TURN_MARK
 from converge.coordination._step_results import is_recorded_outcome

@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple
 lazy from collections.abc import Iterable, Iterator
 
 from converge.coordination._attachments import attachment_key
-from converge.coordination._journal import PAID, JournalLog, is_done
+from converge.coordination._journal import PAID, JournalLog, is_compensated, is_done
 from converge.coordination._payments.inner_calls import read_inner_calls
 from converge.coordination._payments.unrepeated import EarlierCall
 from converge.core._lineage import digest
@@ -183,7 +183,7 @@ def _calls_in(tasks: TaskStore, record: TaskRecord) -> Iterator[EarlierCall]:
 
     run = StoredRun(log, journal, record)
     for entry_key, entry in run.effects():
-        is_taken_back = entry.get("compensated") or (entry.get("undone") and not entry.get("stays"))
+        is_taken_back = is_compensated(entry) or (entry.get("undone") and not entry.get("stays"))
         # A step that only encloses the tools of a graph has no key of its own to compare.
         if entry["kind"] == "step" and not is_taken_back and ("paid_keys" not in entry or entry.get("paid")):
             yield run.call_in(entry_key, entry)

@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple
 lazy from collections.abc import Iterable, Mapping
 
 # Oldest first. The first one also stands for all before it, whose pages name no release.
-_RELEASES: Final = ("0.6", "0.7", "0.8", "0.9", "0.10")
+_RELEASES: Final = ("0.6", "0.7", "0.8", "0.9", "0.10", "0.11")
 RELEASE: Final = _RELEASES[-1]
 """The release whose rules this code follows. It changes with those rules, and not with the version."""
 
@@ -65,6 +65,8 @@ OPTIONAL_PURPOSES: Final = Rule(since="0.10")
 """Each call that a deploy may add to an agent's loop, or remove from it, has a `purpose`; see `optional_by_name`."""
 SORTED_SETS: Final = Rule(since="0.10")
 """The body gets its stored sets in sorted order. Before, a loop made its calls in the order of their hashes."""
+HANDLERS: Final = Rule(since="0.11")
+"""Each step in a handler has `may_refund`, and a compensation that the body has called has `settles`."""
 
 
 def optional_by_name(calls: Mapping[str, Mapping[str, Any]]) -> set[str]:

@@ -102,7 +102,7 @@ class Journal:
     how often those have occurred.
 
     Calls are steps, subtasks, `sleep`, `receive`, `answer`, `ask`, votes, auctions and `publish`. Two asyncio tasks may
-    not make an equal call without a `key`, except `sleep`.
+    make equal calls, but may not share a step's `key`, an approval or the name of an event.
 
     Several waits finish in the order of their events, even if no worker was running then. A batch or `gather` of
     subtasks does not wake the workflow for each one. In a retry, the `task` that a `Worker` gets has the retry's id.
@@ -121,17 +121,20 @@ class Journal:
         *,
         key: str | None = None,
         approval: bool = False,
+        harmless: bool = False,
     ) -> Coroutine[Any, Any, Plain]:
         """Await `body()` and store its result, or return the stored one. Only a digest of `arguments` is kept.
 
         With `approval`, or if `[approvals]` names `InvokeTool:<name>`, a person is asked first. Awaiting the step
         raises `TaskFailed` if `body` raised or was not approved, in each attempt alike. `Retry` ends the attempt
-        as parking does, unless the caller has an `except` that names it.
+        as parking does, unless the caller has an `except` that names it. `harmless` is the option of `App.step`.
         """
         check_text(name, "the name of a step")
         check(arguments)
         _check_approval(approval)
-        run_or_replay = self._identify_step(Request("step", name, arguments, key), body, approval)
+        check_harmless(harmless, name)
+        request = Request("step", name, arguments, key, is_harmless=harmless)
+        run_or_replay = self._identify_step(request, body, approval)
         return run_or_replay()
 
     def _identify_step(
@@ -512,6 +515,7 @@ class Journal:
             # A person may then also have to compare it with a later call.
             if call.name in replay.writer.paying_steps:
                 replay.note(call, shown=call.shown)
+        replay.record_settlement(call)
         # The grants may still refuse the step, which then has nothing to compensate. So under a grant, it is
         # `Replay.record_allowed` that records the compensation.
         is_compensation_new = call.compensation is not None and "compensation" not in replay.entries[call.entry_key]
@@ -730,6 +734,12 @@ async def _refuse_other_values() -> NoReturn:
 def _check_approval(approval: object) -> None:
     if type(approval) is not bool:
         raise TypeError(f"approval must be True or False, not {approval!r:.80}; for a rule, use @app.step or @tool")
+
+
+def check_harmless(harmless: object, step_name: str) -> None:
+    """Raise `TypeError` unless the option `harmless` of a step is a bool."""
+    if type(harmless) is not bool:
+        raise TypeError(f"{step_name}: harmless must be True or False, not {harmless!r:.80}")
 
 
 def _may_overlap(replay: Replay, call: Call) -> bool:

@@ -24,10 +24,10 @@ from converge.app._current_replay import current_replay, lasting_subtasks, named
 from converge.app._endings import GiveUp, reason_of
 from converge.app._grants import refusal_of, require_grant
 from converge.app._typed_function import TypedFunction
-from converge.app._workflows.api.journal import Binding, compensation_of, current_journal
+from converge.app._workflows.api.journal import Binding, check_harmless, compensation_of, current_journal
 from converge.app._workflows.api.step_retries import StepRetries
 from converge.app._workflows.identity.added_defaults import earlier_forms
-from converge.app._workflows.identity.call_identity import Request
+from converge.app._workflows.identity.call_identity import Request, entry_key_digest
 from converge.app._workflows.identity.call_terms import FunctionTerms
 from converge.coordination._grants import Receipt
 from converge.core._approval_rules import Approval, ApprovalRule
@@ -66,6 +66,7 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
         backoff: float | timedelta = 1.0,
         timeout: float | timedelta | None = None,
         compensate: object = None,
+        harmless: bool = False,
         name: str | None = None,
     ) -> None:
         typed = TypedFunction(function)
@@ -74,6 +75,8 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
             check_text(name, f"{typed.function.__name__}: the name")
         self.name = name or typed.function.__name__
         typed.compensate_with(compensate)
+        check_harmless(harmless, self.name)
+        self._is_harmless = harmless
         self._typed = typed
         self._rule = ApprovalRule.of(approval, typed.function)
         self._approval = approval is not False  # whether a call may need a person
@@ -88,6 +91,8 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
         where = f"{of.function.__name__}: its compensation {self.name}"
         if own.compensation is not None:
             raise TypeError(f"{where} has a compensation itself, which would never run; use another step")
+        if self._is_harmless:
+            raise TypeError(f"{where} takes a step back, so it is not harmless; remove harmless=True")
         if "result" in own._parameters and "result" in of._parameters:
             raise TypeError(f"{where} gets the result as `result`, so rename the parameter of that name")
         missing = own._required - {*of._parameters, "result"}
@@ -132,6 +137,16 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
         names = offered.keys() - {POSITIONAL, UNNAMED} if typed.takes_any_name else typed._parameters
         return {name: offered[name] for name in names if name in offered}
 
+    def _arguments_among(self, offered: dict[str, Plain]) -> dict[str, Plain]:
+        """Return all that this step would get of the `offered` arguments, with its defaults, for a comparison."""
+        return self._typed.plain_defaults | plain_inputs(self._inputs_among(offered))
+
+    def _digests_among(self, offered: dict[str, Plain]) -> set[str]:
+        """Return the digests of the calls without a key that give this step those of the `offered` arguments."""
+        inputs = self._inputs_among(offered)
+        forms = [plain_inputs(inputs), *earlier_forms(self._typed, inputs)]
+        return {entry_key_digest(Request("step", self.name, arguments)) for arguments in forms}
+
     def _unfit_objects(self, offered: dict[str, Plain]) -> list[str]:
         """Return why this step, as a compensation, could not restore the objects among the `offered` arguments."""
         inputs = self._inputs_among(offered)
@@ -167,7 +182,9 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
         journal = current_journal()
         compensation = compensation_of(self._typed, inputs, journal._replay)
         terms = FunctionTerms(plain, self._typed.plain_defaults)
-        request = Request("step", self.name, plain, self._key, earlier, compensation, terms=terms)
+        request = Request(
+            "step", self.name, plain, self._key, earlier, compensation, terms=terms, is_harmless=self._is_harmless
+        )
         run = functools.partial(self._run, inputs, journal._replay)
         screen = functools.partial(self._screen, inputs)
         attempt = journal._replay.attempt

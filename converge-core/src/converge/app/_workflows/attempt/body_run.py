@@ -34,11 +34,12 @@ from converge.app._workflows.undo.compensations import owed, to_carry
 from converge.app._workflows.undo.slips import is_slip
 from converge.app._workflows.undo.unbegun import has_never_begun
 from converge.coordination._journal import WARNING, drop_facts_since
-from converge.coordination._refunds import NOT_RESUMED, is_retry_by_person, possible_refunds, question_about
+from converge.coordination._refunds import LAST_ERROR, refund_stop
 from converge.coordination._streams.questions import store_reply
 from converge.core._holds import Hold
 from converge.core._user_code import call_user_code
 from converge.core.errors import CallFailed
+from converge.core.text import shorten_error
 from converge.core.tools import calling, current_call
 from converge.observability._error_copy import copy_error, stand_for
 from converge.runtime._work.origins import origin_of, with_origin
@@ -46,7 +47,7 @@ lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
 lazy from converge.app._workflows.identity.call_sites import Project
 lazy from converge.app._workflows.undo.cleanup import Cleanup
 lazy from converge.app._workflows.undo.compensations import Compensation
-lazy from converge.coordination._journal import Fields, JournalLog
+lazy from converge.coordination._journal import Fields
 lazy from converge.core.task import Task
 lazy from converge.runtime._work.job import Attempt
 
@@ -381,7 +382,9 @@ class BodyRun:
             error = Retry()
 
         self._record_for_retry(changes)
-        if not replay.is_agent and (stop := refund_stop(self._attempt.task, self._writer.log)) is not None:
+        if not replay.is_agent and (stop := refund_stop(self._writer.log, self._attempt.task.id)) is not None:
+            # After a crash, or in a retry by a parent, another attempt has to report this error.
+            self._record({LAST_ERROR: {"text": shorten_error(reason_of(failure)), "types": types_of(failure)}})
             error = _give_up(f"{reason_of(failure)}; {stop}", failure)
         raise error
 
@@ -479,18 +482,6 @@ class BodyRun:
             replay.close()
             if self._writer.attempt.is_lost:
                 await self._writer.delete_late_writes()
-
-
-def refund_stop(task: Task, log: JournalLog) -> str | None:
-    """Return why a workflow must not go on until a person has said whether a payment was taken back, or None."""
-    refunds = possible_refunds(log)
-    # A likely refund always needs an answer. An unlikely one needs it if a person has retried the task, and an earlier
-    # task has recorded the step: that may have been after her retry, as in a cleanup, so she was not asked about it.
-    has_earlier_step = any(log.calls[refund.step_key].get("by", task.id) != task.id for refund in refunds)
-    is_unasked = has_earlier_step and is_retry_by_person(task)
-    if is_unasked or any(refund.is_likely for refund in refunds):
-        return f"{NOT_RESUMED} {question_about(refunds, log, task.id)}"
-    return None
 
 
 def _wake_ups(body: Body) -> dict[str, list[str]]:

@@ -48,7 +48,7 @@ from converge.app._workflows.identity.call_sites import site_of
 from converge.app._workflows.reruns.run import KeyedCall, identity_in, round_of
 from converge.app._workflows.undo.cleanup import Cleanup, handles_cancel
 from converge.app._workflows.undo.failures import Failures, StartedCall
-from converge.app._workflows.undo.refunds import values_given_to
+from converge.app._workflows.undo.own_compensations import OwnCompensations
 from converge.app._workflows.undo.step_leases import RunningSteps
 from converge.coordination._journal import MARK
 from converge.core._doubts import inherit
@@ -102,12 +102,11 @@ class Replay:
         # What this attempt has to repeat: the recorded events (`facts`), apart from the calls that a deploy may remove.
         self._optional_keys = self._recorded_optional_keys()
         self.facts = self._recorded_facts()
-        # A step pays if it reads its `once_key`. A journal that follows the rule `PAYMENTS` notes that in the field
-        # `paid`. An older one does not, and may have steps that were declared to undo another call.
-        knows_payments = writer.log.follows(PAYMENTS)
-        self.failures = Failures(self.entries, knows_payments=knows_payments)
+        self.failures = Failures(self.entries)
         """Follows the errors of calls, to decide what a retry does again."""
-        self._refunded_by_body = () if knows_payments else calls_met_by_undos(self.entries)
+        self._own_compensations = OwnCompensations(writer.log, attempt.agent._steps)
+        # A journal from before the rule `PAYMENTS` may have steps that were declared to undo another call.
+        self._refunded_by_body = () if writer.log.follows(PAYMENTS) else calls_met_by_undos(self.entries)
         """The calls that the body has begun to take back itself. A compensation would do that a second time."""
 
         # The lambda is needed because `order` is made below, from `body`.
@@ -291,7 +290,9 @@ class Replay:
             raise self.fail(error) from None
 
         # `sys.exception()` is the error that the body is handling, if it makes the call in an `except` or `finally`.
-        self.failures.note_call(StartedCall(call, sys.exception(), values_given_to(request)))
+        self.failures.note_call(StartedCall(call, sys.exception()))
+        if call.compensation is not None:
+            self._own_compensations.note_call(call.entry_key, call.compensation[0])
         if self.cleanup is not None:
             self.cleanup.note_call(call)
         entry = self.entries.get(call.entry_key)
@@ -318,10 +319,18 @@ class Replay:
 
     def _update_replayed(self, call: Call, entry: Entry) -> None:
         """Bring the `entry` of an earlier attempt up to date, now that the body has made its call again."""
+        # A harmless step may tidy up after a failure, so it has to run after each.
+        if entry.get("is_for_last_failure"):
+            handles_new_failure = call.is_harmless and self.failures.is_handling_failed_call(call)
+            self.writer.note(call.entry_key, {"is_for_last_failure": False})
+            if handles_new_failure:
+                self.writer.note(call.entry_key, {"again": True})
+
         has_ended = "ended_at" in entry
         # A call without an outcome stays loose until it ends; see `note`.
         if has_ended:
             self._bind_if_loose(call, entry)
+            self.record_settlement(call)
 
         # The code that has recorded the call may have declared no compensation, and this code may. But a step owes
         # none while it waits for its approval, or before its grants have allowed it.
@@ -372,7 +381,7 @@ class Replay:
         # The effect may depend on which branch or timeout came first, so begin to store the order up to here.
         if self.may_race:
             self.writer.push()
-        occurrence = self._calls.next_entry_key(digest(kind, value))
+        occurrence = self._calls.entry_keys.take_next(digest(kind, value))
         return digest(self.writer.id, occurrence, *self._round())
 
     def once_key(self, call: Call | None = None) -> str:
@@ -590,6 +599,14 @@ class Replay:
         self.writer.expect_compensation()
         if "compensation" not in self.entries[call.entry_key]:
             self.writer.note(call.entry_key, {"compensation": [*call.compensation, self.once_key(call)]})
+
+    def record_settlement(self, call: Call) -> None:
+        """If the step `call` is the compensation of an earlier call, and has its arguments, record that it is."""
+        if call.name not in self._own_compensations.candidates:
+            return
+        settled_key = self._own_compensations.settle(call)
+        if settled_key is not None and "settles" not in self.entries[call.entry_key]:
+            self.writer.note(call.entry_key, {"settles": settled_key})
 
     async def record_allowed(self) -> None:
         """Store the compensation of the calling step, whose grants have just allowed it, before its function runs.
@@ -866,7 +883,7 @@ class Replay:
         fields["branch"] = branch.name
         # A call in an `except` or `finally` block names its task. By that, a retry can tell that the error which is
         # being handled dates from an earlier task; see `Failures.is_inherited`.
-        if sys.exception() is not None:
+        if sys.exception() is not None or branch.handled_errors:
             fields["by"] = self.attempt.task.id
         return fields
 

@@ -10,8 +10,8 @@ of that task, to run its `finally` blocks and its compensations.
 import logging
 lazy from collections.abc import Awaitable, Callable
 
-from converge.app._endings import GiveUp, Parked, Retry, reason_of
-from converge.app._workflows.attempt.body_run import BodyRun, refund_stop
+from converge.app._endings import GiveUp, Parked, Retry, reason_of, with_types
+from converge.app._workflows.attempt.body_run import BodyRun
 from converge.app._workflows.attempt.journal_writer import JournalWriter, needs_replay
 from converge.app._workflows.deploys.dry_run import try_code
 from converge.app._workflows.deploys.mismatch import Held, JournalMismatch, ValueMismatch
@@ -19,13 +19,16 @@ from converge.app._workflows.identity.call_sites import project_of
 from converge.app._workflows.reruns.other_arguments import LeftOutRuns
 from converge.app._workflows.reruns.rerun import Rerun
 from converge.app._workflows.undo.compensation_run import CompensationRun
-from converge.app._workflows.undo.compensations import changes_for_retry, owed
+from converge.app._workflows.undo.compensations import owed, prepare_retry
+from converge.app._workflows.undo.own_compensations import unnoted_settlements
 from converge.app._workflows.undo.step_leases import open_for_cleanup
 from converge.coordination._journal import MARK, is_done
 from converge.coordination._payments.stops import Stops
+from converge.coordination._refunds import LAST_ERROR, drop_harmless, refund_stop
 from converge.coordination.errors import ClaimLost
 from converge.core._holds import Hold
 from converge.core._lineage import cleanup_id, workflow_kind
+from converge.core._migrations.journal_rules import HANDLERS
 from converge.core._user_code import call_user_code
 from converge.core.text import command_text
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -79,15 +82,14 @@ class Runner:
         # so that it can still clean up.
         if "grants" in task.constraints and not writer.log.calls:
             await require_grant(writer.attempt)
-        if self._is_workflow and (stop := refund_stop(task, writer.log)) is not None:
-            raise GiveUp(stop)
+        has_run_before = bool(writer.log.calls or writer.log.restarted)
+        if has_run_before and self._is_workflow:
+            _note_old_settlements(writer)
+            _require_no_refund(writer)
         is_same_code = await self._require_fit(writer, work)
 
-        # A retry has a new id, and the journal of the first task. It has to make the compensated calls anew.
-        is_retry = writer.id != task.id
-        if is_retry:
-            for entry_key, fields in list(changes_for_retry(writer.log)):  # a list, because each note changes the log
-                writer.note(entry_key, fields)
+        if has_run_before:
+            prepare_retry(writer.log, writer.note)
         if "parent" in task.constraints:
             await self._find_earlier_runs(writer)
 
@@ -122,6 +124,7 @@ class Runner:
         found = await writer.on_store(writer.tasks._tasks.read, ended_id)
         ended = None if found is None else found[0]
         await open_for_cleanup(writer, ended)
+        _note_old_settlements(writer)
         # A task that has failed has run its `finally` blocks itself, so its body is not run again.
         runs_body = needs_replay(writer.log, ended_id, ended)
         is_same_code = await self._require_fit(writer, work if runs_body else None)
@@ -218,6 +221,27 @@ class Runner:
         state = "is held, as" if isinstance(mismatch, Held) else "waits for code that fits it:"
         _log.warning("task %s %s %s. See `%s`", task_id, state, mismatch, command_text("why", task_id))
         return Parked(0.0, str(mismatch), unfit_code=self.project.version)
+
+
+def _require_no_refund(writer: JournalWriter) -> None:
+    """Raise `GiveUp` if a step in a handler may have taken back an earlier one, and no person has said otherwise."""
+    log = writer.log
+    # The present code counts, so a deploy that declares a step harmless lets the waiting retries go on.
+    steps = writer.attempt.agent._steps
+    for entry_key, fields in drop_harmless(log, lambda name: name in steps and steps[name]._is_harmless):
+        writer.note(entry_key, fields)
+
+    if (stop := refund_stop(log, writer.attempt.task.id)) is not None:
+        last_error = log.marks.get(LAST_ERROR, {})
+        reason = last_error.get("text")
+        raise with_types(GiveUp(f"{reason}; {stop}" if reason else stop), last_error.get("types", []))
+
+
+def _note_old_settlements(writer: JournalWriter) -> None:
+    """Note which compensations the body has called itself, if the release that wrote the journal has not."""
+    if not writer.log.follows(HANDLERS):
+        for entry_key, fields in [*unnoted_settlements(writer.log, writer.attempt.agent._steps)]:
+            writer.note(entry_key, fields)
 
 
 async def _drop_compensations_of_stopped_calls(writer: JournalWriter) -> None:

@@ -28,6 +28,10 @@ class Branch:
             self.kind = (*parent.kind, (function, born))
         self.is_cleanup = False
         self.has_made_calls = False
+        self.recorded_name: str | None = None
+        """Its name in the journal, once it has made a recorded call that no other branch has made."""
+        self.handled_errors: tuple[BaseException, ...] = ()
+        """The errors in whose `except` or `finally` it was started, or one of its ancestors."""
         self.error: BaseException | None = None
         """The error with which the branch has ended, if any."""
         self._counts: Counter[object] = Counter()

@@ -8,6 +8,7 @@ project has started.
 
 import asyncio
 import inspect
+import sys
 from functools import partial
 from typing import Any, NamedTuple, cast
 lazy from collections.abc import Callable, Coroutine, Iterable
@@ -60,6 +61,8 @@ class LoopEvents:
         function = self._function_to_name_after(coro, written)
         branch = Branch(parent, function, (*parent.stack, *stack), replay.failures.count)
         branch.is_cleanup = cleanup is not None and cleanup.has_cancelled.is_set() and cleanup.is_reacting(parent)
+        handled = sys.exception()
+        branch.handled_errors = parent.handled_errors if handled is None else (handled, *parent.handled_errors)
         replay.may_race = True
 
         is_end_a_fact = is_own and not is_call(written) and not is_work_of_tracer(written)

@@ -37,8 +37,9 @@ class JournalMismatch(Exception):
         """Return the failure of a task whose code has not changed, so that no other code would help."""
         return GiveUp(
             f"the workflow is not deterministic: {self}, although no deploy has changed it. Compute what varies "
-            "(time, random ids, flags) in a step, and loop over `sorted(…)` of a set that the body has made. If the "
-            "new path is wanted, use `converge retry --changed`"
+            "(time, random ids, flags) in a step, loop over `sorted(…)` of a set that the body has made, and start "
+            "branches that begin with an equal call in the same order each time. If the new path is wanted, use "
+            "`converge retry --changed`"
         )
 
     def in_agent(self) -> GiveUp:

@@ -1,15 +1,16 @@
-"""Matching a call to its entry in the journal: by name and arguments, and among equal calls by occurrence. No I/O.
+"""Matching a call to its entry in the journal: by name and arguments, and then by `equal_calls`. No I/O.
 
 The entry key of a call is `<digest>:<occurrence>`. The digest covers the kind, the name, and the key or else the
 arguments.
 """
 
 import os
-from collections import Counter, defaultdict
+from collections import defaultdict
 from typing import Literal, NamedTuple
 lazy from collections.abc import Callable, Collection, Iterable, Mapping
 
 from converge.app._endings import GiveUp
+from converge.app._workflows.identity.equal_calls import EntryKeys, digest_in
 from converge.core._lineage import digest
 from converge.core._task_text import show_call
 lazy from converge.app._workflows.concurrency.branches import Branch
@@ -31,11 +32,6 @@ type Purpose = Literal["effect", "model", "hook", "bookkeeping", "permit", "reca
 """
 
 MAX_CALLS = 100_000
-_HOW_TO_TELL_APART = {
-    "step": "give each a key: {name}.options(key=…)",
-    "task": 'give each a key that no other task uses: {name}.options(key=f"{{current_call().once_key}}:…")',
-    "approval": "give each a key",
-}
 
 
 class Request(NamedTuple):
@@ -53,6 +49,8 @@ class Request(NamedTuple):
     """What an agent's call asks for, if its `key` only says where in the conversation the call stands."""
     terms: Terms | None = None
     """What decides the outcome of the call, beside its arguments."""
+    is_harmless: bool = False
+    """Whether the step is declared to take back no earlier one."""
 
 
 class Call(NamedTuple):
@@ -70,6 +68,7 @@ class Call(NamedTuple):
     earlier_arguments: Plain = None
     """The arguments with which it was recorded, if a deploy has added to them."""
     compensation: tuple[str, dict[str, Plain]] | None = None
+    is_harmless: bool = False
     repeats: str | None = None
     """The entry key of the failed call that this one repeats. That call may have acted, so both have one `once_key`."""
 
@@ -90,10 +89,9 @@ class Calls:
     def __init__(self, recorded: Mapping[str, Entry], facts: Facts) -> None:
         self._recorded = {**recorded}
         self._facts = facts
-        self._counts: Counter[str] = Counter()  # the highest occurrence of each digest
+        self.entry_keys = EntryKeys(self._recorded)
         self._total = 0
-        self._sleeps: set[str] = set()  # the entry keys that are taken
-        self._branches: dict[str, object] = {}  # by digest: the first branch to make such a call
+        self._branches: dict[str, Branch] = {}  # by digest: the branch of each call that no other branch may make
         self._loose: defaultdict[str, set[str]] = defaultdict(set)  # by name: digests that may recur anywhere, or never
         for entry_key, entry in recorded.items():
             if entry.get("loose") and not entry.get("undone"):
@@ -105,15 +103,13 @@ class Calls:
         name = request.name
         key = request.key
         call_digest = entry_key_digest(request)
-        is_one_task = kind == "task" and key is not None  # equal keys name one task, so no results can be swapped
-        may_be_shared = is_one_task or kind == "sleep"
-        first_branch = self._branches.setdefault(call_digest, branch)
-        if first_branch is not branch and not may_be_shared:
-            how = _HOW_TO_TELL_APART.get(kind, "give each a name of its own").format(name=name)
-            same = "arguments" if key is None else "key"
+        # A key hides the arguments of a step, and an event or an approval may be meant for only one of the branches.
+        may_be_shared = kind in ("task", "sleep") or (kind == "step" and key is None)
+        if not may_be_shared and self._branches.setdefault(call_digest, branch) is not branch:
+            label = "key" if kind in ("step", "approval") else "name"
             raise GiveUp(
-                f"two branches (asyncio tasks) call the {kind} {name!r} with the same {same}, so their results could "
-                f"be swapped after a restart; {how}"
+                f"two branches (asyncio tasks) call the {kind} {name!r} with the same {label}, so one could get the "
+                f"other's result; give each a {label} of its own"
             )
 
         self._total += 1
@@ -123,7 +119,7 @@ class Calls:
                 "subtasks"
             )
 
-        entry_key, earlier = self._find(call_digest, request, branch, site)
+        entry_key, earlier = self._find(call_digest, request, branch)
         is_guarded = key is None and kind in ("step", "task")
         return Call(
             entry_key,
@@ -135,21 +131,11 @@ class Calls:
             request.arguments if request.content is None else request.content,
             earlier,
             request.compensation,
+            request.is_harmless,
         )
 
-    def next_entry_key(self, call_digest: str) -> str:
-        """Take the entry key for the next occurrence of a digest. An undone call is made anew, under another key."""
-        while True:
-            self._counts[call_digest] += 1
-            entry_key = f"{call_digest}:{self._counts[call_digest]}"
-            if not self._recorded.get(entry_key, {}).get("undone"):
-                return entry_key
-
-    def _find(self, call_digest: str, request: Request, branch: Branch, site: Site | None) -> tuple[str, Plain]:
+    def _find(self, call_digest: str, request: Request, branch: Branch) -> tuple[str, Plain]:
         """Return the entry key of a call, and its recorded arguments if a deploy has added fields with defaults."""
-        if request.kind == "sleep":
-            return self._take_sleep(call_digest, branch), None
-
         # The digests of the recorded calls that this may be: the next one of its branch, or else any loose one.
         expected = self._loose.get(request.name, set())
         next_entry_key = self._facts.next_in_branch(branch.name)
@@ -160,16 +146,9 @@ class Calls:
             for arguments in request.earlier():
                 earlier = digest(request.kind, request.name, None, arguments)
                 if earlier in expected:
-                    return self.next_entry_key(earlier), arguments
-        return self.next_entry_key(call_digest), None
-
-    def _take_sleep(self, call_digest: str, branch: Branch) -> str:
-        """Return the entry key of a sleep. A branch gets the one that it had, in whichever order the branches come."""
-        entry_key = self._facts.next_in_branch(branch.name)
-        while entry_key is None or digest_in(entry_key) != call_digest or entry_key in self._sleeps:
-            entry_key = self.next_entry_key(call_digest)
-        self._sleeps.add(entry_key)
-        return entry_key
+                    return self.entry_keys.take(earlier, branch, has_arguments=bool(arguments)), arguments
+        has_arguments = bool(request.arguments) or request.key is not None
+        return self.entry_keys.take(call_digest, branch, has_arguments=has_arguments), None
 
 
 def entry_key_digest(request: Request) -> str:
@@ -207,8 +186,3 @@ def fields_for_backtests(request: Request, hidden: Collection[str]) -> Entry:
 def first_entry_key(request: Request) -> str:
     """Return the entry key of the first such call."""
     return f"{entry_key_digest(request)}:1"
-
-
-def digest_in(entry_key: str) -> str:
-    """Return the part of an entry key that equal calls share."""
-    return entry_key.rpartition(":")[0]

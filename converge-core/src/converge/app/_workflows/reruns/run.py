@@ -4,8 +4,9 @@ from typing import NamedTuple
 
 from attrs import define, field
 
-from converge.app._workflows.identity.call_identity import Request, digest_in, entry_key_digest
-from converge.coordination._journal import can_be_taken_back, is_done
+from converge.app._workflows.identity.call_identity import Request, entry_key_digest
+from converge.app._workflows.identity.equal_calls import digest_in
+from converge.coordination._journal import can_be_taken_back, is_compensated, is_done
 from converge.coordination._payments.unrepeated import EarlierCall
 from converge.core._lineage import digest
 from converge.core._migrations.undos import is_undo, target_of
@@ -71,7 +72,7 @@ def read_run(stored: StoredRun, *, has_failed: bool) -> Run:
         if entry_key in undone:
             run.undone_keys |= {key, call.paid_with or key}
             continue
-        if entry.get("maybe_undone"):
+        if entry.get("maybe_undone") and call.has_paid is not False:
             run.maybe_undone_keys.add(key)
         run.calls[KeyedCall(entry["name"], identity_in(entry_key, entry), key, stored.round)] = call
         if entry.keys().isdisjoint(("identity", "once_key", "doubt")):
@@ -128,13 +129,13 @@ def _undone_entries(entries: dict[str, Entry], *, has_failed: bool) -> set[str]:
     undone = set()
     undos = set()
     for entry_key, entry in entries.items():
-        is_compensated = entry.get("compensated") or (has_failed and "compensation" in entry)
+        is_taken_back = is_compensated(entry) or (has_failed and "compensation" in entry)
         if (target := target_of(entry)) is not None and is_done(entry):
             undone.add(target)
             undos.add(entry_key)
         elif entry.get("undone") and is_undo(entry):
             undos.add(entry_key)
-        elif is_compensated or (entry.get("undone") and not entry.get("stays")):
+        elif is_taken_back or (entry.get("undone") and not entry.get("stays")) or entry.get("settles") in undone:
             undone.add(entry_key)
     # If none of this journal's calls was taken back, its undos have taken back the work of other code. That work keeps
     # its key, so the undos have to keep theirs, and are not returned.

@@ -21,6 +21,7 @@ from converge.app._workflows.undo.ended_tasks import lease_end, read_with_cleanu
 from converge.app._workflows.undo.unbegun import has_never_begun
 from converge.core.task import TaskState
 lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.app._workflows.identity.call_identity import Call, Request
 lazy from converge.app._workflows.identity.call_sites import Project
 lazy from converge.app._workflows.undo.compensations import Compensation
 lazy from converge.coordination._journal import Entry
@@ -35,6 +36,13 @@ class _Unordered(ClientCalls):
     def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
         super().__init__(attempt, writer, project)
         self.cleanup = None  # there is no body to cancel
+        settlers = {entry["settles"]: entry_key for entry_key, entry in self.entries.items() if "settles" in entry}
+        self._settlers = {step.key: settlers.get(step.entry_key) for step in owed(writer.log)}
+        """By the key of a compensation: the call of it that the body has begun, and that has not succeeded."""
+
+    def identify(self, request: Request) -> Call:
+        """Give a compensation the `once_key` of the body's own call of it, since that call may have acted."""
+        return super().identify(request)._replace(repeats=self._settlers.get(request.key or ""))
 
     def _recorded_facts(self) -> Facts:
         return Facts({})

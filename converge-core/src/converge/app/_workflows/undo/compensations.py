@@ -1,6 +1,7 @@
 """The compensations that a journal holds as data. No I/O.
 
-A compensation is *owed* until it has run, which it does only if its task does not complete.
+A compensation is *owed* until it has run, which it does only if its task does not complete. It is not owed either once
+the body has called it; see `own_compensations`.
 
 Before a call with a compensation begins, its entry gets `"compensation": [name of the step, arguments, once_key]`.
 Under a grant, that happens only when the grant has allowed the call. `unbegun` finds the subtasks that owe nothing.
@@ -12,12 +13,12 @@ step also covers the earlier calls, once their workflow has replayed.
 """
 
 from typing import NamedTuple
-lazy from collections.abc import Iterator
+lazy from collections.abc import Callable
 
 from converge.app._endings import GiveUp
 from converge.app._workflows.concurrency.facts import MADE
-from converge.coordination._journal import LOOSE, MARK, loosen_since
-lazy from converge.coordination._journal import Fields, JournalLog
+from converge.coordination._journal import LOOSE, MARK, is_compensated, loosen_since
+lazy from converge.coordination._journal import Entry, Fields, JournalLog, Mark
 lazy from converge.core.plain import Plain
 
 _CARRIED = MARK + "compensation:"
@@ -36,21 +37,24 @@ class Compensation(NamedTuple):
     """Whether the store has refused the subtask in some attempt."""
 
 
-def owed(log: JournalLog) -> list[Compensation]:
-    """Return the compensations that have not run, oldest first."""
-    carried = [
+def carried(log: JournalLog) -> list[Compensation]:
+    """Return the compensations that are owed from before the latest restart, oldest first."""
+    return [
         Compensation(_CARRIED + key, name, arguments, key, result, subtask)
         for name, arguments, key, result, subtask in log.restarted.get("compensations", ())
         if _CARRIED + key not in log.marks  # it gets that mark when it has run
     ]
+
+
+def owed(log: JournalLog) -> list[Compensation]:
+    """Return the compensations that have not run, oldest first."""
     own = []
     for entry_key, entry in log.calls.items():
-        is_taken_back = entry.get("compensated") or entry.get("undone")
-        if "compensation" in entry and not is_taken_back:
+        if "compensation" in entry and not is_compensated(entry) and not entry.get("undone"):
             name, arguments, key = entry["compensation"]
             is_unsent = bool(entry.get("unsent"))
             own.append(Compensation(entry_key, name, arguments, key, entry.get("result"), entry.get("task"), is_unsent))
-    return carried + own
+    return carried(log) + own
 
 
 def to_carry(compensations: list[Compensation]) -> list[Plain]:
@@ -58,23 +62,44 @@ def to_carry(compensations: list[Compensation]) -> list[Plain]:
     return [[step.name, step.arguments, step.key, step.result, step.subtask] for step in compensations]
 
 
-def changes_for_retry(log: JournalLog) -> Iterator[tuple[str, Fields]]:
-    """Yield what makes a retry do the compensated calls again, under new keys. Raises `GiveUp` if it cannot.
+def prepare_retry(log: JournalLog, note: Callable[[str, Fields], None]) -> None:
+    """Have the next replay make the compensated calls again, under new keys. Raises `GiveUp` if it cannot.
 
-    Those calls may return other results, so the order of what followed the first of them no longer binds the retry.
-    Any other call that the retry makes again keeps its result.
+    Those calls may return other results, so the order of what followed the first of them no longer binds the replay.
+    Any other call that it makes again keeps its result. `note` adds fields to an entry of `log`.
     """
-    if any(entry_key.startswith(_CARRIED) for entry_key in log.marks):
+    # That may loosen a call which has settled an even earlier one, so look again.
+    while redone := {entry_key: entry for entry_key, entry in log.calls.items() if _needs_redo(entry, log)}:
+        places = [place for entry in redone.values() if (place := entry.get(MADE))]
+        changes = [*loosen_since(log, min(places))] if places else []
+        for entry_key, fields in changes:
+            note(entry_key, fields)
+        for entry_key in redone:
+            note(entry_key, {"undone": True, **LOOSE})
+
+    if any(entry_key.startswith(_CARRIED) and _is_missing(mark, log) for entry_key, mark in log.marks.items()):
         raise GiveUp(
             "steps from before its last restart() were compensated; only `converge retry --fresh` can retry it"
         )
 
-    redone = {
-        entry_key: entry
-        for entry_key, entry in log.calls.items()
-        if entry.get("compensated") and not entry.get("undone")
-    }
-    if places := [place for entry in redone.values() if (place := entry.get(MADE))]:
-        yield from loosen_since(log, min(places))
-    for entry_key in redone:
-        yield entry_key, {"undone": True, **LOOSE}
+
+def _needs_redo(entry: Entry, log: JournalLog) -> bool:
+    """Return whether a replay must not get the recorded outcome of a call."""
+    if entry.get("undone"):
+        return False
+    if "settles" in entry:  # its result would stand for the refund of a call that is made anew
+        return bool(log.calls.get(entry["settles"], {}).get("undone"))
+    return "compensation" in entry and _is_missing(entry, log)
+
+
+def _is_missing(entry: Entry | Mark, log: JournalLog) -> bool:
+    """Return whether the effect of a call was taken back, and the body may go on as if it stood."""
+    if entry.get("compensated"):
+        return True
+    if "settled_by" not in entry:
+        return False
+    # The body knows of its own compensation only as long as each replay has to call that again.
+    settler = log.calls[entry["settled_by"]]
+    # `converge retry --changed` loosens all calls, and has those replayed that the new code still makes.
+    is_only_accepted = settler.get("accepted") and settler.get(MADE) and not settler.get("after_failure")
+    return bool(settler.get("loose")) and not is_only_accepted

@@ -10,13 +10,14 @@ Errors are compared by `id`, and `at` is the index of a call in the order in whi
 """
 
 import asyncio
-from typing import NamedTuple, cast
+from typing import NamedTuple
 lazy from collections.abc import Collection, Container, Mapping
 
 from converge.app._workflows.undo.refunds import RecordedCall, find_refunds
 from converge.coordination._journal import IF_CANCELLED, LOOSE, MARK
 lazy from converge.app._workflows.concurrency.branches import Branch
 lazy from converge.app._workflows.identity.call_identity import Call
+lazy from converge.app._workflows.undo.refunds import Handler
 lazy from converge.coordination._journal import Entry, Fields
 
 _NO_FACTS: Entry = {"place": None, "seen": None}
@@ -27,8 +28,16 @@ class StartedCall(NamedTuple):
 
     call: Call
     handling: BaseException | None
-    given: tuple[int, ...]
-    """What `refunds` compares of its arguments."""
+
+    @property
+    def handled_errors(self) -> list[BaseException]:
+        """Each error in whose handler the call was made. A handler includes its branches and inner handlers."""
+        errors = (self.handling, *self.call.branch.handled_errors)
+        return [cause for error in errors if error is not None for cause in causes_of(error)]
+
+    def handles_any(self, error_ids: Container[int]) -> bool:
+        """Return whether the call was made in a handler of one of these errors."""
+        return any(id(error) in error_ids for error in self.handled_errors)
 
 
 class _Raised(NamedTuple):
@@ -46,13 +55,10 @@ class Failures:
 
     A failure that escapes from the body is tried again, and so are the other failures of that function, unless the body
     has acted on them. What the body has acted on replays, so that it takes the same path.
-
-    `knows_payments` says whether each step in `entries` that has read its key has the field `paid`.
     """
 
-    def __init__(self, entries: Mapping[str, Entry], *, knows_payments: bool = True) -> None:
+    def __init__(self, entries: Mapping[str, Entry]) -> None:
         self._entries = entries
-        self._knows_payments = knows_payments
         self._begun: list[StartedCall] = []
         self._raised: list[_Raised] = []
 
@@ -100,11 +106,15 @@ class Failures:
             if id(raised.error) in causes and raised.entry_key in self._entries
         ]
 
+    def is_handling_failed_call(self, call: Call) -> bool:
+        """Return whether the body makes `call` in the handler of a call that has failed, or was cancelled."""
+        return self.begun(call).handles_any({id(raised.error) for raised in self._raised})
+
     def is_inherited(self, error: BaseException, task_id: str) -> bool:
         """Return whether `error` dates from before the retry `task_id`, as when a cancel has cut its handler short."""
         causes = self._cause_ids(error)
         failed = [entry_key for entry_key in self.escaped(error) if "error" in self._entries[entry_key]]
-        handlers = [begun.call.entry_key for begun in self._begun if id(begun.handling) in causes]
+        handlers = [begun.call.entry_key for begun in self._begun if begun.handles_any(causes)]
         # `by` is the id of the task that has recorded the failure, or has made the call in a handler.
         made_by = (self._entries.get(entry_key, {}).get("by", task_id) for entry_key in (*failed, *handlers))
         return any(maker_id != task_id for maker_id in made_by)
@@ -132,15 +142,28 @@ class Failures:
             if is_reopened or (is_timeout and raised.entry_key not in staying):
                 forgotten.append(raised)
         self._forget(forgotten, changes)
-        return self._mark_loose(reactions, self._calls_after(forgotten), changes)
+        later = self._calls_after(forgotten)
+        return self._mark_loose(reactions, later, changes, self._handlers_of(error, escaped, later))
+
+    def _handlers_of(self, error: BaseException, escaped: list[_Raised], later: Container[int]) -> dict[int, Handler]:
+        """Return the calls that were made in a handler of `error` or of its causes, and what a retry does there.
+
+        `later` are the calls after a failure that the retry will not replay.
+        """
+        # The error of a call has as its context the one in whose handler the call was made. That one went no further.
+        of_calls = {id(raised.error) for raised in self._raised}
+        passed = self._reactions_to({id(cause) for cause in causes_of(error, ends=of_calls)}, escaped)
+        in_handlers = self._reactions_to(_ids_of_causes(error), escaped)
+        return {at: "left" if at in passed or at in later else "resumed" for at in in_handlers}
 
     def _reactions_to(self, causes: Container[int], escaped: list[_Raised]) -> set[int]:
         """Return the calls that were made in a handler of these errors, or of a cancellation that followed them."""
         first_after = self._first_call_after(escaped)
         reactions = set()
         for at, begun in enumerate(self._begun):
-            handles_later_cancel = at >= first_after and isinstance(begun.handling, asyncio.CancelledError)
-            if id(begun.handling) in causes or handles_later_cancel:
+            handles_cancel = any(isinstance(error, asyncio.CancelledError) for error in begun.handled_errors)
+            handles_later_cancel = handles_cancel and at >= first_after
+            if begun.handles_any(causes) or handles_later_cancel:
                 reactions.add(at)
         return reactions
 
@@ -205,41 +228,44 @@ class Failures:
         """Like `after_error`, for a `Retry` of the body. The failures of its calls stay, and what has followed them."""
         of_calls = {id(raised.error) for raised in self._raised}
         own_errors = {id(cause) for cause in causes_of(error) if of_calls.isdisjoint(_ids_of_causes(cause))}
-        reactions = {at for at, begun in enumerate(self._begun) if id(begun.handling) in own_errors}
-        return self._mark_loose(reactions, (), {})
+        reactions = {at for at, begun in enumerate(self._begun) if begun.handles_any(own_errors)}
+        return self._mark_loose(reactions, (), {}, dict.fromkeys(reactions, "left"))
 
     def after_cleanup(self, cleanup_keys: Container[str]) -> dict[str, Fields]:
         """Like `after_error`, for a retry of a task that was cancelled. `cleanup_keys` are the reactions to that."""
         unfinished = [entry_key for entry_key, entry in self._entries.items() if "ended_at" not in entry]
         changes: dict[str, Entry] = {entry_key: {"again": True} for entry_key in unfinished}
         reactions = {at for at, begun in enumerate(self._begun) if begun.call.entry_key in cleanup_keys}
-        return self._mark_loose(reactions, (), changes)
+        return self._mark_loose(reactions, (), changes, dict.fromkeys(reactions, "left"))
 
     def _mark_loose(
-        self, reactions: Collection[int], later: Collection[int], changes: dict[str, Entry]
+        self,
+        reactions: Collection[int],
+        later: Collection[int],
+        changes: dict[str, Entry],
+        handlers: Mapping[int, Handler],
     ) -> dict[str, Fields]:
         """Return `changes` with the field `loose` for the calls that a retry need not make.
 
         Those are the `reactions`, which the body has made because of the failure or the cancel, and the `later` calls,
         which have only followed a failure. Both are indexes into `_begun`. A reaction also loses its place in the
-        recorded order. The result also says which reactions may have taken back a payment; see `refunds`.
+        recorded order. The result also says what the calls in `handlers` may have taken back; see `refunds`.
         """
         recorded = []
         for at, begun in enumerate(self._begun):
             entry_key = begun.call.entry_key
             if entry_key not in self._entries:
                 continue
-            recorded.append(RecordedCall(begun.call, self._entries[entry_key], begun.given, at in reactions))
+            recorded.append(RecordedCall(begun.call, self._entries[entry_key], handlers.get(at)))
             if at in reactions:
                 changes[entry_key] = changes.get(entry_key, {}) | LOOSE | _NO_FACTS
             elif at in later:
                 changes[entry_key] = changes.get(entry_key, {}) | LOOSE
 
-        merged: dict[str, Fields] = {**changes}
-        if reactions:
-            for entry_key, fields in find_refunds(recorded, knows_payments=self._knows_payments).items():
-                merged[entry_key] = cast("Fields", {**changes.get(entry_key, {}), **fields})
-        return merged
+        if handlers:
+            for entry_key, fields in find_refunds(recorded).items():
+                changes[entry_key] = changes.get(entry_key, {}) | fields
+        return {**changes}
 
     def _cause_ids(self, error: BaseException) -> set[int]:
         """Return the ids of `error` and its causes. An error that was dealt with is not the cause of a failed call."""
@@ -264,10 +290,8 @@ class Failures:
         for begun in self._begun:
             call = begun.call
             is_recorded_effect = call.has_effect and call.entry_key in self._entries
-            if begun.handling is None or not is_recorded_effect:
-                continue
-            if "error" not in self._entries[call.entry_key]:
-                found |= _ids_of_causes(begun.handling)
+            if is_recorded_effect and "error" not in self._entries[call.entry_key]:
+                found |= {id(error) for error in begun.handled_errors}
         return found
 
     def _acted_on(self, causes: Container[int], reactions: Container[int]) -> set[str]:
@@ -342,15 +366,15 @@ def end_of(branch: Branch) -> str:
     return f"{MARK}end:{branch.name}"
 
 
-def causes_of(error: BaseException | None) -> list[BaseException]:
-    """Return `error` and all that have led to it."""
+def causes_of(error: BaseException | None, *, ends: Container[int] = ()) -> list[BaseException]:
+    """Return `error` and all that have led to it. The errors whose ids are in `ends` count as having no causes."""
     found: dict[int, BaseException] = {}
     waiting = [] if error is None else [error]
     while waiting:
         current = waiting.pop()
         if id(current) not in found:
             found[id(current)] = current
-            waiting += _next_causes(current)
+            waiting += [] if id(current) in ends else _next_causes(current)
     return [*found.values()]
 
 
