@@ -991,10 +991,9 @@ async def test_a_branch_does_not_get_the_result_of_an_equal_call_of_another(upgr
     async with fair.app.workers():
         await fair.raffle.handle(fair.saved("later")).send("left")
         for task_id in (fair.saved("later"), fair.app.tasks.requeue(fair.saved("refused"))):
-            with pytest.raises(TaskFailed, match="two branches"):
-                await fair.raffle.handle(task_id)
+            assert await fair.raffle.handle(task_id) == [2, 1]
     for name in ("later", "refused"):
-        assert without_keys(fair.effects_of(name)) == ["draw", "right is done"]
+        assert booked(fair.effects_of(name)) == ["draw", "right is done", "draw", "left is done"]
 
 
 @since(0, 10)
@@ -1003,6 +1002,10 @@ async def test_a_payment_stands_after_an_alert_and_after_the_answer_of_a_person(
     names = ("alerted", "stands", "redone")
     refunded, _, paid_anew = station.effects_of("redone")
     async with station.app.workers():
+        # The alert is not declared harmless, so its waiting retry asks too.
+        with pytest.raises(TaskFailed, match=r"not resumed, as alert_staff ran .* harmless=True"):
+            await station.sell.handle(station.saved("alerted"))
+        station.save("alerted", station.app.tasks.requeue(station.saved("alerted"), same=True))
         for name in names:
             assert await station.sell.handle(station.saved(name)) == f"receipt of {name}"
     assert {name: without_keys(station.effects_of(name)) for name in names} == {
@@ -1079,10 +1082,10 @@ async def test_workflows_that_have_called_a_compensation_end_and_a_retry_books_a
         ship.app.tasks.cancel_task(ship.saved("cancelled"))
         await until(lambda: ship.has_ended(f"{ship.saved('cancelled')}~cleanup"))
     changed = ["book 1", "free 1", "book 2"]
-    # A cleanup also runs a compensation that the body has called. No two of these calls have the same key.
+    # The cleanup of 0.10 has freed a room again that the body had freed. No two of these calls have the same key.
     assert {name: booked(ship.effects_of(name)) for name in ship.NAMES} == {
         "kept": changed,
-        "cancelled": [*changed, "free 2", "free 1"],
+        "cancelled": [*changed, "free 2"],
         "failed": ["book 1", "free 1", "free 1", "book 1", "send"],
     }
     assert len(ship.effects) == len(set(ship.effects))

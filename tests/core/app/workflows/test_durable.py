@@ -91,7 +91,7 @@ async def test_many_branches_on_a_real_event_loop_are_not_taken_for_a_stop(app, 
 
 
 @virtual
-async def test_identical_calls_in_two_branches_fail_unless_they_have_keys(app, pay):
+async def test_two_branches_may_make_equal_calls_but_not_with_one_key(app, pay):
     async def branch(key):
         return await (pay.options(key=key) if key else pay)("same")
 
@@ -100,8 +100,9 @@ async def test_identical_calls_in_two_branches_fail_unless_they_have_keys(app, p
         return await asyncio.gather(*map(branch, keys), return_exceptions=True)
 
     assert await finish(app, job.submit(["a", "b"])) == [1, 2]
-    with pytest.raises(TaskFailed, match=r"two branches .* give each a key: pay.options\(key=…\)"):
-        await finish(app, job.submit([None, None]))
+    assert await finish(app, job.submit([None, None])) == [3, 4]
+    with pytest.raises(TaskFailed, match=r"two branches .* step 'pay' with the same key.* give each a key of its own"):
+        await finish(app, job.submit(["a", "a"]))
 
 
 @pytest.mark.parametrize("seconds", [0, 5], ids=["finished", "in flight"])
@@ -162,6 +163,10 @@ async def test_a_retry_repeats_the_failure_that_escaped_and_replays_the_handled_
 
     call = app.step(flaky) if kind == "step" else app.task(flaky).submit
 
+    @app.step(harmless=True)
+    async def alert() -> None:
+        paid.append("alert")
+
     @app.workflow(retries=1)
     async def job() -> None:
         with pytest.raises(TaskFailed, match="ValueError: handled"):
@@ -169,7 +174,7 @@ async def test_a_retry_repeats_the_failure_that_escaped_and_replays_the_handled_
         try:
             await call("escapes")
         except TaskFailed:
-            await pay("alert")
+            await alert()
             raise
         await pay("done")
 

@@ -68,13 +68,14 @@ async def test_a_parent_that_has_not_run_the_compensation_resumes_the_subtask(sh
 @pytest.mark.quick
 @cases(
     ("seconds", "effects"),
-    {"before the retry": (1, "pay ship refund"), "during the retry": (150, "pay ship refund ship")},
+    {"before the retry": (1, "pay ship tidy"), "during the retry": (150, "pay ship tidy ship")},
 )
 @virtual
 async def test_a_cancel_does_not_undo_again_what_a_failed_attempt_has_undone(shop, seconds, effects):
     shop.world.failures["ship"] = 1
-    body = "try:\n    await pay(); await ship(); await receive('never')\nfinally: await refund()"
-    shop.start(body, "retries=1, backoff=100")
+    tidy = "@app.step(harmless=True)\nasync def tidy(): await world.do('tidy')\n---\n"
+    body = "try:\n    await pay(); await ship(); await receive('never')\nfinally: await tidy()"
+    shop.start(tidy + body, "retries=1, backoff=100")
     await shop.work(seconds)
     shop.handle.cancel()
     await shop.work(15)
@@ -217,6 +218,7 @@ async def test_an_effect_in_the_store_does_not_overtake_the_record_of_its_call(s
 @virtual
 async def test_a_handler_keeps_its_result_in_a_retry(shop):
     shop.world.failures["ship"] = 2
-    shop.start("try: await pay(); await ship()\nexcept BaseException: await alert('late'); raise", "retries=2")
+    send = "@app.step\nasync def send(): await world.do('ship', has_key=False)\n---\n"
+    shop.start(send + "try: await send()\nexcept BaseException: await alert('late'); raise", "retries=2")
     await shop.finish()
-    assert shop.world.effects == "pay ship alert:late ship ship"
+    assert shop.world.effects == "ship alert:late ship ship"

@@ -36,6 +36,7 @@ def read(store):
         (["0.9"], 3),
         (["0.10"], 4),
         (["0.11"], 4),
+        (["0.12"], 4),
         (["0.9", "0.10"], 3),
         (["0.10", "0.7", "0.9"], 1),
     ],
@@ -48,7 +49,7 @@ def test_a_journal_follows_the_rules_of_its_oldest_page(releases, rule_count):
 def test_a_new_page_names_this_release():
     store = journal_of()
     read(store).append("order", 1, [])
-    assert store.get(f"{PREFIX}0")["release"] == "0.10"
+    assert store.get(f"{PREFIX}0")["release"] == "0.11"
 
 
 def test_a_journal_follows_all_rules_after_a_restart():

@@ -47,6 +47,11 @@ class Shop:
         async def unkeyed(text: str) -> None:
             effects.append("unkeyed")
 
+        @app.step(harmless=True)
+        async def harmless(text: str) -> None:
+            assert current_call().once_key
+            effects.append("harmless")
+
         @app.workflow(retries=retries, backoff=0)
         async def sell(order: str, waits: bool = False) -> str:
             receipt = None
@@ -72,6 +77,7 @@ class Shop:
         self.ship = ship
         self.keyed = keyed
         self.unkeyed = unkeyed
+        self.harmless = harmless
         self.sell = sell
         self.sell_for = sell_for
         self.sell_plainly = sell_plainly
@@ -98,20 +104,23 @@ REFUND = REFUNDS["reads its key and gets the order"]
 ALERT = ALERTS["gets the order"]
 
 
-@pytest.mark.parametrize("form", REFUNDS)
-async def test_an_automatic_retry_stops_after_a_step_that_looks_like_a_refund(form):
-    shop = Shop(REFUNDS[form], retries=2)
+@pytest.mark.parametrize("form", REFUNDS | ALERTS)
+@pytest.mark.parametrize("is_charge_keyed", [True, False])
+async def test_an_automatic_retry_stops_after_any_step_whatever_it_gets_or_reads(form, is_charge_keyed):
+    shop = Shop((REFUNDS | ALERTS)[form], retries=2, is_charge_keyed=is_charge_keyed)
     async with shop.app.workers():
-        with pytest.raises(TaskFailed, match=r"the carrier is closed; .*keyed ran .* --redo charge.* --same"):
+        with pytest.raises(TaskFailed, match=r"the carrier is closed; .*keyed ran .* --redo charge.* --same") as failed:
             await shop.sell.submit("A-7")
     assert shop.effects.count("ship") == 1
+    assert failed.value.raised(ConnectionError)
+    assert re.search(r"harmless=True .* retries= .* compensate=", failed.value.reason)
 
 
-@pytest.mark.parametrize("form", ALERTS)
-async def test_an_automatic_retry_goes_on_after_an_alert(form):
-    shop = Shop(ALERTS[form], retries=1)
+async def test_no_retry_asks_about_a_harmless_step():
+    shop = Shop(lambda shop, order, receipt: shop.harmless(receipt), retries=1, outages=2)
     async with shop.app.workers():
-        assert await shop.sell.submit("A-7") == "receipt 1"
+        assert await shop.retry(await shop.failed(shop.sell.submit("A-7"))) == "receipt 1"
+    assert shop.effects == ["charge", "ship", "harmless", "ship", "harmless", "ship"]
 
 
 async def test_a_charge_that_has_failed_may_have_been_refunded_too():
@@ -145,10 +154,10 @@ async def test_one_answer_holds_for_many_tasks():
         assert [await shop.sell.handle(retry_id) for retry_id in retry_ids] == ["receipt 1", "receipt 2"]
 
 
-async def test_nobody_is_asked_if_nothing_was_paid():
-    shop = Shop(REFUND, is_charge_keyed=False)
+async def test_nobody_is_asked_if_no_step_has_finished_or_paid():
+    shop = Shop(REFUND, retries=1, outages=0, is_charge_keyed=False, does_charge_fail=True)
     async with shop.app.workers():
-        assert await shop.retry(await shop.failed(shop.sell.submit("A-7"))) == "receipt 1"
+        assert await shop.sell.submit("A-7") == "receipt 2"
 
 
 async def test_a_redo_of_another_step_is_no_answer():
@@ -245,34 +254,3 @@ async def test_a_retry_that_was_submitted_before_the_cleanup_has_refunded_stops(
         with pytest.raises(TaskFailed, match="--redo charge"):
             await retry
     assert shop.effects == ["charge", "unkeyed"]
-
-
-async def test_a_plain_finally_block_is_no_refund():
-    app = App(MemoryStore())
-    shipments = []
-
-    @app.step
-    async def charge(order: str) -> str:
-        return current_call().once_key
-
-    @app.step
-    async def close(receipt: str) -> None: ...
-
-    @app.step
-    async def ship() -> None:
-        shipments.append("ship")
-        assert len(shipments) > 1
-
-    @app.workflow
-    async def sell(order: str) -> None:
-        receipt = await charge(order)
-        try:
-            await ship()
-        finally:
-            await close(receipt)
-
-    async with app.workers():
-        handle = sell.submit("A-7")
-        with suppress(TaskFailed):
-            await handle
-        await sell.handle(app.tasks.requeue(handle.id))

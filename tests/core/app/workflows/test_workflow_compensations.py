@@ -452,7 +452,8 @@ async def test_a_step_that_stays_is_not_repeated_under_a_new_name_by_a_retry(sho
 
 @virtual
 async def test_a_step_in_finally_is_not_repeated_under_a_new_name_by_a_retry(shop):
-    text, options = booking("try: await pay()\nfinally: await NAME()", RENAMES), "retries=1, backoff=50"
+    harmless = RENAMES.replace("@app.step", "@app.step(harmless=True)")
+    text, options = booking("try: await pay()\nfinally: await NAME()", harmless), "retries=1, backoff=50"
     shop.world.failures["pay"] = 1
     shop.start(text.replace("NAME", "note"), options)
     await shop.work()

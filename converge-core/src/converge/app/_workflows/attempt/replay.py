@@ -320,10 +320,9 @@ class Replay:
     def _update_replayed(self, call: Call, entry: Entry) -> None:
         """Bring the `entry` of an earlier attempt up to date, now that the body has made its call again."""
         # A harmless step may tidy up after a failure, so it has to run after each.
-        if entry.get("is_for_last_failure"):
-            handles_new_failure = call.is_harmless and self.failures.is_handling_failed_call(call)
+        if entry.get("is_for_last_failure") and self.cleanup is None:
             self.writer.note(call.entry_key, {"is_for_last_failure": False})
-            if handles_new_failure:
+            if call.is_harmless and self.failures.is_handling_failed_call(call):
                 self.writer.note(call.entry_key, {"again": True})
 
         has_ended = "ended_at" in entry

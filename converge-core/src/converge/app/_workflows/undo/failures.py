@@ -14,7 +14,7 @@ from typing import NamedTuple
 lazy from collections.abc import Collection, Container, Mapping
 
 from converge.app._workflows.undo.refunds import RecordedCall, find_refunds
-from converge.coordination._journal import IF_CANCELLED, LOOSE, MARK
+from converge.coordination._journal import IF_CANCELLED, LOOSE, MARK, is_done, is_effect
 lazy from converge.app._workflows.concurrency.branches import Branch
 lazy from converge.app._workflows.identity.call_identity import Call
 lazy from converge.app._workflows.undo.refunds import Handler
@@ -285,13 +285,22 @@ class Failures:
         return found
 
     def _dealt_with(self) -> set[int]:
-        """Return the ids of the errors whose handlers have begun an effect that has not failed."""
+        """Return the ids of the errors whose handlers have begun an effect, and which a retry so has to raise again.
+
+        An effect that has failed counts only if it may have taken back an earlier call all the same.
+        """
         found: set[int] = set()
+        has_finished_call = False
         for begun in self._begun:
             call = begun.call
-            is_recorded_effect = call.has_effect and call.entry_key in self._entries
-            if is_recorded_effect and "error" not in self._entries[call.entry_key]:
+            entry = self._entries.get(call.entry_key)
+            if entry is None or not call.has_effect:
+                continue
+            may_have_refunded = (has_finished_call and not call.is_harmless) or "settles" in entry
+            if "error" not in entry or may_have_refunded:
                 found |= {id(error) for error in begun.handled_errors}
+            if is_effect(entry) and is_done(entry) and "compensation" not in entry:
+                has_finished_call = True
         return found
 
     def _acted_on(self, causes: Container[int], reactions: Container[int]) -> set[str]:
