@@ -993,7 +993,9 @@ async def test_a_branch_does_not_get_the_result_of_an_equal_call_of_another(upgr
         for task_id in (fair.saved("later"), fair.app.tasks.requeue(fair.saved("refused"))):
             assert await fair.raffle.handle(task_id) == [2, 1]
     for name in ("later", "refused"):
-        assert booked(fair.effects_of(name)) == ["draw", "right is done", "draw", "left is done"]
+        effects = fair.effects_of(name)
+        assert without_keys(effects) == ["draw", "right is done", "draw", "left is done"]
+        assert len(set(effects)) == 4
 
 
 @since(0, 10)
