@@ -5,17 +5,24 @@ call in `settles`. Once it has succeeded, the compensation is no longer owed.
 """
 
 from collections import defaultdict
-from typing import Any, cast
+from typing import Protocol, cast
 lazy from collections.abc import Iterator, Mapping
 
 from attrs import define
 
 from converge.app._workflows.identity.equal_calls import digest_in
 from converge.app._workflows.undo.compensations import carried
-lazy from converge.app._workflows.api.steps import Step
 lazy from converge.app._workflows.identity.call_identity import Call
 lazy from converge.coordination._journal import Entry, JournalLog
 lazy from converge.core.plain import Plain
+
+
+class _CompensatingStep(Protocol):
+    """What this module needs of a `Step`, which describes these methods. Naming its class would close a cycle."""
+
+    def _arguments_among(self, offered: dict[str, Plain]) -> dict[str, Plain]: ...
+
+    def _digests_among(self, offered: dict[str, Plain]) -> set[str]: ...
 
 
 @define
@@ -30,7 +37,7 @@ class _Candidate:
 class OwnCompensations:
     """Follows the calls of one attempt that have a compensation. `steps` are those of the app, by name."""
 
-    def __init__(self, log: JournalLog, steps: Mapping[str, Step[Any, Any]]) -> None:
+    def __init__(self, log: JournalLog, steps: Mapping[str, _CompensatingStep]) -> None:
         self._log = log
         self._steps = steps
         self.candidates: dict[str, dict[str, _Candidate]] = {}
@@ -66,7 +73,7 @@ class OwnCompensations:
                 return candidate.entry_key
         return None
 
-    def _arguments_for(self, entry_key: str, step: Step[Any, Any]) -> dict[str, Plain] | None:
+    def _arguments_for(self, entry_key: str, step: _CompensatingStep) -> dict[str, Plain] | None:
         """Return what `step` would get for a call. None if the call owes nothing, or may still have its effect."""
         entry = self._log.calls.get(entry_key, {})
         is_over = "ended_at" in entry or entry.get("cancelled")
@@ -82,7 +89,7 @@ class OwnCompensations:
         return "error" in settler or bool(settler.get("cancelled"))
 
 
-def unnoted_settlements(log: JournalLog, steps: Mapping[str, Step[Any, Any]]) -> Iterator[tuple[str, Entry]]:
+def unnoted_settlements(log: JournalLog, steps: Mapping[str, _CompensatingStep]) -> Iterator[tuple[str, Entry]]:
     """Yield the field `settles` for the calls in a journal from before the rule `HANDLERS`.
 
     That journal has the arguments of a call only as the digest in its entry key, so it finds no call with a key.
