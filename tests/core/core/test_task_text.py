@@ -1,10 +1,11 @@
 """Tasks as logs and tables show them: short, whatever is in them."""
 
+import re
 from uuid import uuid6, uuid7
 
 import pytest
 
-from converge.core._task_text import call_text
+from converge.core._task_text import call_text, show_call
 from converge.core.plain import Plain
 from converge.core.text import shorten_ids
 
@@ -45,3 +46,16 @@ def test_only_a_uuid_that_begins_with_a_time_stays_whole():
     # The ids of subtasks are digests, with any version digit.
     for version in "167":
         assert shorten_ids(f"3f2b8c1e-5a6d-{version}e7f-8a9b-0c1d2e3f4a5b") == "3f2b8c1e"
+
+
+def test_a_payment_is_shown_with_all_its_fields_items_and_characters():
+    transfer = {f"field {number:02}": number for number in range(20)} | {"lines": [*range(30)], "note": "x" * 500}
+    assert show_call("pay", {"transfer": transfer}) == f"pay(transfer={transfer!r})"
+
+
+@pytest.mark.parametrize("filler", ["x" * 5_000, [*range(2_000)], b"x" * 5_000], ids=["text", "list", "bytes"])
+def test_payments_that_differ_only_beyond_the_cut_do_not_read_alike(filler):
+    values = [filler + filler[:1], filler + filler[:1], filler[:-1] + filler[:1] + filler[-1:] * 2]
+    first, equal, other = (show_call("pay", {"file": value}) for value in values)
+    assert first == equal != other
+    assert re.fullmatch(r"pay\(file=.{1,1979} digest [0-9a-f]{8}>?\)", first)
