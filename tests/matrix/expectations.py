@@ -42,11 +42,6 @@ def is_rerun_with_random_id(batch, cell):
     return cell.callee_name == "random_id" and runs_callee_anew(batch, cell)
 
 
-def has_publisher_raised(batch, cell):
-    has_raised = batch.interruption in ("error_after", "retry_after")
-    return cell.callee.kind is Kind.TOPIC and runs_callee_anew(batch, cell) and has_raised
-
-
 def has_own_agent_reworded(batch, cell):
     return cell.callee.kind is Kind.OWN_AGENT and batch.model == "reword"
 
@@ -80,7 +75,6 @@ HIDDEN_BY_THE_SDK = "An error occurred while running the tool"
 
 STOPS = {
     "a step makes another id, so the calls differ": is_rerun_with_random_id,
-    "after an error, an equal event may be meant anew": has_publisher_raised,
     "no reply is reused for an agent that the caller runs itself": has_own_agent_reworded,
     "such an agent pays B for the first time before it has repeated A": has_own_agent_skipped_ahead,
 }

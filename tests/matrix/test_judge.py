@@ -60,7 +60,7 @@ def test_the_verdict_follows_the_requests_to_the_bank(interruption, requests, op
         ("kill_in", "same", "task.random_id", STOPPED, None),
         ("kill_in", "same", "task.random_id", "+A1 stop +A2 +B3", "has paid twice"),
         ("kill_in", "same", "workflow.random_id", STOPPED, "has stopped needlessly"),
-        ("error_after", "same", "task.publish", STOPPED, None),
+        ("error_after", "same", "task.publish", STOPPED, "has stopped needlessly"),
         ("deploy_in", "same", "task.publish", STOPPED, "has stopped needlessly"),
         ("deploy_in", "reword", "task.sdk_run", STOPPED, None),
         ("deploy_in", "reword", "task.sdk", STOPPED, "has stopped needlessly"),

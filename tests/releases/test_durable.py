@@ -1110,9 +1110,10 @@ async def test_an_event_that_is_published_again_after_an_error_is_paid_for_once(
     async with club.app.workers():
         for name, publisher in club.publishers.items():
             await publisher.handle(club.saved(name))
-            stop = await wait_for_stop(club, club.saved(name))
-            club.app.tasks.answer_stop(stop["task_id"], same_as=1)
-            await until(lambda stop=stop: club.has_ended(stop["task_id"]))
+        # Only the subscriber that the release has stopped needs an answer.
+        stop = await wait_for_stop(club, club.saved("stopped"))
+        club.app.tasks.answer_stop(stop["task_id"], same_as=1)
+        await until(lambda: club.has_ended(stop["task_id"]) and len(club.effects_of("waiting")) > 1)
     assert club.effects_of("stopped") == [reward, reward]
     assert club.effects_of("waiting") == [club.effects_of("waiting")[0]] * 2
 

@@ -89,19 +89,47 @@ PLACES = [in_a_task, in_a_step_of("workflow"), in_a_step_of("task"), in_a_subtas
 
 
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize("second", ["A", "B"])
-@pytest.mark.parametrize("answer", [SAME, NEW])
-def test_after_an_error_a_subscriber_stops_when_it_reads_its_key(shop, place, second, answer):
+def test_after_an_error_an_equal_event_keeps_its_key(shop, place):
     async def work() -> None:
-        await shop.publish("A", second)
+        await shop.publish("AAB", "ABAC")
+
+    run_and_answer(shop.app, place(shop, work).submit, [])
+    assert shop.bank.balances == {"A": 20, "B": 10, "C": 10}
+    assert len(shop.bank.keys) == 7
+
+
+@pytest.mark.parametrize("place", PLACES[:3])
+def test_after_retry_an_equal_event_stops_wherever_it_is_published(shop, place):
+    async def work() -> None:
+        await shop.publish("A", "A", error=Retry(after=1))
+
+    (stop,) = run_and_answer(shop.app, place(shop, work).submit, [NEW])
+    assert "put an id into the event" in stop["reason"]
+    assert shop.bank.balances == {"A": 20}
+
+
+def test_an_equal_event_stops_if_retry_has_followed_the_error(shop):
+    @shop.app.task(**AGAIN)
+    async def place() -> None:
+        await shop.publish("A", "", "A", error=Retry(after=1) if shop.seen else ConnectionError)
+
+    run_and_answer(shop.app, place.submit, [NEW])
+    assert shop.bank.balances == {"A": 20}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("answer", [SAME, NEW])
+def test_after_an_error_another_event_stops_its_subscriber_when_that_reads_its_key(shop, place, answer):
+    async def work() -> None:
+        await shop.publish("A", "B")
 
     (stop,) = run_and_answer(shop.app, place(shop, work).submit, [answer])
     assert (stop["call"], stop["earlier"][0]["call"]) == (
-        f"orders/invoice(event='{second}')",
+        "orders/invoice(event='B')",
         "orders/invoice(event='A')",
     )
     assert sum(shop.bank.balances.values()) == (10 if answer == SAME else 20)
-    assert shop.seen == ["A", second]
+    assert shop.seen == ["A", "B"]
 
 
 @pytest.mark.parametrize(("second", "answers"), [("AB", []), ("BAC", []), ("CAB", [NEW])])
@@ -137,7 +165,7 @@ def test_after_retry_only_an_equal_event_stops(shop, rounds, answers):
 def test_one_answer_for_the_publisher_settles_all_its_equal_events(shop):
     @shop.app.task(**AGAIN)
     async def place() -> None:
-        await shop.publish("ABC", "ABC")
+        await shop.publish("ABC", "ABC", error=Retry(after=1))
 
     async def main():
         await (handle := place.submit())
@@ -151,33 +179,54 @@ def test_one_answer_for_the_publisher_settles_all_its_equal_events(shop):
 def test_one_answer_is_refused_for_events_that_need_several(shop):
     @shop.app.task(**AGAIN)
     async def place() -> None:
-        await shop.publish("AB", "AC")
+        await shop.publish("AB", "CD")
 
     async def main():
         await (handle := place.submit())
-        for answer in (SAME, NEW):
-            with pytest.raises(InvalidTransition, match=r"2 subtasks of task .* have stopped, so answer for each"):
-                shop.app.tasks.answer_stop(handle.id, same_as=answer)
+        with pytest.raises(InvalidTransition, match=r"2 subtasks of task .* have stopped, so answer for each"):
+            shop.app.tasks.answer_stop(handle.id, same_as=SAME)
 
     shop.app.run(main())
     assert len(shop.bank.keys) == 2
 
 
-@pytest.mark.parametrize(("answer", "paid"), [(SAME, 10), (NEW, 20)])
-def test_the_next_try_of_a_subscriber_on_each_machine_stops_its_subscribers(shop, answer, paid):
+def test_one_answer_is_refused_for_the_events_of_several_rounds(shop):
+    @shop.app.task
+    async def place() -> None:
+        await shop.publish("AB", "A", "B", error=Retry(after=1))
+
+    async def main():
+        await (handle := place.submit())
+        with pytest.raises(InvalidTransition, match=r"2 subtasks of task .* have stopped, so answer for each"):
+            shop.app.tasks.answer_stop(handle.id, same_as=NEW)
+
+    shop.app.run(main())
+    assert len(shop.bank.keys) == 2
+
+
+@pytest.mark.parametrize(
+    ("second", "answers", "paid"),
+    [
+        ("A", [], {"A": 10}),
+        ("AAB", [], {"A": 20, "B": 10}),
+        ("B", [SAME], {"A": 10}),
+        ("B", [NEW], {"A": 10, "B": 10}),
+    ],
+)
+def test_the_next_try_of_a_subscriber_on_each_machine_stops_only_for_another_event(shop, second, answers, paid):
     requests = shop.app.topic("requests", int)
 
     @requests.subscribe(each="machine")
     async def place(request: int) -> None:
-        await shop.publish("A", "A")
+        await shop.publish("A", second)
 
     @shop.app.task
     async def request() -> None:
         await requests.publish(1)
         await asyncio.sleep(120)
 
-    run_and_answer(shop.app, request.submit, [answer])
-    assert shop.bank.balances == {"A": paid}
+    run_and_answer(shop.app, request.submit, answers)
+    assert shop.bank.balances == paid
 
 
 def test_a_workflow_publishes_once_in_its_replays_and_when_it_runs_anew(shop):

@@ -13,7 +13,8 @@ lazy from converge.core._doubts import Reason
 
 _REASONS: Final[dict[Reason, str]] = {
     "differs": "The work has started over, and makes this call although it has not repeated an earlier payment.",
-    "equal event": "Its publisher has raised an error, and has then published an equal event.",
+    "equal event": "Its publisher has started over, and has published an equal event. "
+    "If each such event is a new payment, put an id into the event.",
     "maybe undone": "The work has started over, and a step in an except block may have refunded the earlier payment.",
     **OLD_REASONS,
 }

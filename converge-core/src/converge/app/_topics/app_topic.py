@@ -116,7 +116,8 @@ class AppTopic[E]:
         down, and logs the transport's errors. A call that is cancelled may have published the event. In the body of a
         workflow, this also waits for a transport that is down. Plain code writes `asyncio.run(topic.publish(event))`.
 
-        If a task, step or tool runs again after a crash, the subscribers of an equal event get the same `once_key`.
+        If a task, step or tool runs again after a crash or an error, the subscribers of an equal event get the same
+        `once_key`. So put an id into an event that is meant anew.
 
         If a store without transactions takes one subscriber's task and refuses another for good, this logs an error
         that names the missing task, and returns.

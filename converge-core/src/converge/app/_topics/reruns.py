@@ -5,14 +5,13 @@ the event, so an equal event has the same key in each run. A later run looks up 
 a new one in doubt:
 
 - if the event differs from an earlier one that this run has not repeated;
-- if the event is equal, but the publisher has raised since. It may then be meant as a second event.
+- if the event is equal, but the publisher has raised `Retry` since. It may then be meant as a second event.
 
 Two other publishers have no such subtasks. The events of a workflow's body are steps, which have their own doubts. A
 subscriber with `each="machine"` has no task, so its earlier events are known only in its process.
 """
 
 import threading
-from collections import defaultdict
 from contextvars import ContextVar
 from typing import Protocol, Self, cast
 lazy from collections.abc import Sequence
@@ -29,7 +28,7 @@ from converge.coordination._payments.unrepeated import (
 )
 from converge.coordination._tasks.record import TaskRecord
 from converge.core._doubts import Doubt, Payment, inherit
-from converge.core._exact_form import plain_part
+from converge.core._exact_form import plain_inputs, plain_part
 from converge.core._lineage import digest
 from converge.core._task_text import show_task
 lazy from converge.coordination._tasks.store import TaskStore
@@ -53,30 +52,45 @@ class Tries:
     """The events that a subscriber with `each="machine"` has published, in all its tries at one message."""
 
     def __init__(self) -> None:
-        self._earlier: defaultdict[str, list[Payment]] = defaultdict(list)  # by subscriber
-        self._present: list[Task] = []
+        self._lock = threading.Lock()
+        self._published: dict[str, Task] = {}  # by id
+        self._unrepeated: dict[str, Task] = {}  # those of earlier tries that the present one has not published again
 
     def note_failure(self) -> None:
-        """End a try that has raised, and keep the tasks of its events, which the next try may publish again."""
-        while self._present:
-            task = self._present.pop(0)
-            # A task with a `Doubt` cannot pay without a person's answer, so it does not count as an earlier payment.
-            if "doubt" not in task.constraints:
-                payment = Payment(task.id, show_task(task), task.id, is_certain=False, within="subtask")
-                self._earlier[task.required_capabilities[0]].append(payment)
+        """End a try that has raised. The next one may publish its events again."""
+        with self._lock:
+            self._unrepeated = {**self._published}
 
     def link(self, store: TaskStore, subscriptions: Sequence[Subscription], tasks: Sequence[Task]) -> None:
-        """Give a `Doubt` to the task of each subscriber that has got an event from an earlier try.
+        """See `Origin`. An event that equals one of an earlier try gets the task of that event, and so no second one.
 
-        The new event may repeat that one, so a person has to answer before the subscriber may read its `once_key`.
+        Any other event may repeat an earlier one in other words, so its task gets a `Doubt`.
         """
-        for task in tasks:
-            if earlier := self._earlier.get(task.required_capabilities[0]):
-                shown = show_task(task)
-                listed = tuple(most_similar_first(earlier, shown)[:MAX_LISTED])
-                doubt = Doubt("differs", task.id, shown, task.id, (task.id,), listed, len(earlier) > MAX_LISTED)
-                task.constraints["doubt"] = doubt.to_plain()
-        self._present += tasks
+        with self._lock:
+            for task in tasks:
+                earlier = [other for other in self._unrepeated.values() if other.objective == task.objective]
+                event = _event_digest(task)
+                if equal := next((other for other in earlier if _event_digest(other) == event), None):
+                    task.id = equal.id
+                    task.constraints = {**equal.constraints}
+                    del self._unrepeated[equal.id]
+                elif doubt := self._doubt_about(task, earlier):
+                    task.constraints["doubt"] = doubt.to_plain()
+                self._published[task.id] = task
+
+    @staticmethod
+    def _doubt_about(task: Task, earlier: Sequence[Task]) -> Doubt | None:
+        # A task with a `Doubt` cannot pay without a person's answer, so it does not count as an earlier payment.
+        payments = [
+            Payment(other.id, show_task(other), other.id, is_certain=False, within="subtask")
+            for other in earlier
+            if "doubt" not in other.constraints
+        ]
+        if not payments:
+            return None
+        shown = show_task(task)
+        listed = tuple(most_similar_first(payments, shown)[:MAX_LISTED])
+        return Doubt("differs", task.id, shown, task.id, (task.id,), listed, len(payments) > MAX_LISTED)
 
 
 class StepEvent:
@@ -144,8 +158,7 @@ class _EarlierEvents:
         assert call._runs_again is not None  # it runs again
         self._call = call
         self._topic = topic
-        _first_try_at, self._began_at, *failures = call._runs_again
-        self._is_after_own_error = bool(failures)  # an earlier try of the step has raised
+        _first_try_at, self._began_at, *_ = call._runs_again
         self._run = digest(call._call_id, self._began_at)
         self._lock = threading.Lock()
         self._search: RunSearch | None = None
@@ -209,18 +222,21 @@ class _EarlierEvents:
     def _doubt_about_equal(self, store: TaskStore, search: RunSearch, earlier: TaskRecord, shown: str) -> Plain:
         """Return the plain `Doubt`, or None, for an event that equals the one that the task `earlier` has got.
 
-        If the publisher has raised an error since, the event may be a repeat or a second event, and a person has to say
+        If the publisher has raised `Retry` since, the event may be a repeat or a second event, and a person has to say
         which. `shown` is the new task as that person reads it.
         """
-        is_same_attempt = earlier.rules.parent == (self._call.task_id, self._call.epoch)
-        has_raised = self._is_after_own_error or is_same_attempt
-        has_raised = has_raised or search.has_caller_raised(earlier.submitted_at, self._began_at)
+        is_next_round = search.has_retry_between(earlier.submitted_at, self._began_at)
         payment = _as_call(store, earlier).as_payment(self._answers)
-        # After a crash, the event takes the place of the earlier one, with the doubt of that. The same holds if the
-        # earlier task still waits for an answer, and so has no `payment`.
-        if not has_raised or payment is None:
+        # After a crash or an error, the event takes the place of the earlier one, with the doubt of that. The same
+        # holds if the earlier task still waits for an answer, and so has no `payment`.
+        if not is_next_round or payment is None:
             return earlier.constraints.get("doubt")
         return Doubt("equal event", self._run, shown, self._run, (self._run,), (payment,)).to_plain()
+
+
+def _event_digest(task: Task) -> str:
+    """Return what the tasks of one subscriber for equal events have in common."""
+    return digest(task.objective, plain_inputs(task.inputs))
 
 
 def _as_payment(store: TaskStore, task: TaskRecord) -> Payment:

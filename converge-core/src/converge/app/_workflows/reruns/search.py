@@ -14,8 +14,7 @@ lazy from converge.coordination._tasks.store import TaskStore
 lazy from converge.core._constraints import Constraints
 
 _MAX_DEPTH: Final = 50  # of the ancestors that are followed; parents may form a cycle
-_ERRORS: Final = frozenset({"failed", "timed out"})
-_ENDINGS_OF_ATTEMPTS: Final = _ERRORS | {"released", "expired", "cancelled", "overdue"}
+_ENDINGS_OF_ATTEMPTS: Final = frozenset({"failed", "timed out", "released", "expired", "cancelled", "overdue"})
 
 
 def is_called(record: TaskRecord) -> bool:
@@ -76,9 +75,10 @@ class RunSearch:
         endings = [event for event in events if event.event in (*_ENDINGS_OF_ATTEMPTS, "stopped", "waiting")]
         return bool(endings) and _is_retry(endings[-1])
 
-    def has_caller_raised(self, after: float, before: float) -> bool:
-        """Like `has_caller_raised_retry`, for any error."""
-        return any(ending.event in _ERRORS or _is_retry(ending) for ending in self._endings(after, before))
+    def has_retry_between(self, after: float, before: float) -> bool:
+        """Return whether a caller has ended any of its attempts with `Retry` between these Unix times."""
+        events = (event for caller in self._callers for event in caller.events())
+        return any(_is_retry(event) and after <= event.at <= before for event in events)
 
     def _endings(self, after: float, before: float) -> Iterator[TaskEvent]:
         """Yield for each caller the event that has ended the attempt which it was in at the Unix time `after`.
