@@ -279,7 +279,7 @@ async def test_a_node_keeps_the_answered_key_when_it_starts_again_after_an_inter
         await app.agents["order"].handle(task_ids[1]).send("charge", "yes")
         stop = await wait_for_stop(app, handle)
         assert [payment["call"] for payment in stop["earlier"]] == [stop["call"]] == ["node tip()"]
-        app.tasks.answer_stop(handle.id, same_as=SAME)
+        app.tasks.answer_stop(handle.id, same_as=SAME, question=stop["id"])
         await handle
     assert (len(bank.requests), bank.balances) == (5, {"A": 10, "tip": 1})
 

@@ -2,13 +2,16 @@
 
 import asyncio
 import json
+import re
+import shlex
 from itertools import count
 
 import pytest
 
-from converge.app import App
+from converge.app import App, current_call
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
+from converge.ops import Operator
 from tests.core.app.workflows.paying import Bank
 
 
@@ -50,6 +53,47 @@ class Shop:
         return handle, view.stops(handle.id)[0]["task_id"]
 
 
+class Basket:
+    """`sell` pays for goods and shipping, fails, and stops before each as it pays other amounts."""
+
+    def __init__(self, store):
+        self.app = app = App(store=store)
+        self.bank = bank = Bank()
+
+        @app.step
+        async def charge(item: str, euros: int) -> None:
+            bank.book(item, euros)
+
+        @app.workflow
+        async def checkout(extra: int) -> None:
+            await charge("goods", 50 + extra)
+            await charge("shipping", 7 + extra)
+
+        @app.task(retries=1, backoff=0)
+        async def sell() -> None:
+            await checkout.submit(current_call().epoch - 1)
+            assert current_call().epoch > 1
+
+        self.sell = sell
+
+    async def stop_before(self, task_id, item):
+        """Return the question about `item`, once the task that asks it is parked. Workers have to run."""
+        async with asyncio.timeout(60):
+            while True:
+                view = StoreView(self.app.tasks.store)
+                for stop in view.stops(task_id):
+                    if item in stop["call"] and view.task(stop["task_id"]).state == "pending":
+                        return stop
+                await asyncio.sleep(0.02)
+
+
+GOODS_REPEAT = "charge(item='goods', euros=51) repeats charge(item='goods', euros=50)"
+
+
+def printed_command(text, option):
+    return shlex.split(re.search(rf"converge (retry {option} [^`\n]*)", text)[1])
+
+
 @pytest.fixture
 def shop(tmp_path, monkeypatch):
     monkeypatch.setenv("CONVERGE_STORE", "sqlite:run.db")
@@ -60,6 +104,7 @@ def shop(tmp_path, monkeypatch):
 async def test_why_shows_the_calls_side_by_side_and_the_alerts_lead_there_without_arguments(converge, shop):
     async with shop.app.workers():
         handle, stopped_id = await shop.run_until_stop()
+        question_id = StoreView(shop.app.tasks.store).stops(handle.id)[0]["id"]
         for command in ("why", "task"):
             for task_id in (handle.id, stopped_id):
                 out = converge(command, task_id).out
@@ -69,12 +114,13 @@ async def test_why_shows_the_calls_side_by_side_and_the_alerts_lead_there_withou
                     in out
                 )
                 assert "  earlier 2: charge(order='<b>A', invoice=1) in task" in out
-                assert f"converge retry --same {stopped_id[:8]}\n" in out
+                assert f"converge retry --same --question {question_id} {stopped_id[:8]}\n" in out
         explained = json.loads(converge("why", stopped_id, "--json").out)
         assert (explained["why_code"], explained["stops"][0]["task_id"]) == ("stopped", stopped_id)
 
         (need,) = json.loads(converge("alerts", "--json").out)
         question = "is its call of charge the same as an earlier call of charge, or a new payment?"
+        question += f" That is question {question_id}."
         assert (need["kind"], need["text"]) == ("payment", f"checkout has 1 task stopped: {question}")
         assert "See `converge why " in converge("alerts").out
         assert question in " ".join(converge("doctor").out.split())
@@ -111,15 +157,48 @@ async def test_retry_refuses_what_is_no_answer(converge, shop):
             (["--same-as", "3"], "choose an earlier payment from 1 to 2, not 3"),
             (["--same", "--new"], "choose one of"),
             (["--new", "--fresh"], "choose one of"),
+            (["--new", "--question", "12345678"], "does not ask question 12345678, or no longer"),
+            (["--new", "--question", "12345678", handle.id], "--question takes the id of one task"),
         ]:
             done = converge("retry", stopped_id, *options)
             assert done.code != 0
             assert text in done.err
         assert converge("retry", stopped_id, "--new").code == 0
         await handle
-    assert "has not stopped before a payment" in converge("retry", handle.id, "--new").err
+    assert "This was already answered by " in converge("retry", handle.id, "--new").err
     assert converge("forget", handle.id).code == 0
     assert shop.app.tasks.store.list("memo:") == []
+
+
+async def test_a_late_answer_is_refused_and_does_not_meet_the_next_question(converge, shop):
+    basket = Basket(shop.app.tasks.store)
+    async with basket.app.workers():
+        handle = await basket.sell.submit().stored()
+        goods = await basket.stop_before(handle.id, "goods")
+        shown = converge("why", handle.id).out
+        Operator(basket.app.tasks.store, user="ann").answer_stop(handle.id, same_as=1)
+        await basket.stop_before(handle.id, "shipping")
+
+        for option in ("--new", "--same"):
+            late = converge(*printed_command(shown, option))
+            assert (late.code, late.err) == (1, f"Error: This was already answered by ann: {GOODS_REPEAT}\n")
+        for task_id in (handle.id, goods["task_id"]):
+            unnamed = converge("retry", task_id, "--same")
+            assert unnamed.code == 1
+            assert "answered by ann. It now asks whether charge(item='shipping', euros=8) repeats" in unnamed.err
+        assert converge(*printed_command(unnamed.err, "--same")).code == 0
+        await handle
+    assert basket.bank.balances == {"goods": 50, "shipping": 7}
+
+    for command in (["audit"], ["audit", "--json"], ["task", handle.id], ["task", goods["task_id"]]):
+        out = converge(*command).out
+        assert GOODS_REPEAT in out
+        assert "charge(item='shipping', euros=8) repeats charge(item='shipping', euros=7)" in out
+    assert re.search(r"answered +ann +charge", out)
+    # The audit trail never expires, so the arguments have to go with their task.
+    assert converge("forget", handle.id).code == 0
+    assert "euros" not in converge("audit").out
+    assert f"--same-as 1 --question {goods['id']}" in converge("audit").out
 
 
 @pytest.mark.parametrize("by_selector", [False, True])

@@ -335,7 +335,8 @@ async def test_a_stop_is_read_and_answered(tmp_path):
             assert (status, stop["call"], len(stop["earlier"])) == (200, "charge(order='B', invoice=2)", 2)
             assert api(f"POST /tasks/{stop['task_id']}/answer", {"same_as": 3})[0] == 409
             assert api(f"POST /tasks/{stop['task_id']}/answer", {})[0] == 400
-            assert api(f"POST /tasks/{stop['task_id']}/answer", {"same_as": 1})[0] == 200
+            assert api(f"POST /tasks/{stop['task_id']}/answer", {"same_as": 1, "question": "other"})[0] == 409
+            assert api(f"POST /tasks/{stop['task_id']}/answer", {"same_as": 1, "question": stop["id"]})[0] == 200
 
     with SQLiteStore(tmp_path / "run.db") as store:
         shop = Shop(store)

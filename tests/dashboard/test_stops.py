@@ -6,7 +6,8 @@ import pytest
 
 from converge.app import App, TaskFailed
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.cli.test_stops import Shop
+from converge.ops import Operator
+from tests.cli.test_stops import GOODS_REPEAT, Basket, Shop
 from tests.core.app.workflows.paying import Bank
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving
@@ -46,6 +47,39 @@ async def test_the_need_leads_to_the_two_calls_and_a_button_answers(browser, sto
         await asyncio.to_thread(visit)
         await handle
     assert shop.bank.keys.index(shop.bank.keys[2]) == repeated
+
+
+async def test_a_button_answers_only_the_question_that_it_stood_beside(browser, store):
+    basket = Basket(store)
+    with serving(store) as url:
+        async with basket.app.workers():
+            handle = await basket.sell.submit().stored()
+            await basket.stop_before(handle.id, "goods")
+
+            def press_new():
+                browser.open(f"{url}#key={KEY}")
+                browser.see("1 thing needs you")
+                browser.open(f"{url}#/task?id={handle.id}")
+                browser.see("charge(item='goods', euros=51)", "[data-key=stops] [data-key=now]")
+                browser.click("button[data-key='new None']")
+
+            def confirm_late_and_answer_anew():
+                browser.click("dialog[open] #confirm")
+                browser.see(f"This was already answered by ann: {GOODS_REPEAT}")
+                browser.see(GOODS_REPEAT, "[data-key=history]")
+                browser.see("charge(item='shipping', euros=8)", "[data-key=stops] [data-key=now]")
+                browser.click("button[data-key='same 1']")
+                browser.click("dialog[open] #confirm")
+                browser.see("Answered.")
+                browser.open(f"{url}#/audit")
+                browser.see("charge(item='shipping', euros=8) repeats charge(item='shipping', euros=7)", "main")
+
+            await asyncio.to_thread(press_new)
+            Operator(store, user="ann").answer_stop(handle.id, same_as=1)
+            await basket.stop_before(handle.id, "shipping")
+            await asyncio.to_thread(confirm_late_and_answer_anew)
+            await handle
+    assert basket.bank.balances == {"goods": 50, "shipping": 7}
 
 
 @pytest.mark.parametrize(("button", "balance"), [("redo", 10), ("same", 0)])

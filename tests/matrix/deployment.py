@@ -190,4 +190,4 @@ class Deployment:
                 same_as = truthful_answer(stop["call"], earlier)
                 self.world.note(facts.cell, "stop", call=stop["call"], earlier=earlier, same_as=same_as)
                 with suppress(ConvergeError):  # its caller has started over meanwhile
-                    self._tasks.answer_stop(stop["task_id"], same_as=same_as)
+                    self._tasks.answer_stop(stop["task_id"], same_as=same_as, question=stop["id"])

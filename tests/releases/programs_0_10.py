@@ -326,7 +326,8 @@ class Stops(Cases):
         """Answer that the payment for `item` repeats the earlier one for that item."""
         stop = await self.stopped_before(name, item)
         (number,) = [number for number, paid in enumerate(stop["earlier"], 1) if item in paid["call"]]
-        self.app.tasks.answer_stop(stop["task_id"], same_as=number)
+        named = {"question": stop["id"]} if "id" in stop else {}  # 0.10 has no ids
+        self.app.tasks.answer_stop(stop["task_id"], same_as=number, **named)
 
     async def begin(self):
         await self.save_id("first", self.sell_basket.submit("first"))

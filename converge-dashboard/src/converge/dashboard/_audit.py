@@ -20,6 +20,8 @@ class AuditRow(NamedTuple):
     entry: AuditEntry
     approval: ApprovalRecord | None
     tasks: list[TaskSummary]
+    answer: str | None
+    """Both calls of the stop that it has answered."""
 
 
 def audit_rows(view: StoreView, start: int, count: int) -> list[AuditRow]:
@@ -36,7 +38,7 @@ def audit_rows(view: StoreView, start: int, count: int) -> list[AuditRow]:
         tasks = [stored[task_id] for task_id in task_ids if task_id in stored]
         # The id of a deleted task may have been used again since.
         tasks = [task for task in tasks if task.events()[0].at < entry.at + _CLOCK_SKEW_SEC]
-        rows.append(AuditRow(entry, approval, tasks))
+        rows.append(AuditRow(entry, approval, tasks, entry.read_answer(view)))
     return rows
 
 

@@ -72,9 +72,13 @@ class Retry(Change):
 
 
 class StopAnswer(Strict):
-    """`same_as` is the number of the earlier payment that the call repeats, from 1, or null for a new payment."""
+    """`same_as` is the number of the earlier payment that the call repeats, from 1, or null for a new payment.
+
+    `question` is the `id` of the stop that was read. Only the first question of a task can be answered without it.
+    """
 
     same_as: int | None
+    question: str | None = None
     reason: str | None = None
 
 
@@ -130,6 +134,7 @@ class Payment(Struct):
 class Stop(Struct):
     """The `call` of the task `task_id` has stopped, as it may repeat one of the `earlier` payments."""
 
+    id: Annotated[str, Meta(description="The `question` of its answer.")]
     task_id: str
     reason: str
     call: str

@@ -63,7 +63,7 @@ def run_and_answer(app, submit, answers=()):
                 if answer == LEAVE:
                     left_ids.add(stop["task_id"])
                 else:
-                    app.tasks.answer_stop(stop["task_id"], same_as=answer)
+                    app.tasks.answer_stop(stop["task_id"], same_as=answer, question=stop["id"])
             elif handle.id not in open_ids and not any(app.tasks.get_task(task_id).assigned_to for task_id in open_ids):
                 return await handle
         raise AssertionError("the task has not ended")

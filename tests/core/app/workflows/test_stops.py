@@ -9,6 +9,7 @@ import pytest
 
 from converge.app import App, TaskFailed, current_call
 from converge.coordination._journal import read_calls
+from converge.coordination._payments.stops import Stops
 from converge.coordination.errors import InvalidTransition
 from converge.extensions.llm import InnerCall
 from converge.inspection import StoreView
@@ -474,3 +475,74 @@ def test_such_a_wait_is_a_need_and_gives_up_its_worker_after_ten_minutes(shop):
 def test_its_lookups_write_nothing(shop):
     run_clerk(shop, "abc")
     assert shop.app.tasks.store.list("memo:") == []
+
+
+# -- an answer belongs to its question
+
+
+@pytest.mark.parametrize(("first", "second", "paid"), [(SAME, NEW, 10), (NEW, SAME, 20)])
+def test_of_two_answers_at_one_moment_only_the_first_is_taken(shop, monkeypatch, first, second, paid):
+    checkout = shop.workflow_of(in_a_step(shop))
+    store_answer = Stops.change_answers
+
+    @shop.app.task(retries=1, backoff=0)
+    async def sell() -> None:
+        await checkout.submit()
+        assert current_call().epoch > 1
+
+    async def main():
+        handle = sell.submit()
+        await asyncio.sleep(60)
+
+        def let_ann_be_faster(stops, change):
+            monkeypatch.setattr(Stops, "change_answers", store_answer)
+            shop.app.tasks.answer_stop(handle.id, same_as=first, by="ann")
+            return store_answer(stops, change)
+
+        monkeypatch.setattr(Stops, "change_answers", let_ann_be_faster)
+        with pytest.raises(InvalidTransition, match="This was already answered by ann: charge"):
+            shop.app.tasks.answer_stop(handle.id, same_as=second, by="bob")
+        await handle
+
+    shop.app.run(main())
+    assert shop.bank.balances == {"A": paid}
+
+
+def test_an_answer_does_not_meet_the_question_that_has_replaced_an_unanswered_one(shop):
+    checkout = shop.workflow_of(in_a_step(shop))
+
+    @shop.app.task(retries=2, backoff=0, timeout=100)
+    async def sell() -> None:
+        await checkout.submit()
+        assert current_call().epoch > 1
+
+    async def main():
+        handle = sell.submit()
+        await asyncio.sleep(60)
+        (read,) = StoreView(shop.app.tasks.store).stops(handle.id)
+        await asyncio.sleep(90)
+        (asked,) = StoreView(shop.app.tasks.store).stops(handle.id)
+        with pytest.raises(InvalidTransition, match=f"does not ask question {read['id']}, or no longer"):
+            shop.app.tasks.answer_stop(handle.id, same_as=NEW, question=read["id"])
+        with pytest.raises(InvalidTransition, match=f"`converge retry --new --question {asked['id']} {handle.id}`"):
+            shop.app.tasks.answer_stop(handle.id, same_as=NEW)
+        shop.app.tasks.answer_stop(handle.id, same_as=SAME, question=asked["id"])
+        await handle
+
+    shop.app.run(main())
+    assert shop.bank.balances == {"A": 10}
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_a_task_that_pays_what_is_still_unpaid_stops_and_is_told_of_keys_which_let_it_go_on(shop, has_keys):
+    @shop.app.workflow
+    async def pay(order: str) -> None:
+        await shop.charge(order, 1)
+
+    async def pay_next():
+        order = "B" if shop.bank.keys else "A"
+        await (pay.options(key=f"{current_call().once_key}:{order}") if has_keys else pay).submit(order)
+
+    stops = run_again(shop.app, pay_next, ConnectionError(), answers=[] if has_keys else [NEW])
+    assert all('options(key=f"{current_call().once_key}:{invoice}")' in stop["reason"] for stop in stops)
+    assert shop.bank.balances == {"A": 10, "B": 10}

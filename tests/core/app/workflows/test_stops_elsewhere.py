@@ -85,8 +85,8 @@ async def main():
     Path("bank").touch()
     handle = await sell.submit(sys.argv[1]).stored()
     while len(Path("bank").read_text().splitlines()) < 2:
-        if StoreView(app.tasks.store).stops(handle.id):
-            app.tasks.answer_stop(handle.id, same_as=1)
+        for stop in StoreView(app.tasks.store).stops(handle.id):
+            app.tasks.answer_stop(handle.id, same_as=1, question=stop["id"])
         await asyncio.sleep(0.05)
     await handle
 

@@ -5,6 +5,9 @@ caller start over, and submit it anew.
 
 An answer also holds for an equal call in later runs.
 
+An answer belongs to the question that its person has read, and names it by its id. Without an id, it is taken only for
+the first question of a task: anybody who is late would otherwise answer the next one, about another payment.
+
 A thread cannot be ended. If a task runs an agent of the OpenAI Agents SDK in one, its model is told of the stop, but no
 further tool runs.
 
@@ -13,19 +16,21 @@ does, one `converge retry ID --new` lets them all go on. `ID` may name a stopped
 """
 
 from typing import Any, Final, NamedTuple, Self
-lazy from collections.abc import Callable
+lazy from collections.abc import Callable, Iterable
 
 from converge.coordination._attachments import attach, attachment_key, update_attachment
 from converge.coordination.errors import InvalidTransition
-from converge.core._doubts import Answers, Doubt
-from converge.core._lineage import first_id
+from converge.core._doubts import Answers, Doubt, GivenAnswer
+from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import wake_up
+from converge.core.text import command_text
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination._tasks.store import TaskStore
 lazy from converge.core.plain import Plain
 
 _ANSWERS: Final = "answers"
 _QUESTION: Final = "question-"  # and the id of the stopped task
+_ANSWERED: Final = "answered-"  # and the id of the question, which the task's next one replaces under `_QUESTION`
 _MAX_DEPTH: Final = 50  # parents may form a cycle
 _MAX_LISTED: Final = 10
 
@@ -37,22 +42,55 @@ class Question(NamedTuple):
     """The stopped task, and then its callers."""
     key: str
     doubt: Doubt
+    is_first: bool | None
+    """Whether the stopped task has asked nothing else before. None if 0.10 has stored the question."""
 
     @classmethod
     def from_plain(cls, stored: Any) -> Self:  # noqa: ANN401  # as `to_plain` has returned it
         """Return the question that is stored."""
         doubt = Doubt.from_plain(stored["doubt"])
         assert doubt is not None  # each question has one
-        return cls(tuple(stored["tasks"]), stored["key"], doubt)
+        return cls(tuple(stored["tasks"]), stored["key"], doubt, stored.get("first"))
 
     def to_plain(self) -> Plain:
         """Return the question as it is stored."""
-        return {"tasks": [*self.task_ids], "key": self.key, "doubt": self.doubt.to_plain()}
+        return {"tasks": [*self.task_ids], "key": self.key, "doubt": self.doubt.to_plain(), "first": self.is_first}
 
     @property
     def task_id(self) -> str:
         """The stopped task."""
         return self.task_ids[0]
+
+    @property
+    def id(self) -> str:
+        """Names the call and its earlier payments in their order, which are all that an answer depends on."""
+        earlier_keys = [payment.key for payment in self.doubt.earlier]
+        return digest(self.doubt.own_key(self.key), earlier_keys, [*self.doubt.batches])[:8]
+
+    def is_settled_by(self, answers: Answers) -> bool:
+        """Return whether the `answers` give the call a key."""
+        return answers.key_for(self.key, self.doubt) is not None
+
+    def earlier_call(self, same_as: int | None) -> str:
+        """Return the earlier payment with the number `same_as`, or else the most similar one, for a person."""
+        earlier = self.doubt.earlier
+        if same_as is not None and 1 <= same_as <= len(earlier):
+            return earlier[same_as - 1].call
+        return earlier[0].call if earlier else "an earlier payment"
+
+
+class Answered(NamedTuple):
+    """A question, and the answer that a person has given."""
+
+    question: Question
+    answer: GivenAnswer
+
+    @property
+    def text(self) -> str:
+        """The answer with both calls."""
+        same_as = self.answer.same_as
+        relation = "is a new payment, and does not repeat" if same_as is None else "repeats"
+        return f"{self.question.doubt.call} {relation} {self.question.earlier_call(same_as)}"
 
 
 class Stops:
@@ -79,7 +117,11 @@ class Stops:
 
     def ask(self, key: str, doubt: Doubt) -> None:
         """Store the question of the task, in place of an earlier one."""
-        question = Question(tuple(record.id for record in self.line), key, doubt)
+        question = Question(tuple(record.id for record in self.line), key, doubt, is_first=True)
+        stored = self._tasks.store.get(attachment_key(self._root, _QUESTION + self._task_id))
+        if stored is not None:
+            earlier = Question.from_plain(stored)
+            question = question._replace(is_first=earlier.is_first if earlier.id == question.id else False)
         attach(self._tasks.store, self._root, _QUESTION + self._task_id, question.to_plain())
 
     def stopped_ids(self) -> set[str]:
@@ -90,37 +132,110 @@ class Stops:
         """Return the unanswered questions of the task, or else those of its subtasks at any depth."""
         return self._those_of_task(self._read_unanswered())
 
-    def answer(self, *, same_as: int | None) -> list[str]:
-        """Answer `open_questions` with their earlier payment number `same_as`, from 1, or with "new" for None.
+    def answered(self, question_id: str | None = None, *, limit: int) -> list[Answered]:
+        """Return the last `limit` answers for the task and its subtasks, oldest first, or that for `question_id`."""
+        given = self.answers().given
+        if question_id is not None:
+            given = {question_id: given[question_id]} if question_id in given else {}
+        keys = [attachment_key(self._root, _ANSWERED + answered_id) for answered_id in given]
+        stored = self._tasks.store.get_many(keys) if keys else {}
+        questions = [Question.from_plain(question) for question, _version in stored.values()]
+        if question_id is None:
+            questions = [question for question in questions if self._task_id in question.task_ids]
+        found = [Answered(question, given[question.id]) for question in questions]
+        return sorted(found, key=lambda answered: answered.answer.at)[-limit:]
+
+    def answer(self, question_id: str | None, given: GivenAnswer) -> list[str]:
+        """Answer the one of `open_questions` that has this id. For None, answer all of them, if they are the first.
 
         Return the ids of all tasks whose questions that settles. The caller wakes them.
         """
-        unanswered = self._read_unanswered()
-        questions = self._those_of_task(unanswered)
-        self._require_one_decision(questions, is_same=same_as is not None)
+        asked = self._read_questions()
+        answers = self.answers()
+        unanswered = [question for question in asked if not question.is_settled_by(answers)]
+        questions = self._choose(question_id, self._those_of_task(unanswered))
+        self._require_one_decision(questions, is_same=given.same_as is not None)
+        if question_id is None and not self._is_first(questions, asked, answers):
+            raise self._missing_id_error(questions[0], given.same_as)
 
-        def with_answer(answers: Answers) -> Answers:
+        def with_answer(stored: Answers) -> Answers:
+            # Two people may have read the question before either has stored an answer.
             for question in questions:
-                answers = _with_answer(answers, question, same_as)
-            return answers
+                if question.is_settled_by(stored):
+                    self._refuse_if_answered(question.id)
+                    raise InvalidTransition("This was already answered", self._task_id)
+            changed = stored
+            for question in questions:
+                changed = _with_answer(changed, question, given.same_as)
+            others = [other for other in unanswered if other.is_settled_by(changed) and not other.is_settled_by(stored)]
+            # A cancelled subtask may have asked under the same id. Its successor comes last, and so is kept.
+            newly_answered = {question.id: question for question in (*others, *questions)}
+            self._keep(newly_answered.values())
+            return changed._replace(given={**stored.given, **dict.fromkeys(newly_answered, given)})
 
         answers = self.change_answers(with_answer)
-        settled = [asked.task_id for asked in unanswered if answers.key_for(asked.key, asked.doubt) is not None]
+        settled = [question.task_id for question in unanswered if question.is_settled_by(answers)]
         # A task that has just asked may not be parked yet. A stored wake-up waits for that.
         if running := [record.id for record, _version in self._tasks.read_each(settled) if record.is_assigned]:
             self._tasks.store.put_many(dict(map(wake_up, running)))
         return settled
 
-    def _read_unanswered(self) -> list[Question]:
-        """Return the unanswered questions under the root."""
+    def _choose(self, question_id: str | None, open_questions: list[Question]) -> list[Question]:
+        """Return the `open_questions` with this id, or all for None. Raises `InvalidTransition` if there is none."""
+        chosen = [question for question in open_questions if question_id in (None, question.id)]
+        if chosen:
+            return chosen if question_id is None else chosen[:1]
+        self._refuse_if_answered(question_id)
+        task_id = self._task_id
+        if question_id is None:
+            raise InvalidTransition(f"task {task_id} has not stopped before a payment", task_id)
+        raise not_asked_error(task_id, question_id)
+
+    def _keep(self, questions: Iterable[Question]) -> None:
+        """Store questions for `answered`. They stay out of the answers, which each run in doubt reads."""
+        records = {attachment_key(self._root, _ANSWERED + question.id): question.to_plain() for question in questions}
+        self._tasks.store.put_many(records)
+
+    def _read_questions(self) -> list[Question]:
+        """Return the last question of each task under the root."""
         store = self._tasks.store
         keys = store.list(attachment_key(self._root, _QUESTION))
-        if not keys:
+        found = store.get_many(keys) if keys else {}
+        return [Question.from_plain(stored) for stored, _version in found.values()]
+
+    def _read_unanswered(self) -> list[Question]:
+        """Return the unanswered questions under the root."""
+        questions = self._read_questions()
+        if not questions:
             return []
-        found = store.get_many(keys)
         answers = self.answers()
-        questions = (Question.from_plain(stored) for stored, _version in found.values())
-        return [question for question in questions if answers.key_for(question.key, question.doubt) is None]
+        return [question for question in questions if not question.is_settled_by(answers)]
+
+    def _refuse_if_answered(self, question_id: str | None) -> None:
+        """Raise `InvalidTransition` if a person has answered that question or, for None, any question of the task."""
+        for answered in self.answered(question_id, limit=1):
+            text = f"This was already answered by {answered.answer.by}: {answered.text}"
+            raise InvalidTransition(text, self._task_id)
+
+    def _is_first(self, questions: list[Question], asked: list[Question], answers: Answers) -> bool:
+        """Return whether the task and its subtasks have `asked` nothing but these `questions`."""
+        asked_ids = {question.id for question in asked if self._task_id in question.task_ids}
+        if asked_ids != {question.id for question in questions}:
+            return False
+        # 0.10 has not noted which question is the first, so any answer may have been that to an earlier one.
+        is_untouched = not answers.same and not answers.dismissed
+        return all(is_untouched if question.is_first is None else question.is_first for question in questions)
+
+    def _missing_id_error(self, question: Question, same_as: int | None) -> InvalidTransition:
+        """Return the error for an answer without an id to a later `question`. It shows what that answer would say."""
+        latest = self.answered(limit=1)
+        earlier = f"was already answered by {latest[0].answer.by}" if latest else "may be the one that you have read"
+        command = command_text(f"retry {answer_options(question.id, same_as)}", self._task_id)
+        text = (
+            f"an earlier question of task {self._task_id} {earlier}. It now asks whether {question.doubt.call} repeats "
+            f"{question.earlier_call(same_as)}. If your answer is for that, name the question: `{command}`"
+        )
+        return InvalidTransition(text, self._task_id)
 
     def _those_of_task(self, questions: list[Question]) -> list[Question]:
         """Return the `questions` of this task or, if it has none, those of its subtasks at any depth.
@@ -141,8 +256,6 @@ class Stops:
     def _require_one_decision(self, questions: list[Question], *, is_same: bool) -> None:
         """Raise `InvalidTransition` unless one answer fits all `questions`."""
         task_id = self._task_id
-        if not questions:
-            raise InvalidTransition(f"task {task_id} has not stopped before a payment", task_id)
         doubts = [question.doubt for question in questions]
         if is_same:  # an equal event has exactly one earlier payment, so nobody has to choose
             is_one_decision = len(doubts) == 1 or all(doubt.reason == "equal event" for doubt in doubts)
@@ -152,6 +265,18 @@ class Stops:
             listed = "; ".join(f"{asked.task_id} before {asked.doubt.call}" for asked in questions[:_MAX_LISTED])
             text = f"{len(questions)} subtasks of task {task_id} have stopped, so answer for each by its id: {listed}"
             raise InvalidTransition(text, task_id)
+
+
+def answer_options(question_id: str, same_as: int | None) -> str:
+    """Return the options of `converge retry` that give this answer."""
+    answer = {None: "--new", 1: "--same"}.get(same_as, f"--same-as {same_as}")
+    return f"{answer} --question {question_id}"
+
+
+def not_asked_error(task_id: str, question_id: str) -> InvalidTransition:
+    """Return the error for an answer to a question that is not open, and that nobody is known to have answered."""
+    text = f"task {task_id} does not ask question {question_id}, or no longer; see `{command_text('why', task_id)}`"
+    return InvalidTransition(text, task_id)
 
 
 def _with_answer(answers: Answers, question: Question, same_as: int | None) -> Answers:

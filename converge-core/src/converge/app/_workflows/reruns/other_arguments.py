@@ -76,7 +76,8 @@ class LeftOutRuns:
 
         batches = tuple(sorted({run.batch for run in left.values()}))
         key = first.once_key
-        doubt = Doubt("differs", key, shown, this_try, batches, tuple(earlier), has_more=len(left) > len(earlier))
+        has_more = len(left) > len(earlier)
+        doubt = Doubt("other arguments", key, shown, this_try, batches, tuple(earlier), has_more)
         attach(tasks.store, first, TASK_DOUBT, doubt.to_plain())
         return doubt.to_plain()
 
