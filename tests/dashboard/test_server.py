@@ -20,7 +20,7 @@ from converge.core.decisions import ClaimTask, InvokeTool
 from converge.core.errors import StoreError
 from converge.core.message import Message
 from converge.core.task import Task
-from converge.dashboard._command import _key, dashboard
+from converge.dashboard._command import _stored_key, dashboard
 from converge.dashboard._pages import Pages
 from converge.dashboard._replay import REPLAY_KEY, summarize
 from converge.dashboard._server import Dashboard
@@ -159,15 +159,20 @@ def keys_of_command(tmp_path, *arguments, given=None):
     return result.output.partition("#key=")[2].strip(), serve.call_args.args[0]._key
 
 
-def test_the_link_of_a_read_only_dashboard_has_a_lasting_key_of_its_own(tmp_path):
-    viewer_key, accepted = keys_of_command(tmp_path, "--read-only")
-    assert viewer_key == accepted == keys_of_command(tmp_path, "--read-only")[0]
-    assert keys_of_command(tmp_path)[1] not in viewer_key
+@pytest.mark.parametrize("given", [None, "k" * 20])
+def test_a_read_only_dashboard_takes_only_a_lasting_key_of_its_own_which_a_command_prints(tmp_path, given):
+    viewer_key, accepted = keys_of_command(tmp_path, "--read-only", given=given)
+    assert viewer_key == accepted == keys_of_command(tmp_path, "--read-only", given=given)[0]
+    assert keys_of_command(tmp_path, given=given)[1] not in viewer_key
+
+    # A given key needs no store.
+    environment = {"CONVERGE_STORE": None if given else f"sqlite:{tmp_path}/a.db", "CONVERGE_DASHBOARD_KEY": given}
+    with chdir(tmp_path):
+        assert CliRunner().invoke(dashboard, ["--print-viewer-key"], env=environment).output == f"{viewer_key}\n"
 
 
-@pytest.mark.parametrize("flags", [[], ["--read-only"]])
-def test_a_given_key_is_not_printed(tmp_path, flags):
-    assert keys_of_command(tmp_path, *flags, given="k" * 20) == ("$CONVERGE_DASHBOARD_KEY", "k" * 20)
+def test_a_given_key_is_not_printed(tmp_path):
+    assert keys_of_command(tmp_path, given="k" * 20) == ("$CONVERGE_DASHBOARD_KEY", "k" * 20)
 
 
 def test_actions_are_bounded(address: str) -> None:
@@ -192,6 +197,6 @@ def test_the_approval_of_a_claim_names_no_attempt() -> None:
 
 def test_an_interrupted_first_start_leaves_no_empty_key(tmp_path: Path) -> None:
     with patch("secrets.token_urlsafe", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
-        _key(tmp_path / "key")
-    assert _key(tmp_path / "key") == _key(tmp_path / "key")
+        _stored_key(tmp_path / "key")
+    assert _stored_key(tmp_path / "key") == _stored_key(tmp_path / "key")
     assert [file.stat().st_mode & 0o777 for file in tmp_path.iterdir()] == [0o600]

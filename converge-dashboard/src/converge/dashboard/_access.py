@@ -1,7 +1,7 @@
 """Who may do what on the dashboard.
 
 The browser sends the key as `X-Converge-Key`, so that a proxy can use `Authorization` for itself. The key of a
-read-only dashboard is derived from the key file. In a folder that cannot be written, each start makes a new key.
+read-only dashboard is derived from the full key. In a folder that cannot be written, each start makes a new key.
 """
 
 from enum import IntEnum
