@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from converge.app import App, current_call
+from converge.app import App, current_call, receive
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
 from converge.ops import Operator
@@ -152,11 +152,13 @@ async def test_retry_answers_for_the_stopped_task_or_its_caller(converge, shop, 
 async def test_retry_refuses_what_is_no_answer(converge, shop):
     async with shop.app.workers():
         handle, stopped_id = await shop.run_until_stop()
+        (stop,) = StoreView(shop.app.tasks.store).stops(handle.id)
         for options, text in [
             ([], "add --same or --new"),
             (["--same-as", "3"], "choose an earlier payment from 1 to 2, not 3"),
             (["--same", "--new"], "choose one of"),
             (["--new", "--fresh"], "choose one of"),
+            (["--question", stop["id"]], "is about a payment; add --same or --new"),
             (["--new", "--question", "12345678"], "does not ask question 12345678, or no longer"),
             (["--new", "--question", "12345678", handle.id], "--question takes the id of one task"),
         ]:
@@ -231,3 +233,38 @@ async def test_retry_asks_about_a_step_in_except_until_it_gets_same(converge, sh
         assert converge("retry", *which, "--same").code == 0
         await order.handle(f"{handle.id}~2")
     assert len(shop.bank.keys) == 1
+
+
+async def test_a_late_release_does_not_end_the_next_hold(converge, shop):
+    @shop.app.workflow
+    async def collect() -> list[str]:
+        missed = []
+        for name in ("deposit", "rest"):
+            try:
+                await receive(name, int, timeout=0.01)
+            except TimeoutError:
+                missed.append(name)
+        return missed
+
+    async def why_held_for(name):
+        async with asyncio.timeout(60):
+            while f"does not fit: {name!r}" not in (why := converge("why", handle.id).out):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        return why
+
+    handle = await collect.submit().stored()
+    for name in ("deposit", "rest"):
+        await handle.send(name, "no number")
+    async with shop.app.workers():
+        first = printed_command(await why_held_for("deposit"), "--question")
+        shop.app.tasks.requeue(handle.id, by="ann")
+        second = printed_command(await why_held_for("rest"), "--question")
+
+        late = converge(*first)
+        assert (late.code, "This was already answered by ann" in late.err) == (1, True)
+        unnamed = converge("retry", handle.id)
+        assert (unnamed.code, printed_command(unnamed.err, "--question")[:3]) == (1, second[:3])
+        assert "does not fit: 'rest'" in converge("why", handle.id).out
+        assert converge(*second).code == 0
+        assert await handle == ["deposit", "rest"]
+    assert "This was already answered by " in converge(*second).err

@@ -65,8 +65,12 @@ class Change(Reason):
 
 
 class Retry(Change):
-    """`same` says that a step in `except` has refunded no payment. `redo` names the steps to run anew."""
+    """`same` says that a step in `except` has refunded no payment. `redo` names the steps to run anew.
 
+    For a held workflow, `question` is the id in its `why`. If that hold is over, the task is left alone.
+    """
+
+    question: str | None = None
     same: bool = False
     redo: tuple[str, ...] = ()
 

@@ -1,6 +1,7 @@
 """A workflow is held, and shown as a need, where going on would undo or miss something."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -48,7 +49,8 @@ async def held_checkout(shop):
     )
     why, kinds = await why_while_working(shop, 100)
     assert why.startswith("Is held, as its time is up, and an event that came in time does not fit: 'paid': Expected")
-    assert (f"converge retry {shop.task_id[:8]}" in why, kinds) == (True, ["stuck"])
+    assert re.search(rf"`converge retry --question \w{{8}} {shop.task_id[:8]}`", why)
+    assert kinds == ["stuck"]
 
 
 @virtual
