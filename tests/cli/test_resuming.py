@@ -1,10 +1,14 @@
 """What the commands say when a durable task has ended: its events, and the warning before a retry."""
 
 import json
+import re
+from datetime import UTC, datetime
 
 import pytest
 
 from converge.coordination._journal import WARNING, JournalLog, read_calls
+from converge.coordination._schedules.missed import note_missed
+from converge.coordination._schedules.times import Schedule
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
@@ -32,6 +36,28 @@ def test_a_task_shows_the_events_that_it_has_not_received(converge, tasks):
     assert "run `converge alerts dismiss trip`" in converge("why", "trip").out
     converge("alerts", "dismiss", "trip")
     assert "event" not in converge("alerts").out + converge("why", "trip").out
+    assert "This was already answered by " in converge("alerts", "dismiss", "trip").err
+
+
+@pytest.mark.parametrize("when", ["0 3 * * * Europe/Berlin", None], ids=["every", "stored"])
+def test_a_printed_dismissal_leaves_the_times_that_were_missed_since(converge, tasks, when):
+    def miss(day):
+        at = datetime(2026, 5, day, 1, tzinfo=UTC).timestamp()
+        note_missed(tasks.store, "bill", at, at, when and Schedule.parse(when))
+
+    def printed_dismissal():
+        return re.search(r"`converge (schedules dismiss [^`]*)`", converge("alerts").out)[1].split()
+
+    miss(1)
+    miss(2)
+    read = printed_dismissal()
+    miss(3)
+    assert converge(*read).code == 0
+    assert "--through 2026-05-03T" in converge("alerts").out
+    late = converge(*read)
+    assert (late.code, "This was already answered by " in late.err) == (1, True)
+    assert converge(*printed_dismissal()).code == 0
+    assert "bill" not in converge("alerts").out
 
 
 @pytest.mark.parametrize("flags", [(), ("--changed",), ("--fresh",)])

@@ -188,11 +188,11 @@ async def test_a_time_that_was_skipped_for_a_parked_workflow_is_a_need_until_it_
         await minutes(2)
         [task] = app.tasks.list_tasks()
         view = StoreView(app.tasks.store)
-        assert "converge schedules dismiss ask" in view.sentence(view.task(task.id))
+        assert re.search(r"`converge schedules dismiss --through \S+ ask`", view.sentence(view.task(task.id)))
         app.tasks.cancel_task(task.id)
         await minutes()
         [need] = missed(app)
-        assert "`converge schedules dismiss ask`" in need.text
+        assert re.search(r"`converge schedules dismiss --through \S+ ask`", need.text)
         assert NAME not in repr(need)
         assert StoredSchedules(app.tasks).dismiss_missed("ask")
         assert missed(app) == []

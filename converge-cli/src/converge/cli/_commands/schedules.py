@@ -8,12 +8,22 @@ lazy from collections.abc import Iterator
 
 import click
 
-from converge.cli._options import audit, chosen_store, is_listing, json_option, open_store, store_option
+from converge.cli._options import (
+    audit,
+    chosen_store,
+    fail_if_dismissed,
+    is_listing,
+    json_option,
+    open_store,
+    store_option,
+)
 from converge.cli._output import counted, fail, print_json_list, print_rows, printable
+from converge.cli._selector import parsed_by
 from converge.coordination.task_manager import TaskManager
 from converge.core.text import readable_duration, shorten_ids
 from converge.inspection import ScheduleSummary, StoredSchedules, current_user
 from converge.ops import Operator
+from converge.ops._text import parse_time
 lazy from converge.core.store import Store
 
 _function = click.argument("function")
@@ -114,14 +124,16 @@ def _backfill(function: str, name: str, times: str, store: str | None) -> None:
 
 @schedules.command("dismiss")
 @_function
+@click.option("--through", metavar="TIME", callback=parsed_by(parse_time), help="Leave the times after this one.")
 @store_option
-def _dismiss(function: str, store: str | None) -> None:
+def _dismiss(function: str, through: float | None, store: str | None) -> None:
     """End the need for the times that a function's schedules did not run, without running them."""
     with _open_schedule_store(store) as opened:
-        if not StoredSchedules(TaskManager(opened)).dismiss_missed(function):
-            fail(f"{function} has no missed times; `converge alerts` lists the functions that have")
+        if not StoredSchedules(TaskManager(opened)).dismiss_missed(function, through=through):
+            fail_if_dismissed(opened, "schedules dismiss", function)
+            fail(f"{function} has no such missed times; `converge alerts` lists the functions that have")
         audit(opened, "schedules dismiss", function)
-    click.echo(printable(f"Dismissed the missed times of {function}."))
+    click.echo(printable(f"Dismissed the missed times of {function}{'' if through is None else ' up to that time'}."))
 
 
 @contextmanager

@@ -21,6 +21,7 @@ lazy from converge.core.plain import Plain
 lazy from converge.core.store import VersionedStore
 
 _MAX_SPANS: Final = 100
+_ROUNDING_SEC: Final = 0.001  # a time loses digits when it is printed
 
 
 class Missed(TypedDict):
@@ -73,6 +74,32 @@ def note_made_up(store: VersionedStore, function: str, first: float, last: float
             return
 
 
+def dismiss_missed(store: VersionedStore, function: str, through: float | None) -> bool:
+    """Remove the missed times up to the Unix time `through`, or all for None. Return whether there were any."""
+    key = MISSED + function
+    if through is None:  # without a read, so that it also removes a damaged record
+        versions = store.versions_of([key])
+        if versions:
+            store.delete_many(versions)
+        return bool(versions)
+
+    end_of_dismissed = through + _ROUNDING_SEC
+    while (found := store.get_versioned(key)) is not None:
+        missed = cast("Missed", found[0])
+        if missed["spans"][0][0] > end_of_dismissed:
+            return False
+        when = missed["when"]
+        next_time = through + 1 if when is None else Schedule.parse(when).following(end_of_dismissed)
+        later = [[min(max(start, next_time), end), end] for start, end in missed["spans"] if end > end_of_dismissed]
+        if later:
+            with suppress(VersionConflict):  # a worker has added a time
+                store.compare_and_set(key, _record(later, when), found[1])
+                return True
+        elif store.delete_unchanged({key: found[1]}):
+            return True
+    return False
+
+
 def read_missed(store: VersionedStore) -> Iterator[tuple[str, Missed]]:
     """Yield each function with missed times, and its record. `store check` reports the damaged ones."""
     for key, stored in scan(store, MISSED):
@@ -86,7 +113,9 @@ def describe_missed(function: str, missed: Missed) -> str:
     times = Schedule.parse(missed["when"] or "@daily UTC")  # only for its zone
     first, last = (times.local(at).isoformat() for at in missed["spans"][0])
     span = first if first == last else f"{first}..{last}"
-    dismiss = command_text("schedules dismiss", function)
+    # The command must not dismiss a time that is missed after a person has read this.
+    latest = times.local(missed["spans"][-1][1]).isoformat()
+    dismiss = command_text(f"schedules dismiss --through {latest}", function)
     if missed["when"] is None:
         return (
             f"Schedules of {function} did not run some times in {span}; "
