@@ -5,12 +5,15 @@ import json
 import re
 import shlex
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
-from converge.app import App, current_call, receive
+from converge.app import App, TaskFailed, current_call, receive
+from converge.coordination._tasks.ends.retries import Retries
+from converge.coordination.errors import InvalidTransition
 from converge.extensions.storage.sqlite import SQLiteStore
-from converge.inspection import StoreView
+from converge.inspection import StoreView, current_user
 from converge.ops import Operator
 from tests.core.app.workflows.paying import Bank
 
@@ -268,3 +271,97 @@ async def test_a_late_release_does_not_end_the_next_hold(converge, shop):
         assert converge(*second).code == 0
         assert await handle == ["deposit", "rest"]
     assert "This was already answered by " in converge(*second).err
+
+
+class Trip:
+    """`travel` pays for two nights, fails to send the tickets, and refunds the second night in `except`."""
+
+    def __init__(self, store):
+        self.app = app = App(store=store)
+        self.bank = bank = Bank()
+        self.is_mail_down = True
+
+        @app.step
+        async def plan() -> None: ...
+
+        @app.step
+        async def charge(night: str) -> None:
+            bank.book(night)
+
+        @app.step
+        async def refund(night: str) -> None:
+            bank.book(night, -10)
+
+        @app.step
+        async def send_tickets() -> None:
+            assert not self.is_mail_down
+
+        @app.workflow
+        async def travel() -> None:
+            await plan()
+            await charge("first")
+            await charge("second")
+            try:
+                await send_tickets()
+            except TaskFailed:
+                await refund("second")
+                raise
+
+        self.travel = travel
+
+    async def fail(self):
+        """Return the id of a task that asks whether a step was taken back. Workers have to run."""
+        with pytest.raises(TaskFailed):
+            await (handle := self.travel.submit())
+        self.is_mail_down = False
+        return handle.id
+
+
+REDO = ["--same", "--redo", "charge:2", "--yes"]
+
+
+@pytest.mark.parametrize(("first", "second_night"), [(["--same"], 0), (REDO, 10)], ids=["same", "redo"])
+async def test_the_question_about_a_refund_takes_one_answer(converge, shop, first, second_night):
+    trip = Trip(shop.app.tasks.store)
+    async with trip.app.workers():
+        task_id = await trip.fail()
+        assert converge("retry", task_id, *first).code == 0
+        for late in (["--same"], REDO):
+            done = converge("retry", task_id, *late)
+            assert (done.code, f"This was already answered by {current_user()}: " in done.err) == (1, True)
+        await trip.travel.handle(f"{task_id}~2")
+    assert trip.bank.balances == {"first": 10, "second": second_night}
+
+
+@pytest.mark.parametrize(
+    ("first", "other", "second_night"), [([], ["charge:2"], 0), (["charge:2"], [], 10)], ids=["same", "redo"]
+)
+async def test_an_answer_about_a_refund_shuts_out_another_before_its_retry_is_stored(shop, first, other, second_night):
+    trip = Trip(shop.app.tasks.store)
+    async with trip.app.workers():
+        task_id = await trip.fail()
+        with patch.object(Retries, "_submit_retries", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            trip.app.tasks.requeue(task_id, same=True, redo=first, by="ann")
+        with pytest.raises(InvalidTransition, match="This was already answered by ann"):
+            trip.app.tasks.requeue(task_id, same=True, redo=other, by="bob")
+        await trip.travel.handle(trip.app.tasks.requeue(task_id, same=True, redo=first, by="ann"))
+    assert trip.bank.balances == {"first": 10, "second": second_night}
+
+
+async def test_the_answer_for_a_parent_does_not_meet_a_later_question_of_its_subtask(shop):
+    trip = Trip(shop.app.tasks.store)
+
+    @trip.app.workflow
+    async def holiday() -> None:
+        await trip.travel.submit()
+
+    tasks = trip.app.tasks
+    async with trip.app.workers():
+        with pytest.raises(TaskFailed):
+            await (parent := holiday.submit())
+        (subtask,) = [task for task in tasks.list_tasks() if task.objective == "travel"]
+        retry_id = tasks.requeue(subtask.id, redo=["charge:2"])
+        with pytest.raises(TaskFailed):
+            await trip.travel.handle(retry_id)
+        with pytest.raises(InvalidTransition, match=f"task {retry_id} is not resumed, as refund ran after a failure"):
+            tasks.requeue(parent.id, same=True)

@@ -7,7 +7,7 @@ import pytest
 from converge.app import App, TaskFailed
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.ops import Operator
-from tests.cli.test_stops import GOODS_REPEAT, Basket, Shop
+from tests.cli.test_stops import GOODS_REPEAT, Basket, Shop, Trip
 from tests.core.app.workflows.paying import Bank
 from tests.dashboard.browser import CHROMIUM, chromium
 from tests.dashboard.scene import KEY, serving
@@ -127,3 +127,22 @@ async def test_a_retry_asks_whether_a_step_in_except_has_refunded(browser, store
         await asyncio.to_thread(visit)
         await checkout.handle(f"{handle.id}~2")
     assert bank.balances == {"A": balance}
+
+
+async def test_a_button_redoes_only_the_call_beside_it(browser, store):
+    def visit():
+        with serving(store) as url:
+            browser.open(f"{url}#key={KEY}")
+            browser.see("1 thing needs you")
+            browser.open(f"{url}#/task?id={task_id}")
+            browser.see("charge(night='second')", "[data-key=refund] [data-key='charge:2']")
+            browser.click("[data-key=refund] [data-key='charge:2'] button")
+            browser.click("dialog[open] #confirm")
+            browser.see("Retried.")
+
+    trip = Trip(store)
+    async with trip.app.workers():
+        task_id = await trip.fail()
+        await asyncio.to_thread(visit)
+        await trip.travel.handle(f"{task_id}~2")
+    assert trip.bank.balances == {"first": 10, "second": 10}

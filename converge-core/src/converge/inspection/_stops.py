@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from converge.coordination._migrations.payments import OLD_REASONS
 from converge.coordination._payments.stops import Stops
+from converge.coordination._redo import steps_naming
 from converge.coordination._refunds import names_in, possible_refunds
 from converge.coordination.errors import UnknownTask
 lazy from converge.coordination._journal import JournalLog
@@ -46,7 +47,11 @@ def describe_refunds(log: JournalLog | None) -> dict[str, Any]:
     if log is None or not (refunds := possible_refunds(log)):
         return {}
     steps, payments = names_in(refunds, log)
-    return {"refund_question": {"steps": steps, "payments": payments}}
+    calls = [
+        {"redo": step, "call": log.calls[entry_key].get("shown", step)}
+        for entry_key, step in steps_naming(log, refunds.earlier_keys).items()
+    ]
+    return {"refund_question": {"steps": steps, "payments": payments, "calls": calls}}
 
 
 def _describe(question: Question) -> dict[str, Any]:
