@@ -236,7 +236,7 @@ def test_a_cancelled_workflow_is_taken_after_its_cleanup(desk):
     assert desk.settle() == "mail"
     assert desk.redo("quote").err.endswith(f"{LATER}pay, mail.\n")
     desk.converge("event", "A7", "go")
-    assert desk.complete("A7~2") == "quote pay:4"
+    assert desk.complete("A7~2") == "quote pay:4 mail", "the new payment has a `finally` of its own"
 
 
 @slow

@@ -161,8 +161,9 @@ def keys_of_command(tmp_path, *arguments, given=None):
 
 @pytest.mark.parametrize("given", [None, "k" * 20])
 def test_a_read_only_dashboard_takes_only_a_lasting_key_of_its_own_which_a_command_prints(tmp_path, given):
-    viewer_key, accepted = keys_of_command(tmp_path, "--read-only", given=given)
-    assert viewer_key == accepted == keys_of_command(tmp_path, "--read-only", given=given)[0]
+    shown, viewer_key = keys_of_command(tmp_path, "--read-only", given=given)
+    assert shown == ("PASTE-THE-VIEWER-KEY" if given else viewer_key)
+    assert viewer_key == keys_of_command(tmp_path, "--read-only", given=given)[1]
     assert keys_of_command(tmp_path, given=given)[1] not in viewer_key
 
     # A given key needs no store.

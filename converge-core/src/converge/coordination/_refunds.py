@@ -35,7 +35,8 @@ class PossibleRefunds(NamedTuple):
 
 def possible_refunds(log: JournalLog) -> PossibleRefunds | None:
     """Return the question in a journal, or None if it has none that is open."""
-    found = {step_key: earlier_key for step_key, entry in log.calls.items() if (earlier_key := entry.get("may_refund"))}
+    noted = ((step_key, entry.get("may_refund")) for step_key, entry in log.calls.items())
+    found = {step_key: earlier_key for step_key, earlier_key in noted if earlier_key is not None}
     suspects = {entry_key for entry_key, entry in log.calls.items() if entry.get("maybe_undone")}
     if not log.follows(HANDLERS):
         found |= _unnoted_refunds(log)

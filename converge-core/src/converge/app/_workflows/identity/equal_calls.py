@@ -43,7 +43,8 @@ class EntryKeys:
         name = branch.name if branch.recorded_name is None else branch.recorded_name
         own_key = self._first_untaken(by_branch.get(name, []))
         # A call that was made and never awaited has left no entry, but has its number.
-        is_gap = own_key is not None and entry_key not in self._recorded and _number_in(entry_key) < _number_in(own_key)
+        is_before_own = own_key is not None and _number_in(entry_key) < _number_in(own_key)
+        is_gap = is_before_own and entry_key not in self._recorded
         is_shared = len(by_branch) > 1
         if own_key is not None and not is_gap:
             # The next entry stays free, for its own branch or for one that has none.

@@ -50,7 +50,8 @@ def owed(log: JournalLog) -> list[Compensation]:
     """Return the compensations that have not run, oldest first."""
     own = []
     for entry_key, entry in log.calls.items():
-        if "compensation" in entry and not is_compensated(entry) and not entry.get("undone"):
+        is_taken_back = is_compensated(entry) or entry.get("undone")
+        if "compensation" in entry and not is_taken_back:
             name, arguments, key = entry["compensation"]
             is_unsent = bool(entry.get("unsent"))
             own.append(Compensation(entry_key, name, arguments, key, entry.get("result"), entry.get("task"), is_unsent))
@@ -70,7 +71,7 @@ def prepare_retry(log: JournalLog, note: Callable[[str, Fields], None]) -> None:
     """
     # That may loosen a call which has settled an even earlier one, so look again.
     while redone := {entry_key: entry for entry_key, entry in log.calls.items() if _needs_redo(entry, log)}:
-        places = [place for entry in redone.values() if (place := entry.get(MADE))]
+        places = [*filter(None, (entry.get(MADE) for entry in redone.values()))]
         changes = [*loosen_since(log, min(places))] if places else []
         for entry_key, fields in changes:
             note(entry_key, fields)

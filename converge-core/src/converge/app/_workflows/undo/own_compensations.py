@@ -104,10 +104,10 @@ def unnoted_settlements(log: JournalLog, steps: Mapping[str, _CompensatingStep])
                 by_digest[call_digest].append(entry_key)
             continue
         earlier_keys = by_digest.get(digest_in(entry_key), ())
-        if settled_key := next((key for key in reversed(earlier_keys) if key not in settled), None):
+        if free_keys := [key for key in earlier_keys if key not in settled]:
             if "error" not in entry:
-                settled.add(settled_key)
-            yield entry_key, {"settles": settled_key}
+                settled.add(free_keys[-1])
+            yield entry_key, {"settles": free_keys[-1]}
 
 
 def _offered_by(entry: Entry) -> dict[str, Plain]:
