@@ -16,7 +16,7 @@ _REASONS: Final[dict[Reason, str]] = {
     "differs": "The work has started over, and makes this call although it has not repeated an earlier payment.",
     "equal event": "Its publisher has started over, and has published an equal event. "
     "If each such event is a new payment, put an id into the event.",
-    "maybe undone": "The work has started over, and a step in an except or finally block may have refunded the earlier payment.",
+    "maybe undone": "The work has started over, and a step in except or finally may have refunded the earlier payment.",
     "other arguments": "Its caller has started over, and has submitted other arguments than for an earlier payment. "
     "If that caller skips what is paid already, give each submit a key, and it will not stop: "
     'options(key=f"{current_call().once_key}:{invoice}").',
