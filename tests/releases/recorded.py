@@ -23,7 +23,7 @@ def version_of(release):
 
 
 PREVIOUS_RELEASE = max(RELEASES, key=version_of)
-_FORMATS = {(0, 5): 4, (0, 10): 5}
+_FORMATS = {(0, 5): 4, (0, 10): 5, (0, 11): 6}
 """The records format of each version that has raised it."""
 
 
