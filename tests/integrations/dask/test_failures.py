@@ -7,6 +7,8 @@ import signal
 import dask
 import pytest
 import trustme
+from distributed import rpc
+from distributed.protocol.pickle import dumps
 
 from converge.app import App
 from tests.integrations.dask import tools
@@ -30,6 +32,20 @@ path = "shop.db"
 app = "shop"
 executor = {{ use = "dask", address = "{address}" }}
 """
+ANNOUNCER = """
+from distributed import SchedulerPlugin
+
+
+class Announcer(SchedulerPlugin):
+    def add_client(self, scheduler, client):
+        scheduler.announced = True
+        scheduler.loop.add_callback(scheduler.report, {"op": "cancelled-keys", "keys": []})
+        scheduler.loop.add_callback(scheduler.remove_plugin, "announcer")
+
+
+scheduler.add_plugin(Announcer(), name="announcer")
+"""
+"""Code for the scheduler, which then announces a cancel while the next client connects."""
 
 
 @pytest.fixture
@@ -195,3 +211,17 @@ async def test_it_takes_the_settings_of_dask_for_tls(tmp_path, monkeypatch):
                     error = (await call("process_id")).error
             assert f"cannot reach the Dask scheduler at {cluster.address}" in error
             assert reason in error
+
+
+async def test_a_greeting_that_meets_another_message_is_tried_again(cluster):
+    await start(cluster, workers=1)
+
+    async def run_on_scheduler(expression):
+        function = eval(f"lambda dask_scheduler: {expression}", {})
+        async with rpc(cluster.address) as scheduler:
+            return (await scheduler.run_function(function=dumps(function)))["result"]
+
+    await run_on_scheduler(f"exec({ANNOUNCER!r}, {{'scheduler': dask_scheduler}})")
+    async with caller(cluster.address) as call:
+        outcome = await call("process_id")
+    assert (outcome.error, await run_on_scheduler("dask_scheduler.announced")) == (None, True)
