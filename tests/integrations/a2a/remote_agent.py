@@ -129,6 +129,10 @@ async def serving(listener=None, *, binding="JSONRPC", names=None, takes="applic
         yield agent
     finally:
         agent.go.set()
+        # asyncio needs three turns of the loop to set up a connection, and leaks one whose server closes meanwhile.
+        asyncio.get_running_loop().remove_reader(listener)
+        for _ in range(3):
+            await asyncio.sleep(0)
         server.servers[0].close()
         for connection in [*server.server_state.connections]:
             connection.transport.abort()

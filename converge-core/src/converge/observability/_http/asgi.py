@@ -105,14 +105,14 @@ class AsgiGuard:
         async with asyncio.TaskGroup() as handshakes:
             while True:
                 try:
-                    connection, peer = await asyncio.get_running_loop().sock_accept(listening)
+                    connection, peer = await _next_connection(listening)
                 except OSError:  # most likely, too many open files
                     self._idle.evict()
                     await asyncio.sleep(0.001)
                     continue
                 self._idle.add(connection, _network_of(peer[0]), AUTHENTICATION_SEC)
                 handshakes.create_task(self._connect(connection, new_protocol({"connection": connection}), ssl))
-                await asyncio.sleep(0)  # in a flood, `sock_accept` never yields
+                await asyncio.sleep(0)  # in a flood, `_next_connection` never yields
 
     async def _connect(self, connection: socket.socket, protocol: asyncio.Protocol, ssl: SSLContext | None) -> None:
         try:
@@ -225,6 +225,25 @@ class _IdleConnections:
     def _close(self, connection: socket.socket) -> None:
         self.discard(connection)
         _shut_down(connection)
+
+
+async def _next_connection(listening: socket.socket) -> tuple[socket.socket, Any]:
+    """Accept a connection. Unlike `sock_accept`, this leaves none unclosed if it is cancelled just as one arrives."""
+    loop = asyncio.get_running_loop()
+    while True:
+        with suppress(BlockingIOError):
+            connection, peer = listening.accept()
+            connection.setblocking(False)
+            return connection, peer
+        has_arrived = asyncio.Event()
+        try:
+            loop.add_reader(listening, has_arrived.set)
+        except NotImplementedError:  # the event loop of Windows has no readers
+            return await loop.sock_accept(listening)
+        try:
+            await has_arrived.wait()
+        finally:
+            loop.remove_reader(listening)
 
 
 def _shut_down(connection: socket.socket) -> None:
