@@ -1,5 +1,6 @@
 """Stores on disk when calls of the system fail: what raised has changed nothing, what returned is there."""
 
+import builtins
 import json
 from itertools import product
 from pathlib import Path
@@ -107,7 +108,12 @@ def test_a_failing_disk_is_an_oserror_and_is_not_called_damage(kind: str, what: 
     raised = {
         name.split()[0] for modes in (MODES if THOROUGH else MODES[:1]) for name in tried(what, modes, kind).raised
     }
-    assert raised == {"OSError" if kind == "file" else "StoreFileError"}
+    if kind == "file":
+        # `Path.mkdir(exist_ok=True)` raises `FileExistsError` if the disk fails when it looks at what exists.
+        assert "OSError" in raised
+        assert [name for name in raised if not issubclass(getattr(builtins, name, object), OSError)] == []
+    else:
+        assert raised == {"StoreFileError"}
 
 
 @pytest.mark.parametrize(
