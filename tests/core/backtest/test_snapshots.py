@@ -197,7 +197,7 @@ def test_after_random_deletions_a_turn_is_tried_with_its_real_history_or_skipped
     texts = ["Question"] * 5 + ["Slow", "Refund", "Fail", "Invoice"]
     agents = ["plain", "short", "unlimited", "summary", "front"]
     turns = {agent: [] for agent in agents}
-    must_be_tried = []
+    not_in_snapshots = set()  # the turns with a large file or a handoff
 
     async def crash_in_turn(agent, text):
         handles = []
@@ -218,7 +218,11 @@ def test_after_random_deletions_a_turn_is_tried_with_its_real_history_or_skipped
         inputs = {"account": "DE44"} if agent == "short" else {}
         if chance.random() < 0.15:
             inputs["file"] = chance.choice([PDF, LARGE_PDF]) + text.encode()
-        return await shop.say(agent, text, session=agent, **inputs)
+        task_ids = await shop.say(agent, text, session=agent, **inputs)
+        is_handed_off = agent == "front" and text.startswith("Invoice")
+        if is_handed_off or inputs.get("file", b"").startswith(LARGE_PDF):
+            not_in_snapshots.update(task_ids)
+        return task_ids
 
     async def main():
         for agent, task_ids in turns.items():
@@ -227,13 +231,22 @@ def test_after_random_deletions_a_turn_is_tried_with_its_real_history_or_skipped
                 if number < 18 and chance.random() < 0.25:
                     shop.tasks.forget_work(task_ids[: chance.randint(0, len(task_ids))])
                 await asyncio.sleep(chance.choice([0, 0, 0, DAY / 20]))
-            must_be_tried.extend(task_ids[18:])  # nothing has been deleted since they began
 
     run_in_virtual_time(main(), seed=seed)
     stored = filter(None, (shop.tasks.get_task(task_id) for task_ids in turns.values() for task_id in task_ids))
     verdicts = shop.verdicts_on([task.id for task in stored if task.state.value != "cancelled"])
     not_same = [verdict for verdict in verdicts if verdict["verdict"] != "same"]
+    assert {verdict["verdict"] for verdict in not_same} <= {"skipped"}
     assert [verdict for verdict in not_same if "has been deleted" not in verdict["notes"][0]] == []
+
+    # Snapshots may lack a large file, and the history of a handoff's target. Only a replay of their turn has those.
+    lost = not_in_snapshots - {verdict["id"] for verdict in verdicts if verdict["verdict"] == "same"}
+    must_be_tried = [
+        task_ids[number]
+        for task_ids in turns.values()
+        for number in range(18, len(task_ids))  # nothing has been deleted since they began
+        if lost.isdisjoint(task_ids[:number])
+    ]
     assert [verdict for verdict in not_same if verdict["id"] in must_be_tried] == []
     assert shop.keys_with(b"DE44", "memo:") == []
 
