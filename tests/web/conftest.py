@@ -39,7 +39,8 @@ class Programs(ExitStack):
     def gunicorn(self, *arguments):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             descriptor = listener.fileno()
-            options = f"--bind=fd://{descriptor}", "--graceful-timeout=5", "--no-control-socket"
+            # Its gevent worker resets a new connection if the process stalls for `--keep-alive`, by default 2 s.
+            options = f"--bind=fd://{descriptor}", "--graceful-timeout=5", "--keep-alive=30", "--no-control-socket"
             self.start("gunicorn", *options, *arguments, pass_fds=[descriptor])
             return f"http://127.0.0.1:{listener.getsockname()[1]}"
 
