@@ -15,6 +15,7 @@ from converge.app import App, Member, TaskFailed, receive, restart, sleep
 from converge.coordination.approvals import Approvals
 from converge.core.tools import current_call, tool
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
+from converge.extensions.storage.memory import MemoryStore
 
 DAY = 86_400
 app = App(store="sqlite:/nowhere/real.db")
@@ -461,3 +462,14 @@ def test_an_auction_without_bidders_fails_the_test_and_names_the_cure(converge_s
 
     with pytest.raises(TaskFailed, match=r"no members who could bid.*add them with app\.add"):
         app.run(ship.submit())
+
+
+IDLE_APP, USED_APP = App(MemoryStore()), App(MemoryStore())
+REAL_STORES = {app: (app._client.app_store, app.tasks.store) for app in (IDLE_APP, USED_APP)}
+
+
+def test_only_the_apps_that_a_test_uses_are_taken(converge_sandbox):
+    assert USED_APP.tasks.store is not REAL_STORES[USED_APP][1]
+    # Not through the app, since that would be a use.
+    holder, real_store = REAL_STORES[IDLE_APP]
+    assert holder.store is real_store
