@@ -184,8 +184,6 @@ def test_it_names_each_argument_that_does_not_fit_in_tasks_that_have_not_begun(t
     (tmp_path / "new.py").write_text(PAYOUTS.replace("# added", "currency: str"))
     submit = "from old import *; pay.submit(Payout(1), Payout(2)); plan.submit(Payout(3))"
     subprocess.run([sys.executable, "-c", submit], cwd=tmp_path, env=project.env, check=True)
-    with SQLiteStore(tmp_path / "jobs.db") as store:
-        TaskManager(store).submit(Task(required_capabilities=["of_another_program"]))
 
     same, changed = project("check", "old.py"), project("check", "new.py")
     assert (same.returncode, same.stdout) == (0, "0 of 1 open workflow do not fit this code\n")
@@ -200,6 +198,59 @@ def test_it_names_each_argument_that_does_not_fit_in_tasks_that_have_not_begun(t
 
     report = json.loads(project("check", "new.py", "--only", "pay", "--json").stdout)
     assert (report["checked"], [misfit["function"] for misfit in report["misfits"]]) == (0, ["pay"])
+
+
+OFFICE = """
+from converge.app import App, Worker
+
+app = App()
+news = app.topic("news", str)
+
+@app.task
+async def remind(to: str) -> None: ...
+
+@app.workflow
+async def plan(trip: str) -> None: ...
+
+@app.task(by="guests")
+async def translate(text: str) -> str: ...
+
+@news.subscribe(each="deployment")
+async def archive(event: str) -> None: ...
+
+class Reviewer(Worker):
+    capabilities = ["review"]
+
+    async def work(self, task): ...
+
+app.pool("board").add(app.add("ann", Reviewer))
+"""
+
+
+def test_it_names_each_open_task_whose_function_is_gone(tmp_path):
+    project = Project(tmp_path, f"sqlite:{tmp_path}/jobs.db")
+    (tmp_path / "old.py").write_text(OFFICE)
+    renamed = (
+        OFFICE.replace("def remind", "def nudge").replace("def plan", "def book").replace("def archive", "def keep")
+    )
+    (tmp_path / "new.py").write_text(renamed.replace('"review"', '"judge"'))
+    submit = (
+        "from old import *; remind.options(delay=86_400).submit('bob'); plan.submit('rome'); translate.submit('hi')"
+    )
+    subprocess.run([sys.executable, "-c", submit], cwd=tmp_path, env=project.env, check=True)
+    with SQLiteStore(tmp_path / "jobs.db") as store:
+        tasks = TaskManager(store)
+        tasks.submit(Task(required_capabilities=["news/archive"], inputs={"event": "rain"}))
+        for required in (["review"], ["ann"], ["seat:ann"], ["guest:acme"], []):
+            tasks.submit(Task(required_capabilities=required))
+
+    same, changed = project("check", "old.py"), project("check", "new.py")
+    assert (same.returncode, same.stdout) == (0, "0 of 1 open workflow do not fit this code\n")
+    *lines, summary = changed.stdout.splitlines()[1:]
+    gone = sorted(line.rpartition("this program has no function or agent ")[2] for line in lines)
+    assert (changed.returncode, gone) == (1, ["news/archive", "plan", "remind", "review"])
+    assert summary.startswith("4 other open tasks would find no worker with this code; ")
+    assert project("check", "new.py", "--only", "nudge").returncode == 0
 
 
 def test_a_store_that_is_missing_or_in_memory_does_not_pass(waiting):

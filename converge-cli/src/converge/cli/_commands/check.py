@@ -87,7 +87,8 @@ def _print_tasks(misfits: list[dict[str, Any]]) -> None:
 
 def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
     workflows = [misfit for misfit in misfits if _is_of_workflow(misfit)]
-    tasks = [misfit for misfit in misfits if "function" in misfit]
+    tasks = [misfit for misfit in misfits if "function" in misfit and not misfit["is_gone"]]
+    stranded = [misfit for misfit in misfits if "function" in misfit and misfit["is_gone"]]
     schedules = [misfit for misfit in misfits if "schedule" in misfit]
     _print_tasks(workflows)
     verb = "does" if len(workflows) == 1 else "do"
@@ -97,6 +98,12 @@ def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
         click.echo(
             f"{counted(len(tasks), 'other open task')} would fail with this code; "
             "let the code take the stored arguments, or deploy it later"
+        )
+    if stranded:
+        _print_tasks(stranded)
+        click.echo(
+            f"{counted(len(stranded), 'other open task')} would find no worker with this code; "
+            "keep each old name with name=, or deploy later. If other programs share the store, use --only"
         )
     if schedules:
         for misfit in schedules:

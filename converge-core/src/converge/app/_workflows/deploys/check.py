@@ -1,7 +1,7 @@
 """Before a deploy: which open workflows would wait for other code? It is the worker's `dry_run`, without a worker.
 
 `check_workflows` yields a verdict for each task, which says what differs if the code does not fit. A task that has no
-journal to replay only has its arguments checked.
+journal to replay only has its function and its arguments checked.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from converge.app._schedules.check import unfit_schedules
 from converge.app._worker import Worker, _kind_of
 from converge.app._workflows.attempt.journal_writer import needs_replay
 from converge.app._workflows.deploys.dry_run import try_code
+from converge.app._workflows.deploys.offers import Offers
 from converge.app._workflows.identity.call_sites import project_of
 from converge.application._program import load_target
 from converge.application._store_names import NamedStore, named_store
@@ -65,7 +66,8 @@ async def check_workflows(
     steps runs; no step does, and the store is only read.
 
     It also yields each other open task whose function in `program` would reject its arguments, and so fail. Such an
-    item also has `function`, the name of that function.
+    item also has `function`, the name of that function. So has a task for which `program` has no function or agent;
+    its `is_gone` is True. A workflow that has not begun counts as such a task. With `only`, they are not looked for.
 
     After the workflows, it yields each stored schedule whose function is gone or rejects the stored arguments. Such an
     item also has `schedule`, the name of the schedule, and its `id` is not that of a task.
@@ -156,6 +158,7 @@ class _Checker:
         self._workers = [cast("Worker", source.agent(Identity.generate())) for source in checked]
         self._projects = {worker.id: project_of(worker._own_code()) for worker in self._workers}
         self._only = only
+        self._offers = Offers(config, sources)
         self._functions = _functions_by_name(source for name, source in sources.items() if name in only or not only)
 
         self._opened = ExitStack()
@@ -189,9 +192,10 @@ class _Checker:
         others: _Verdicts = []
         for task in tasks:
             worker = self._worker_for(task._record)
-            if worker or (not self._only and _is_workflow(task._record)):  # the program may have lost its workflow
+            is_chosen = not self._only or _name_of(task) in self._only
+            if worker or (is_chosen and _is_workflow(task._record)):  # the program may have lost its workflow
                 found.append((task, worker))
-            elif (verdict := self._verdict_on_arguments(task)) is not None:
+            elif (verdict := self._verdict_on_other(task)) is not None:
                 others.append(verdict)
 
         logs = [JournalLog(self.store, task._record.journal_id) for task, _ in found]
@@ -199,16 +203,19 @@ class _Checker:
         verdicts = [self._verdict(task, worker, log) for (task, worker), log in zip(found, logs, strict=True)]
         return [*await asyncio.gather(*verdicts), *others]
 
-    def _verdict_on_arguments(self, task: TaskSummary) -> dict[str, Any] | None:
-        """Return a verdict on a task that is no workflow, if its function would reject its arguments."""
-        name = ",".join(task._record.required_capabilities)
-        function = self._functions.get(name)  # another program on the same store may have it
-        if function is None:
+    def _verdict_on_other(self, task: TaskSummary) -> dict[str, Any] | None:
+        """Return a verdict on a task that is no workflow, if its function is gone or would reject its arguments."""
+        name = _name_of(task)
+        verdict = {"id": task.id, "name": name, "title": task.title, "function": name}
+        if (function := self._functions.get(name)) is not None:
+            misfit = _why_arguments_misfit(function, task._request())
+            return None if misfit is None else verdict | {"misfit": misfit, "is_gone": False}
+        if self._only:  # another program on the same store may have it
             return None
-        misfit = _why_arguments_misfit(function, task._request())
-        if misfit is None:
+        missing = [needed for needed in task._record.required_capabilities if not self._offers.has(needed)]
+        if not missing:
             return None
-        return {"id": task.id, "name": name, "title": task.title, "misfit": misfit, "function": name}
+        return verdict | {"misfit": f"this program has no function or agent {', '.join(missing)}", "is_gone": True}
 
     def _worker_for(self, task: TaskRecord) -> Worker | None:
         """Return the first worker of the program that could claim `task` and resume its journal."""
@@ -222,7 +229,7 @@ class _Checker:
         return None
 
     async def _verdict(self, task: TaskSummary, worker: Worker | None, log: JournalLog) -> dict[str, Any]:
-        name = ",".join(task._record.required_capabilities)
+        name = _name_of(task)
         mismatch = (
             f"this program has no workflow {name}" if worker is None else await self._find_mismatch(task, worker, log)
         )
@@ -270,6 +277,10 @@ def _why_arguments_misfit(
     except GiveUp as error:
         return str(error)
     return None
+
+
+def _name_of(task: TaskSummary) -> str:
+    return ",".join(task._record.required_capabilities)
 
 
 def _is_workflow(task: TaskRecord) -> bool:
