@@ -21,7 +21,7 @@ def dump_value(value: object, hint: object = Any) -> Plain:
     The data may have bytes, and has to be stored whole. Raises `TypeError` if `value` cannot be stored, or is not of
     the type `hint`. Unlike an argument, it is never converted: a replay must get what the first run has had.
     """
-    value_type = ValueType(hint, any_class=True)
+    value_type = ValueType(hint, any_class=True, validators="others")
     data = value_type.to_plain(value)
     restored = value_type.restore(copied(data))
     exact = ExactForm()
@@ -34,7 +34,7 @@ def dump_value(value: object, hint: object = Any) -> Plain:
 
 def load_value(data: Plain, hint: object = Any) -> Any:  # noqa: ANN401  # what the hint says
     """Return the value that `dump_value` was given. Raises `TypeError` if it no longer fits `hint` or its class."""
-    return ValueType(hint, any_class=True).restore(copied(data))
+    return ValueType(hint, any_class=True, validators="others").restore(copied(data))
 
 
 def is_changed_by_validation(value: object) -> bool:
@@ -46,7 +46,7 @@ def is_changed_by_validation(value: object) -> bool:
     for record in _outermost_records(value):
         kind = type(record)
         try:
-            value_type = value_types.get(kind) or value_types.setdefault(kind, ValueType(kind))
+            value_type = value_types.get(kind) or value_types.setdefault(kind, ValueType(kind, validators="others"))
             if not value_type.may_read_differently:
                 continue
             data = as_plain(record)
@@ -114,7 +114,7 @@ class TaskInputs:
 
 def _load_input(data: Plain, hint: object) -> object:
     try:
-        value_type = ValueType(hint, any_class=True)
+        value_type = ValueType(hint, any_class=True, validators="others")
     except TypeError, NameError:  # the hint is a protocol, say
         value_type = ValueType(Any, any_class=True)
     if exact_part(data) is not None:

@@ -7,14 +7,12 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from enum import Enum
-from functools import lru_cache, partial
+from functools import partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NamedTuple
 lazy from collections.abc import Callable, Iterable, Iterator
 
-lazy import msgspec
-lazy import pydantic
-
+from converge.core._values.bounds import bounds_in
 from converge.core._values.fields import (
     AttrsValidator,
     Field,
@@ -23,17 +21,12 @@ from converge.core._values.fields import (
     is_model,
     is_named_tuple,
     is_typed_dict,
-    with_metadata,
 )
 
 type Hint = Any
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
-_BOUNDS = (
-    *("gt", "ge", "lt", "le", "multiple_of", "max_digits", "decimal_places", "allow_inf_nan"),
-    *("min_length", "max_length", "pattern"),
-)
-_LIBRARIES_WITH_BOUNDS = ("annotated_types", "msgspec", "pydantic")
+_WRAPPERS: Final = (Annotated, typing.Final, typing.Required, typing.NotRequired, typing.ReadOnly)
 # These classes of pydantic only stand for a check. A value has the class on the right.
 _CHECKS_OF_PYDANTIC: Final[dict[str, type]] = {
     **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
@@ -51,8 +44,11 @@ def class_of(hint: Hint) -> Any:  # noqa: ANN401  # a class, or a special form s
 
 def inner_hint(hint: Hint) -> Hint:
     """Return what a wrapper such as `Annotated`, a `NewType` or a `type` statement stands for, and else `hint`."""
-    if typing.get_args(hint) and class_of(hint) in (Annotated, typing.Final, typing.Required, typing.NotRequired):
-        return typing.get_args(hint)[0]
+    args = typing.get_args(hint)
+    if args and class_of(hint) in _WRAPPERS:
+        return args[0]
+    if args and hasattr(hint, "__value__"):  # a generic alias, such as `Many[int]`
+        return _apply_arguments(hint.__value__, dict(zip(hint.__type_params__, args, strict=False)))
     return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None) or hint
 
 
@@ -68,6 +64,12 @@ def options_of(hint: Hint) -> list[Hint]:
 def is_any(option: Hint) -> bool:
     """Return whether a hint says nothing about the class of a value."""
     return option is Any or option is object or isinstance(option, typing.TypeVar)
+
+
+def is_check_of_pydantic(kind: object) -> bool:
+    """Return whether this class only stands for a check of another class's values, as `EmailStr` does for `str`."""
+    is_of_pydantic = isinstance(kind, type) and kind.__module__.startswith("pydantic.")
+    return is_of_pydantic and _CHECKS_OF_PYDANTIC.get(getattr(kind, "__name__", ""), object) is not object
 
 
 def is_numpy_scalar(kind: type) -> bool:
@@ -250,49 +252,17 @@ def loose_fields(kind: type, state: Mapping[str, object]) -> list[str]:
     return [name for name, field in fields if name in state and not field_fits(state[name], field, tolerance)]
 
 
-def _keeps_bounds(value: object, metadata: Iterable[Any]) -> bool:
+def _keeps_bounds(value: object, metadata: Collection[Any]) -> bool:
     """Return whether `value` keeps the bounds among the `metadata` of a hint, such as `Field(le=1000)`."""
     for item in metadata:
-        library = type(item).__module__.partition(".")[0]
-        if isinstance(item, AttrsValidator) and item.is_bound:
-            if not _passes(partial(item.check, None, item.attribute), value):
-                return False
-        elif library in _LIBRARIES_WITH_BOUNDS and value is not None:
-            nested = getattr(item, "metadata", ())  # a `Field` has its bounds there
-            if not _keeps_own_bounds(value, item, library) or not _keeps_bounds(value, nested):
+        is_bound_of_attrs = isinstance(item, AttrsValidator) and item.is_bound
+        if is_bound_of_attrs and not _passes(partial(item.check, None, item.attribute), value):
+            return False
+    for bound in bounds_in(metadata):
+        with suppress(TypeError):  # it means nothing for this value, as for None
+            if bound.is_limit and not bound.is_kept_by(value):
                 return False
     return True
-
-
-def _keeps_own_bounds(value: object, item: object, library: str) -> bool:
-    bounds = [(name, getattr(item, name)) for name in _BOUNDS if getattr(item, name, None) is not None]
-    if not bounds:
-        return True
-    if isinstance(value, (*COLLECTIONS, Mapping)):  # only its length counts
-        value = [None] * len(value)
-    kind: type = type(value)
-    check = _check_of_bounds(kind, tuple(bounds), is_for_msgspec=library == "msgspec")
-    return check is None or _passes(check, value)
-
-
-@lru_cache
-def _check_of_bounds(
-    kind: type, bounds: tuple[tuple[str, Any], ...], *, is_for_msgspec: bool
-) -> Callable[[object], object] | None:
-    """Return a function that raises for a value beyond `bounds`, or None if they mean nothing for this class.
-
-    The library does the test, because each has its own rounding and its own regular expressions.
-    """
-    if has_fields(kind):  # the test would run its validators
-        return None
-    with suppress(Exception):
-        if is_for_msgspec:
-            hint = with_metadata(kind, [msgspec.Meta(**dict(bounds))])
-            msgspec.inspect.type_info(hint)  # raises now for a bound that does not apply
-            return partial(msgspec.convert, type=hint)
-        hint = with_metadata(kind, [pydantic.Field(**dict(bounds))])
-        return pydantic.TypeAdapter[object](hint).validate_python
-    return None
 
 
 def _passes(check: Callable[[object], object], value: object) -> bool:
