@@ -268,7 +268,7 @@ def at_once(order, slot, _entry):
 
 RULES = {  # a seed that needs it, and what switches it off
     "results keep their order": (0, "concurrency.branch_scheduler.BranchScheduler.waiter", at_once),
-    "timeouts are facts": (107, "concurrency.timers._SETTERS", ("sleep",)),
+    "timeouts are facts": (107, "concurrency.timers._TIMEOUT_MODULES", ()),
     "sleeps beside other branches are facts": (488, "concurrency.loop_events._MAX_ORDERED_SLEEPS", 0),
     "the ends of branches are facts": (16, "concurrency.loop_events.is_call", lambda _: True),
     "waits end by their timestamps": (

@@ -760,6 +760,9 @@ def _may_overlap(replay: Replay, call: Call) -> bool:
     # Without its entry, a deploy that changes the step's arguments would give it a new key, so it would pay twice.
     if replay.writer.uses_key.get(call.name, True):
         return False
+    # Without its entry, a timeout that runs out during an outage would take the step for one that has not begun.
+    if replay.body.timers.pending and replay.body.timers.stored():
+        return False
     # After a race, the replay might take another path. And only a write that has just ended shows that the store is
     # up, and that no other attempt has replaced this one.
     if replay.may_race or not replay.writer.has_just_written:

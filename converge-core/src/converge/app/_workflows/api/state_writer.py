@@ -37,7 +37,8 @@ class StateWriter:
         if replay.is_dry:  # it only checks that the code fits the journal
             return
         self._value = value
-        self._was_skipped = replay.facts.head is not None  # the replay has not caught up yet
+        # The replay has not caught up until it has come to its last fact, and to the timers after that.
+        self._was_skipped = replay.facts.head is not None or bool(replay.timer_ends.unreached)
         if self._was_skipped:
             replay.facts.on_end = self.catch_up
         else:
@@ -46,6 +47,8 @@ class StateWriter:
     def catch_up(self) -> None:
         """Begin to store the last value of a replay if another one is stored, as after a deploy or in a retry."""
         if not self._was_skipped or self._replay.is_ending:
+            return
+        if self._replay.timer_ends.unreached and not self._replay.main.done():  # `TimerEnds` calls this again
             return
         self._was_skipped = False
         if self._replay.marks.get(_STORED) != _mark_of(self._value):

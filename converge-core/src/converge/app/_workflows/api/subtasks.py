@@ -128,6 +128,7 @@ class Subtask(Handle[R_co]):
         self._is_protected = "protected" in task.constraints
         self._may_differ = key is not None or call.earlier_arguments is not None  # from the task that is stored
         self._is_unwanted = False  # its wait was cancelled before it was recorded
+        self._is_withheld = False  # so it was neither recorded nor submitted; see `_attach`
         self._first_id = None if joins else task.id
         # Unless its outcome is recorded, the task is submitted beside the body. In a backtest, the interceptor takes
         # it.
@@ -191,6 +192,8 @@ class Subtask(Handle[R_co]):
     async def _cancel(self, kind: type[CancelMove]) -> None:
         """Cancel the task once it and the journal are stored. `AbandonMove` spares a task that others have joined."""
         await self._wait_until_attached()
+        if self._is_withheld:
+            return
         writer = self._replay.writer
         await writer.flush()
         await writer.on_store(writer.tasks._move, kind(None, self._task.id, "its parent no longer needs it"))
@@ -200,8 +203,15 @@ class Subtask(Handle[R_co]):
         replay = self._replay
         entry = replay.entries.get(self._call.entry_key)
         outlives_parent = self._is_protected or "detached" in self._task.constraints
+        firings_before = replay.loop_events.firings_before_calls
         await self._require_same_store()
         if entry is None:
+            await replay.admit(self._call)
+            # A timeout that ran out in an outage has ended the wait. The task would begin only to be cut short.
+            has_timed_out = self._is_unwanted and replay.loop_events.firings_before_calls > firings_before
+            self._is_withheld = has_timed_out and not self._is_shared and not outlives_parent
+            if self._is_withheld:
+                return
             await self._record_call()
         elif replay.cleanup and not replay.cleanup.allows(self._call):
             return  # a cleanup submits only what it needs
@@ -220,9 +230,8 @@ class Subtask(Handle[R_co]):
             raise GiveUp(f"{self._call.name} {problem}; submit it in a step")
 
     async def _record_call(self) -> None:
-        """Wait until the new call may take effect, and store its entry, which has to precede the task."""
+        """Store the entry of a new call that may take effect. It has to precede the task."""
         replay = self._replay
-        await replay.admit(self._call)
         if "runs_again" in self._task.constraints:  # `admit` has chosen its key
             self._task.constraints["once_key"] = replay.once_key(self._call)
             if doubt := replay.doubt_of(self._call):
@@ -331,6 +340,10 @@ class Subtask(Handle[R_co]):
         is_protected = is_shielded()
         self._is_unwanted = False
         await self._wait_until_attached()
+        if self._is_withheld:  # the body wants it after all
+            self._is_withheld = False
+            self._start = replay.start(self._attach())
+            await self._wait_until_attached()
         await replay.admit(self._call)
         # With `again`, an earlier attempt cancelled it, and this one wants it.
         if replay.entries[self._call.entry_key].get("again"):

@@ -10,6 +10,7 @@ next attempt has to know.
 
 import asyncio
 import logging
+import math
 import time
 from collections import defaultdict
 from contextlib import suppress
@@ -28,6 +29,7 @@ from converge.app._workflows.concurrency.branch_states import Body, BranchWait, 
 from converge.app._workflows.concurrency.facts import SEEN
 from converge.app._workflows.concurrency.idleness import branches_of, gather_of
 from converge.app._workflows.concurrency.loop_events import follow_branches
+from converge.app._workflows.concurrency.timer_waits import has_only_stored_timers, timer_waits
 from converge.app._workflows.concurrency.timers import follow_timers
 from converge.app._workflows.deploys.mismatch import Held, JournalMismatch
 from converge.app._workflows.undo.compensations import owed, to_carry
@@ -148,9 +150,11 @@ class BodyRun:
         if not self._has_begun:
             return False
         replay = self._replay
-        if replay.is_closing or not replay.body.suspended or replay.main.done():
+        if replay.is_closing or replay.main.done():
             return False
-        return not replay.order.is_busy and replay.body.is_idle()
+        if not replay.body.suspended and not timer_waits(replay, has_other_waits=False):
+            return False
+        return not replay.order.is_busy and has_only_stored_timers(replay) and replay.body.waits_or_sleeps()
 
     def _new_replay(self) -> ClientCalls:
         replay = self._replay = self.replay_class(self._attempt, self._writer, self._project)
@@ -240,7 +244,8 @@ class BodyRun:
                     return
 
             body.changed.clear()
-            if not body.suspended and not replay.main.done():
+            may_park_on_timer = body.timers.pending and body.timers.stored() and self._may_park_on_timers()
+            if not body.suspended and not may_park_on_timer and not replay.main.done():
                 await body.changed.wait()
                 continue
             pause = min(max(quiet_sec / 4, _CHECK_SEC), _MAX_CHECK_SEC)
@@ -261,6 +266,8 @@ class BodyRun:
         if self._attempt.context.is_draining:
             return
         waits = [why for why in replay.body.suspended.values() if isinstance(why, BranchWait)]
+        if replay.body.timers.pending:
+            waits += timer_waits(replay, has_other_waits=bool(waits))
         if replay.abandoned:
             self._release_abandoned_calls()
         elif replay.held_for_rest:
@@ -269,6 +276,18 @@ class BodyRun:
             self._release_stuck_restart(quiet_sec)
         elif waits and not replay.main.done():
             await self._park(waits, quiet_sec)
+
+    def _may_park_on_timers(self) -> bool:
+        """Return whether the task has no `timeout` and no `Limit`. It would escape those by parking for a timer."""
+        record = self._attempt.last_known_record()
+        return record is not None and not record.is_limited and record.timeout_sec == math.inf
+
+    def _is_idle(self) -> bool:
+        """Return whether only the journal, or timers for which the task may be parked, can get the body further."""
+        replay = self._replay
+        if replay.body.timers.pending and not (self._may_park_on_timers() and has_only_stored_timers(replay)):
+            return False
+        return replay.body.waits_or_sleeps()
 
     def _release_abandoned_calls(self) -> None:
         """Let the calls run that `Replay.admit` holds back because the body cancelled them in an earlier attempt.
@@ -313,12 +332,13 @@ class BodyRun:
         replay = self._replay
         writer = self._writer
         has_subtasks = any(wait.subtask is not None for wait in waits)
-        linger_sec = _LINGER_PER_CALL_SEC * len(replay.entries) + (_SUBTASK_LINGER_SEC if has_subtasks else 0.0)
+        replayed = len(replay.entries) + replay.timer_ends.count
+        linger_sec = _LINGER_PER_CALL_SEC * replayed + (_SUBTASK_LINGER_SEC if has_subtasks else 0.0)
         left_sec = min(wait.until for wait in waits) - time.time()
         may_go_on_soon = quiet_sec < linger_sec or left_sec < _SHORT_SLEEP_SEC + linger_sec
         awaited = self._attempt.awaited_tasks() if has_subtasks else None
         subtask_ids = [wait.subtask for wait in waits if wait.subtask is not None]
-        if may_go_on_soon or not replay.body.is_idle():
+        if may_go_on_soon or not self._is_idle():
             if awaited is not None and quiet_sec >= linger_sec and replay.body.waits_or_sleeps():
                 awaited.add_missing(subtask_ids)  # a timer keeps it on its worker, and so in its place under a limit
             return

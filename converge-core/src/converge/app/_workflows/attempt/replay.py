@@ -38,6 +38,7 @@ from converge.app._workflows.concurrency.branch_scheduler import BranchScheduler
 from converge.app._workflows.concurrency.branch_states import Body, BranchWait, this_task
 from converge.app._workflows.concurrency.facts import MADE, SEEN, Fact, Facts, is_optional
 from converge.app._workflows.concurrency.loop_events import LoopEvents
+from converge.app._workflows.concurrency.timer_ends import TimerEnds
 from converge.app._workflows.concurrency.timers import Timers
 from converge.app._workflows.concurrency.wait_queues import WaitQueues
 from converge.app._workflows.deploys.change_markers import ChangeMarkers
@@ -118,6 +119,8 @@ class Replay:
         """The questions of other tasks that the body is answering."""
         self.loop_events = LoopEvents(self)
         """Records the timeouts that fire, and the ends of branches."""
+        self.timer_ends = TimerEnds(self)
+        """Stores when the long timers of asyncio end."""
         self.others = OtherTasks(self)
         """Records what the body tells other tasks, and learns from them."""
         self.state = StateWriter(self)
@@ -211,7 +214,7 @@ class Replay:
         if self.is_dry or self.is_parking:
             return True
         has_facts_to_replay = self.facts.head is not None
-        if has_facts_to_replay:
+        if has_facts_to_replay or self.timer_ends.unreached:
             return True
         # If no fact was added since `note_parked`, the body is still on its way to the wait at which it was parked.
         return self.marks.get(_PARKED) == {"after": self.facts.last_place}
@@ -227,6 +230,11 @@ class Replay:
         is_recorded = self.marks.get(_PARKED) == parked
         if not is_recorded:
             self.writer.note(_PARKED, parked)
+
+    @property
+    def has_unbegun_calls(self) -> bool:
+        """Whether the body has made a call that has no entry yet."""
+        return bool(self._pending_fields)
 
     @property
     def is_recording(self) -> bool:
@@ -268,7 +276,7 @@ class Replay:
         """
         self.body.owner = self.journal = None
         self.body.branches.clear()
-        del self.loop_events, self.others, self.state, self.values
+        del self.loop_events, self.timer_ends, self.others, self.state, self.values
         self.facts.on_end = None
         # These two hold errors, whose tracebacks have the frames of the body. Empty ones take their place.
         self.main = self._loop.create_future()
@@ -305,6 +313,7 @@ class Replay:
         else:
             self._update_replayed(call, entry)
         branch.has_made_calls = True
+        branch.latest_entry_key = call.entry_key
         self.active_at = self._loop.time()
         return call
 
@@ -355,6 +364,8 @@ class Replay:
         elif entry is None:
             # A new call gets its entry only when it begins, so its place is kept until then.
             self._pending_fields[call.entry_key] = self._new_made_fact(call.branch)
+            if self.timer_ends.unreached:
+                self.timer_ends.catch_up()
         elif not entry.get(MADE) or self.facts.take_skipped(call.entry_key, MADE):
             # The old place was dropped for a retry, or this replay has gone past it without the call.
             self.writer.note(call.entry_key, self._new_made_fact(call.branch))
@@ -509,7 +520,9 @@ class Replay:
         # No call takes effect before the replay has caught up with the journal, unless this attempt has begun it
         # already, or it is optional.
         is_replaying = self.facts.head is not None
-        if is_replaying and call.entry_key not in self.new_calls and not self._is_optional(call):
+        is_too_early = is_replaying and call.entry_key not in self.new_calls and not self._is_optional(call)
+        # A timer that has run out, as in an outage, fires before an effect begins.
+        if is_too_early or (self.body.timers.run_out and call.has_effect):
             await self.suspend(self.order.gate(call))
         # The cleanup of a cancelled task runs its `finally` blocks, but never its ordinary work.
         if self.cleanup is not None:
@@ -853,6 +866,8 @@ class Replay:
 
         `entries` is `self.entries` for a call, and `self.marks` for a mark. A new fact is recorded with `more` fields.
         """
+        if entry_key in self.timer_ends.interrupted:
+            self.timer_ends.note_seen(entry_key)
         # An earlier attempt has recorded the fact. Tick it off, so that the facts after it may happen.
         if self.facts.is_ahead(entry_key, SEEN):
             self.facts.recur(entry_key, SEEN)

@@ -4,5 +4,6 @@
 - `facts`: the recorded order.
 - `branch_scheduler`: holds back each result until its turn in that order. `wait_queues` has the waits that it holds.
 - `loop_events`: records the ends of branches and the firing of timeouts. `timers` catches the timers of the body.
+- `timer_ends`: stores when the long timers end, and finds those ends in a replay. `timer_waits` parks for them.
 - `idleness`: tells whether the body does nothing but wait for its journal, so that its task can be parked.
 """

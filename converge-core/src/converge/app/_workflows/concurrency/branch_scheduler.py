@@ -22,6 +22,7 @@ lazy from collections.abc import Callable
 from converge.app._current_replay import outside_replay
 from converge.app._workflows.concurrency.branches import is_within
 from converge.app._workflows.concurrency.facts import MADE, SEEN
+from converge.app._workflows.concurrency.idleness import is_about_to_run
 from converge.app._workflows.concurrency.wait_queues import Waiter, WaitQueues, finish
 lazy from converge.app._workflows.concurrency.branch_states import Body
 lazy from converge.app._workflows.concurrency.branches import Branch
@@ -151,10 +152,13 @@ class BranchScheduler:
         if (head := self._facts.head) is None:
             waiter = self._loop.create_future()
             waiter.add_done_callback(lambda _: self._fire(timer), context=outside_replay())
-            kind = "step" if timer.timeout.is_sleep else "timeout"  # like a step, a sleep does not wait for other waits
-            self._queues.add_outcome(time.time(), timer.timeout.entry_key, kind, timer.timeout.branch.name, waiter)
-        elif head.age is None:  # facts without an age include no timers
-            self._fire(timer)
+            # Like a step, a short sleep does not wait for other waits. A stored end may have passed in an outage.
+            is_like_step = timer.timeout.is_sleep and timer.until is None
+            kind = "step" if is_like_step else "timeout"
+            due = timer.until or time.time()
+            self._queues.add_outcome(due, timer.timeout.entry_key, kind, timer.timeout.branch.name, waiter)
+        elif head.age is None and timer.until is None:  # facts without an age include no timers
+            self._loop.call_soon(self._fire, timer, context=outside_replay())
         else:
             self._late.append(timer)
         self.wake()
@@ -167,7 +171,7 @@ class BranchScheduler:
     def wake(self) -> None:
         """Have `_dispatch` look at once whether a branch can go on. Start that job if it is needed."""
         if self._job is None and self._has_work() and not self._is_closed:
-            self._job = asyncio.create_task(self._dispatch(), context=outside_replay())
+            self._job = asyncio.Task(self._dispatch(), context=outside_replay())  # never eager
         self._is_resting = False
         self._wake.set()
 
@@ -186,7 +190,7 @@ class BranchScheduler:
         return waiter
 
     def _has_work(self) -> bool:
-        return bool(self._queues or self._late or self._cancel)
+        return bool(self._queues or self._late or self._cancel or self._body.timers.unstored)
 
     async def _dispatch(self) -> None:
         """Let one thing go on at a time, until nothing is held back. While nothing can, poll ever more slowly."""
@@ -242,8 +246,12 @@ class BranchScheduler:
         Returns False if it has to wait. `waited` is for how many seconds nothing has gone on.
         """
         queues = self._queues
+        timers = self._body.timers
         self._resume_late_timers()
-        if queues.open(_select_all) or queues.end():
+        if timers.unstored:
+            timers.store_ends()
+        # A timer that has run out fires before an effect begins, which it would only cut short.
+        if queues.open(_is_wait if timers.run_out else _select_all) or queues.end():
             return True
         if queues.waiters:
             _entry_key, waiters = queues.waiters.popitem()
@@ -263,12 +271,18 @@ class BranchScheduler:
         return self._try_cancel()
 
     def _resume_late_timers(self) -> None:
-        """Of the timers that became due during the replay, end the sleeps, and give the timeouts their time anew."""
+        """Of the timers that became due during the replay, end the sleeps, and give the timeouts their time anew.
+
+        A timeout with a stored end gets no more time, because the replay has not made it late.
+        """
         late, self._late = self._late, []
         for timer in late:
-            if timer.timeout is not None and timer.timeout.is_sleep:
+            if timer not in self._body.timers.pending:
+                continue
+            is_sleep = timer.timeout is not None and timer.timeout.is_sleep
+            if is_sleep or timer.until is not None:
                 self.time_out(timer)
-            elif timer in self._body.timers.pending:
+            else:
                 timer.start()
 
     def _is_earliest(self, new_outcomes: NewOutcome) -> bool:
@@ -281,6 +295,9 @@ class BranchScheduler:
             new_outcomes.kind == "step" or new_outcomes.due < 0
         ):  # a step is no wait; negative: the body has seen it before
             return True
+        # After an outage, a branch that is about to begin may come to a wait or a timer that has ended earlier.
+        if self._body.timers.run_out and is_about_to_run(self._body.owner):
+            return False
         for kind in self._body.readers:
             are_both_subtasks = kind == new_outcomes.kind == "task"  # those are noticed in the order of their ends
             if new_outcomes.due > self._read_at.get(kind, self._opened_at) and not are_both_subtasks:
@@ -315,8 +332,7 @@ class BranchScheduler:
         elif head.entry_key == CANCEL and self._cancel is not None:
             return self._try_cancel()
         elif (timer := self._timer_for(head)) is not None:
-            assert timer.timeout is not None  # it is found by that
-            if timer.is_due or (timer.timeout.can_fire_early and body.waits_or_sleeps()):
+            if timer.is_due or (not timer.is_sleep and body.waits_or_sleeps()):
                 self._fire(timer)
                 return True
             return self._skip_sleep(head)
@@ -355,6 +371,8 @@ class BranchScheduler:
         head = self._facts.head
         is_ordered = head is not None and head.age is not None
         for timer in self._body.timers.pending:
+            if timer.timeout is not None and timer.until is not None:  # it had not ended, or else it is due
+                continue
             if not is_ordered or timer.timeout is None:  # the timer will fire by itself
                 return False
             if timer.timeout.is_sleep and not timer.is_due:
@@ -405,6 +423,8 @@ class BranchScheduler:
         if self._end_sleep(head, is_in_the_way=True):
             return True
         if head.entry.get("kind") == "timeout" and self._rename_timeout(head):
+            return True
+        if head.entry.get("kind") == "end" and self._fire_unrecorded_timeout(head):
             return True
         if head.what == MADE and self._end_sleep(head, is_in_the_way=False):
             return True
@@ -507,6 +527,18 @@ class BranchScheduler:
                 return True
         return False
 
+    def _fire_unrecorded_timeout(self, head: Fact) -> bool:
+        """Fire the long timeout that a branch is, if the head is the end of that branch. Return whether there was one.
+
+        A journal without stored ends has no fact for the timeout of a branch such as `create_task(wait_for(…))`.
+        """
+        for timer in self._body.timers.unstored:
+            timeout = timer.timeout
+            if timeout is not None and timeout.is_whole_branch and timeout.branch.name == head.entry["branch"]:
+                self._fire(timer)
+                return True
+        return False
+
     def _end_sleep(self, head: Fact, *, is_in_the_way: bool) -> bool:
         """End one `asyncio.sleep` that is due and is not among the facts ahead. Return whether there was one.
 
@@ -545,6 +577,10 @@ class BranchScheduler:
 def _select_all(_: object) -> bool:
     """Select every call that is held."""
     return True
+
+
+def _is_wait(call: Call) -> bool:
+    return not call.has_effect
 
 
 def _ignore(_: object) -> None:

@@ -27,11 +27,15 @@ class Branch:
             self.name = f"{parent.name}/{_short_checksum(function)}.{parent.count(function)}"
             self.kind = (*parent.kind, (function, born))
         self.is_cleanup = False
+        self.is_own = False
+        """Whether the project has started it, and it is more than a call."""
         self.has_made_calls = False
         self.recorded_name: str | None = None
         """Its name in the journal, once it has made a recorded call that no other branch has made."""
         self.handled_errors: tuple[BaseException, ...] = ()
         """The errors in whose `except` or `finally` it was started, or one of its ancestors."""
+        self.latest_entry_key: str | None = None
+        """That of the latest call which the branch has made."""
         self.error: BaseException | None = None
         """The error with which the branch has ended, if any."""
         self._counts: Counter[object] = Counter()

@@ -11,7 +11,7 @@ In a replay, a fact is *over* once it has recurred or was skipped, and *ahead* u
 
 from collections import defaultdict, deque
 from typing import Final, NamedTuple, cast
-lazy from collections.abc import Callable, Container, Iterator, Mapping
+lazy from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 lazy from converge.coordination._journal import Entry, FactFields
 
@@ -220,6 +220,14 @@ class Facts:
         """Return the entry key of the recorded call that a branch has to make next."""
         at = next(self._unmade_call_indexes(branch), None) if branch in self._to_make else None
         return None if at is None else self._facts[at].entry_key
+
+    def has_binding_call(self, *, before: str, branch: str | None = None) -> bool:
+        """Return whether the body, or only `branch`, has to make a call again. None after the mark `before` counts."""
+        end = self._index[before, SEEN] if self.is_ahead(before, SEEN) else len(self._facts)
+        indexes: Iterable[int] = range(self._next, end)
+        if branch is not None:
+            indexes = self._unmade_call_indexes(branch) if branch in self._to_make else ()
+        return any(at < end and not self._is_over[at] and self._facts[at].binds for at in indexes)
 
     def branches_with_calls_to_make(self) -> Iterator[str]:
         """Yield the names of the branches that have recorded calls ahead."""

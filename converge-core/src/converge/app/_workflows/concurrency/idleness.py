@@ -59,6 +59,14 @@ def error_of(task: asyncio.Task[Any]) -> BaseException | None:
     return getattr(task, "_exception", None)
 
 
+def is_about_to_run(replay: object) -> bool:
+    """Return whether the event loop has a callback of the body of `replay` ready, such as the start of a branch."""
+    for handle in [*getattr(asyncio.get_running_loop(), "_ready", ())]:
+        if not handle.cancelled() and handle._context.get(current_replay) is replay:
+            return True
+    return False
+
+
 def is_idle(
     replay: object,
     known: Iterable[asyncio.Task[Any]],
@@ -66,9 +74,8 @@ def is_idle(
     is_own_file: Callable[[str], bool],
 ) -> bool:
     """Return whether each branch is `waiting` for the journal, or waits for other branches or in `asyncio.sleep`."""
-    for handle in [*getattr(asyncio.get_running_loop(), "_ready", ())]:
-        if not handle.cancelled() and handle._context.get(current_replay) is replay:
-            return False  # a callback of the body is about to run
+    if is_about_to_run(replay):
+        return False
 
     branches = branches_of(replay) | {task for task in known if not task.done()}
     for task in branches:

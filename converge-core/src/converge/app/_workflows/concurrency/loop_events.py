@@ -19,13 +19,16 @@ from converge.app._workflows.concurrency.branch_scheduler import CANCEL
 from converge.app._workflows.concurrency.branches import Branch, holding_end, is_call, is_named_after
 from converge.app._workflows.concurrency.facts import SEEN
 from converge.app._workflows.concurrency.idleness import error_of
+from converge.app._workflows.concurrency.timer_ends import LONG_SEC, Setting
 from converge.app._workflows.concurrency.timers import Timeout, Timer
+from converge.app._workflows.identity.call_sites import is_called_by_branch_itself
 from converge.app._workflows.identity.tracers import is_work_of_tracer, name_under_tracer, without_tracers
 from converge.app._workflows.undo.failures import end_of
 from converge.coordination._journal import MARK
 lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.concurrency.timers import TimerKind
 
-_MAX_ORDERED_SLEEPS = 1_000  # of one statement in one branch, so that a heartbeat does not fill the journal
+_MAX_ORDERED_SLEEPS = 1_000  # short ones of one statement in a branch, so that no heartbeat fills the journal
 
 
 class _End(NamedTuple):
@@ -42,6 +45,8 @@ class LoopEvents:
         self._replay = replay
         self._last_end: _End | None = None  # only until the next round of the event loop
         self._recorded_functions: dict[str, bool] = {}
+        self.firings_before_calls = 0
+        """How many timers had run out, and have fired before calls that had not begun."""
 
     def start_branch(
         self,
@@ -66,6 +71,7 @@ class LoopEvents:
         replay.may_race = True
 
         is_end_a_fact = is_own and not is_call(written) and not is_work_of_tracer(written)
+        branch.is_own = is_end_a_fact
         to_run: Coroutine[Any, Any, Any] = coro
         if is_end_a_fact and replay.facts.head is not None:  # in a replay, the branch has to end in the recorded order
             to_run = holding_end(coro, partial(self._wait_until_may_end, branch))
@@ -89,31 +95,51 @@ class LoopEvents:
             self._recorded_functions[function] = is_named_after(function, names)
         return self._recorded_functions[function]
 
-    def start_timer(self, seconds: float, run: Callable[[], object], setter: str | None) -> Timer:
-        """Start a timer of the body. `setter` is "sleep", the module whose timeout it is, or None for any other timer.
+    def start_timer(self, seconds: float, run: Callable[[], object], kind: TimerKind, deadline: float | None) -> Timer:
+        """Start a timer of the body. `deadline` is the time of the event loop for which it is set, if it was given one.
 
-        The firing of a timeout is a fact. That of a sleep is one only if the sleep races with a branch or a timer.
+        The firing of a timeout is a fact, and so is that of a long callback. That of a sleep is one only if the sleep
+        races with a branch or a timer.
         """
+        replay = self._replay
         body = self._replay.body
-        stack, is_own = self._replay.note_stack()
+        stack, is_own = replay.note_stack()
+        is_long = seconds > LONG_SEC
+        is_sleep = kind == "sleep"
+        # In `gather(sleep(…), …)`, the statement of the project is the one that has started the branch.
+        is_whole_branch = not stack and is_called_by_branch_itself() and body.branch().is_own
+        is_stored = is_long and (is_own or is_whole_branch) and replay.timer_ends.is_in_use
+        may_be_fact = is_stored or (is_own and kind != "callback")
+        if not may_be_fact:
+            # A replay need not wait for such a sleep, because the end of its branch has a place in the order.
+            has_ended = is_whole_branch and is_sleep and replay.facts.is_ahead(end_of(body.branch()), SEEN)
+            return Timer(body.timers, 0.0 if has_ended else seconds, run, None, is_sleep=is_sleep, may_cut=True)
+
+        branch = body.branch()
+        setting = Setting(branch, stack or branch.stack, seconds, kind == "timeout", deadline)
+        # This comes first, as it may rename the branch.
+        mark_key = replay.timer_ends.claim_mark(setting) if is_stored else None
+        statement = setting.stack[-1].statement
+        number = branch.count(statement)
+        has_other_branches = len(body.branches) > 1
+        has_rivals = has_other_branches or bool(body.timers.pending)
+        is_ordered_sleep = has_rivals and (is_stored or number <= _MAX_ORDERED_SLEEPS)
         timeout = None
-        if setter is not None and is_own:
-            branch = body.branch()
-            statement = stack[-1].statement
-            is_sleep = setter == "sleep"
-            number = branch.count(statement)
-            has_rivals = len(body.branches) > 1 or bool(body.timers.pending)
-            if not is_sleep or (has_rivals and number <= _MAX_ORDERED_SLEEPS):
-                can_fire_early = not is_sleep and not setter.startswith("anyio.")  # anyio checks the time
-                entry_key = f"{MARK}timer:{branch.name}:{statement:x}:{number}"
-                timeout = Timeout(entry_key, branch, statement, is_sleep, can_fire_early)
-        return Timer(body.timers, seconds, run, timeout)
+        if not is_sleep or is_ordered_sleep:
+            entry_key = f"{MARK}timer:{branch.name}:{statement:x}:{number}"
+            timeout = Timeout(entry_key, branch, statement, not setting.is_timeout, is_whole_branch)
+
+        timer = Timer(body.timers, seconds, run, timeout, is_sleep=is_sleep, may_cut=has_other_branches or not is_sleep)
+        replay.timer_ends.schedule(timer, setting, mark_key)
+        return timer
 
     def fire(self, timer: Timer) -> None:
         """Let a timer fire. Record that if it is a fact (it has a `timeout`), unless the attempt is ending."""
         replay = self._replay
         timers = self._replay.body.timers
         timeout = timer.timeout if timer in timers.pending and not replay.is_ending else None
+        if timeout is not None:
+            self._note_unbegun_calls(timer, timeout)
         if timeout is not None and timeout.is_sleep:
             replay.note_seen(timeout.entry_key, replay.marks, kind="pause", branch=timeout.branch.name)
         elif timeout is not None:
@@ -124,6 +150,16 @@ class LoopEvents:
             replay.failures.note_error(timeout.entry_key, timeout.branch, None)
             replay.note_seen(timeout.entry_key, replay.marks, kind="timeout", branch=timeout.branch.name, others=others)
         timer.fire()
+
+    def _note_unbegun_calls(self, timer: Timer, timeout: Timeout) -> None:
+        """Record it if a timer that has run out fires before calls that the body has made. Those may get no entry."""
+        replay = self._replay
+        is_recorded = replay.marks.get(timeout.entry_key, {}).get("holds_back", False)
+        is_new = timer in replay.body.timers.run_out and replay.facts.head is None and replay.has_unbegun_calls
+        if is_new and not is_recorded:
+            replay.writer.note(timeout.entry_key, {"holds_back": True})
+        if is_new or is_recorded:
+            self.firings_before_calls += 1
 
     def cancel_body(self) -> bool:
         """In a cleanup, cancel the body and return True, unless it has to finish a call first."""

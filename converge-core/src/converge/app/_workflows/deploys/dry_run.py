@@ -114,6 +114,11 @@ def _with_lost_functions(mismatch: JournalMismatch | None, agent: Agent, log: Jo
     return JournalMismatch(f"{mismatch}; it also has no function {lost}")
 
 
+def _cancels_unbegun_calls(fact: Fact) -> bool:
+    """Return whether a fact is the cancel of a cleanup, or the firing of a timer that has held calls back."""
+    return fact.entry_key == CANCEL or fact.entry.get("holds_back", False)
+
+
 class _Fits(Exception):
     """Ends a dry run in which all recorded facts have recurred."""
 
@@ -161,8 +166,8 @@ class _DryReplay(ClientCalls):
             call.entry_key not in self.entries and call.kind != "approval"
         )  # rules outside the code decide on approvals
         if is_new and self._changes.has_passed(call.branch):
-            # A cleanup cancels the calls that had not begun, so those replace none that follows the cancel.
-            before_cancel = takewhile(lambda fact: fact.entry_key != CANCEL, self.facts.ahead())
+            # A call that was cancelled before it began replaces none that follows the cancel.
+            before_cancel = takewhile(lambda fact: not _cancels_unbegun_calls(fact), self.facts.ahead())
             required = (fact for fact in before_cancel if fact.binds)
             in_line = (fact for fact in required if call.branch.is_in_line_with(fact.entry.get("branch", "")))
             missed = next(in_line, None)

@@ -172,6 +172,18 @@ class Project:
         return self._trees[file]
 
 
+def is_called_by_branch_itself() -> bool:
+    """Return whether the present asyncio task has only frames that pass on a call, as in `create_task(sleep(…))`."""
+    task = asyncio.current_task()
+    outermost = getattr(task and task.get_coro(), "cr_frame", None)
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and _is_passed_through(frame):
+        if frame is outermost:
+            return True
+        frame = frame.f_back
+    return False
+
+
 def _is_passed_through(frame: FrameType) -> bool:
     """Return whether a frame only passes on what its caller asks for."""
     return str(frame.f_globals.get("__name__")).startswith(_PASSED_THROUGH) or is_tracer_frame(frame)

@@ -74,6 +74,10 @@ class Function:
         """Return the checksum of the statement at `position`; for a compound one, that of its first line."""
         return next((statement for span, statement in self._statements if position < span.stop), 0)
 
+    def has_statement(self, statement: int) -> bool:
+        """Return whether one of its statements has this checksum."""
+        return any(statement == own for _span, own in self._statements)
+
     def is_in_finally(self, position: int) -> bool:
         """Return whether the code at `position` runs however a block ends."""
         blocks = (node.finalbody for node in self._nodes if isinstance(node, ast.Try | ast.TryStar))
