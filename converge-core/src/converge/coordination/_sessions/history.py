@@ -20,11 +20,12 @@ from converge.coordination._sessions.unfinished_turns import (
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, user_session_key, with_turn
 from converge.coordination._tasks.ends.chat_turns import turn_identity
 from converge.coordination._tasks.starts.session_queue import entries_around, tasks_at, turn_key
+from converge.coordination._tasks.starts.stopping import lease_end
 from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._grants.chain import user_of
 from converge.core._lineage import claim_id, digest
 from converge.core._store.lanes import LANE
-from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name
+from converge.core._store.task_layout import HANDOFF, history_lane, milliseconds, session_name, wake_up
 from converge.core._user_notes import user_digests_in
 from converge.core.store import Write
 lazy from converge.coordination._sessions.snapshots import SnapshotLedger
@@ -71,10 +72,10 @@ class TurnWait(NamedTuple):
     """Whether it has been cancelled in favour of that task."""
 
 
-def wait_for_turn(tasks: TaskManager, task: Task, stopping_sec: float) -> TurnWait | None:
+def wait_for_turn(tasks: TaskManager, task: Task, waits_for_code: bool) -> TurnWait | None:
     """Return what a claimed task has to wait for in its session, or None if it may begin.
 
-    A task that was ended from outside while it ran gets `stopping_sec` to stop.
+    With `waits_for_code`, it also waits for a task that was ended from outside, and whose code may still run.
     """
     store = tasks._tasks
     own, version = store.last_known(task.id) or store.read_existing(task.id)
@@ -93,10 +94,10 @@ def wait_for_turn(tasks: TaskManager, task: Task, stopping_sec: float) -> TurnWa
         tasks._dependents.settle(unsettled)  # it may put a cleanup at the front of the queue
         settled |= unsettled
 
-    # An earlier turn that was ended from outside may still be running, until its worker notices.
+    # An earlier turn that was ended from outside may still be running, until `give_up_turn` removes its entry.
     for record in ended:
-        if stopping_sec and _was_stopped(record):
-            seconds = record.ended_at + stopping_sec - tasks._clock.time()
+        if waits_for_code and record.has_failed:
+            seconds = lease_end(record) - tasks._clock.time()
             if seconds > 0:
                 return TurnWait(record.id, seconds)
     if (replacement := tasks._if_busy.give_way(own, version, after)) is not None:
@@ -110,18 +111,25 @@ def wait_for_turn(tasks: TaskManager, task: Task, stopping_sec: float) -> TurnWa
     return None
 
 
+def give_up_turn(tasks: TaskManager, ended: TaskRecord) -> None:
+    """Let the next task of a session begin, as the code of a task that was ended from outside has ended too."""
+    store = tasks._tasks
+    tasks._dependents.settle([ended.id])  # its cleanup inherits the turn only while the entry is there
+    note_if_unfinished(store.store, ended)
+    note_if_replacing(store, ended)
+    store.remove_sides([turn_key(ended)])
+    entries, _after = entries_around(store, ended)
+    waiting = next((record for record in tasks_at(store, entries) if record.is_open), None)
+    if waiting is not None:
+        store.store.put(*wake_up(waiting.id))
+
+
 def is_in_session_of_parent(tasks: TaskManager, task: Task) -> bool:
     """Return whether the parent of `task` is an open task of the same session."""
     found = None if task.parent_id is None else tasks._tasks.read(task.parent_id)
     if found is None or not found[0].is_open:
         return False
     return session_name(found[0].required_capabilities, found[0].session) == _key(task)
-
-
-def _was_stopped(record: TaskRecord) -> bool:
-    """Return whether a task has ended while its code was running."""
-    has_timed_out = any(event.event == "timed out" for event in record.events()[-1:])
-    return record.assigned_to is not None and (record.was_interrupted or has_timed_out)
 
 
 def load_state(tasks: TaskManager, task: Task) -> Plain:

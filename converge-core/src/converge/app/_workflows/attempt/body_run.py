@@ -492,6 +492,9 @@ class BodyRun:
                     if not branch.cancelling():
                         branch.cancel()
 
+            if self._attempt.is_lost:
+                for code in (main, *left):
+                    self._attempt.note_outlasting(code)
             has_failed = main.done() and not main.cancelled() and not has_succeeded
             has_noted_steps = not has_succeeded and replay.running.note_end(self._writer, may_be_last=has_failed)
             if not has_succeeded:

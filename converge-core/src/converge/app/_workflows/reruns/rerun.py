@@ -23,10 +23,11 @@ from converge.app._workflows.reruns.history import History, KeyChooser
 from converge.app._workflows.reruns.replies import EarlierReplies
 from converge.app._workflows.reruns.run import KeyedCall, Run, keyed_call_of, names_of_wrapping_steps, read_run
 from converge.app._workflows.reruns.search import RunSearch
-from converge.app._workflows.undo.ended_tasks import lease_end, read_with_cleanup
+from converge.app._workflows.undo.ended_tasks import read_with_cleanup
 from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._journal import JournalLog
 from converge.coordination._payments.stored_calls import StoredRun, payments_under, read_doubt, read_outside_calls
+from converge.coordination._tasks.starts.stopping import lease_end
 from converge.core._doubts import Doubt
 from converge.core._migrations.journal_rules import CALLS_OUTSIDE_STEPS, RUN_HISTORY
 from converge.core._type_name import type_name

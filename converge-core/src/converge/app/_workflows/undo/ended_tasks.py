@@ -1,4 +1,4 @@
-"""What may still happen after a task has ended: its cleanup runs, and its last worker may not have noticed yet."""
+"""What may still happen after a task has ended: a retry, or its cleanup."""
 
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.coordination.task_manager import TaskManager
@@ -15,15 +15,3 @@ def read_with_cleanup(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | No
         return subtask, None
     tasks._dependents.settle([subtask.id])  # applies what has to follow its end
     return subtask, tasks._tasks.latest_cleanup(subtask.id)
-
-
-def lease_end(ended: TaskRecord) -> float:
-    """Return the Unix time until which a worker may hold a task that has ended without it."""
-    return ended.ended_at + ended.lease_sec if was_taken(ended) else 0.0
-
-
-def was_taken(ended: TaskRecord) -> bool:
-    """Return whether a task has ended while a worker held it."""
-    history = ended.events()
-    last_event = history[-1].event if history else None
-    return ended.claimed_at is not None and last_event in ("cancelled", "overdue", "timed out")

@@ -6,6 +6,7 @@ where no worker sees it. To *admit* the task is to give its next attempt a permi
 the task as admitted, which moves the task to a ready lane.
 
 Nobody returns a permit: it is free once the task's record shows that the attempt is over, or the permit withdrawn.
+An attempt that was ended from outside keeps it until its code has ended too (`stopping`).
 Unused permits are withdrawn when an operator changes the limits (`controls`). `limits` has the arithmetic. A task that
 awaits a descendant shares its place with that descendant (`loans`).
 
@@ -18,7 +19,7 @@ import math
 from collections import Counter, defaultdict
 from itertools import chain, islice, takewhile, zip_longest
 from typing import Any
-lazy from collections.abc import Iterable, Iterator
+lazy from collections.abc import Container, Iterable, Iterator
 
 from attrs import Factory, define
 
@@ -32,6 +33,7 @@ from converge.coordination._tasks.starts.limits import (
     windows,
 )
 from converge.coordination._tasks.starts.loans import Loan, awaited_below, offers_for
+from converge.coordination._tasks.starts.stopping import may_run_until
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
@@ -48,7 +50,6 @@ lazy from converge.core.clock import AwakeClock
 lazy from converge.core.store import LaneEntry
 
 _MAX_READY = 200  # permits whose task has not started; this bounds the record, however many values there are
-_STOPPING_SEC = 1.0  # for a worker to notice that its attempt was ended from outside
 _RETRY_SEC = 1.0
 _log = logging.getLogger(__name__)
 
@@ -105,6 +106,7 @@ class Admission:
         self._holders: dict[str, set[str]] = {}  # by function that has or had limits: tasks with a permit, or awaited
         self._written: set[tuple[str, int]] = set()  # own writes, which call for nothing
         self._due: dict[str, float] = {}  # monotonic times, by function
+        self._stopped: dict[str, set[tuple[str, int]]] = {}  # by function: the tasks and attempts from `note_stopped`
         cache.change_listeners.append(self._on_changes)
 
     @property
@@ -140,6 +142,13 @@ class Admission:
                 _log.warning("tasks of %s could not be made ready, and will be later: %s", name, error)
             self._due[name] = self._clock.monotonic() + pause
         return bool(due)
+
+    def note_stopped(self, record: TaskRecord, attempt: int) -> None:
+        """Have the next `run` free the permit of an attempt that was ended from outside, as its code has ended."""
+        for name in self._limits.keys() & record.required_capabilities:
+            if self._limits[name]:
+                self._stopped.setdefault(name, set()).add((record.id, attempt))
+                self._make_due(name)
 
     # -- when to look at a function
 
@@ -206,7 +215,7 @@ class Admission:
         found = self._tasks.read_at(self._tasks.versions(ledger.permits))
         records = {task_id: record for task_id, (record, _) in found.items()}
         now = self._clock.time()
-        free_at = _free_permits(ledger, records, limits, now)
+        free_at = _free_permits(ledger, records, limits, now, self._stopped.get(name, ()))
 
         # The tasks that were interrupted come first.
         borrowed = [(loan.per, ledger.permits[loan.borrower].queue) for loan in ledger.loans]
@@ -238,6 +247,7 @@ class Admission:
         if (after := ledger.to_plain()) != before:
             version = self._tasks.store.compare_and_set(PERMITS + name, after, version)
             self._written.add((PERMITS + name, version))
+        self._stopped.pop(name, None)
         holders.clear()
         holders.update(ledger.permits, ledger.interrupted, (descendant.task.id for descendant in awaited))
         unmarked = {
@@ -409,10 +419,17 @@ class Admission:
             self._written.update((TASK + result.record.id, result.version) for result in results if result.stored)
 
 
-def _free_permits(ledger: _PermitLedger, records: dict[str, TaskRecord], limits: Limits, now: float) -> float:
+def _free_permits(
+    ledger: _PermitLedger,
+    records: dict[str, TaskRecord],
+    limits: Limits,
+    now: float,
+    stopped: Container[tuple[str, int]],
+) -> float:
     """Note which tasks have started, and drop what no longer counts. Return the Unix time at which more is dropped.
 
-    The permit of an attempt that was interrupted moves to `ledger.interrupted`.
+    The permit of an attempt that was interrupted moves to `ledger.interrupted`. `stopped` has the tasks and attempts
+    that were ended from outside, and whose code has ended.
     """
     ends: list[float] = []
     for task_id, permit in [*ledger.permits.items()]:
@@ -424,7 +441,8 @@ def _free_permits(ledger: _PermitLedger, records: dict[str, TaskRecord], limits:
         if has_started and not permit.has_started:
             ledger.permits[task_id] = permit._replace(has_started=True)
             ledger.starts.append((now, permit.queue))
-        if record is not None and (until := _held_until(record, permit)) > now:
+        has_stopped = (task_id, permit.attempt) in stopped
+        if record is not None and not has_stopped and (until := _held_until(record, permit)) > now:
             ends.append(until)
             continue
         spent = ledger.permits.pop(task_id)
@@ -472,12 +490,7 @@ def _held_until(record: TaskRecord, permit: Permit) -> float:
     running_or_next_attempt = record.attempt + 1 if record.is_pending else record.attempt
     if record.is_open and running_or_next_attempt == permit.attempt:
         return math.inf
-    # After an end from outside, the worker needs a moment to stop. Only an operator's release has a reason.
-    for at, event, _, attempt, reason in record.events()[-1:]:
-        is_from_outside = event in ("cancelled", "timed out", "overdue") or (event == "released" and reason is not None)
-        if is_from_outside and attempt == permit.attempt:
-            return at + _STOPPING_SEC
-    return -math.inf
+    return may_run_until(record, permit.attempt)
 
 
 def _was_interrupted_under(record: TaskRecord, permit: Permit) -> bool:
