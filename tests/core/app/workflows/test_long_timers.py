@@ -96,13 +96,21 @@ async def by_gather(wait, seconds):
     return result
 
 
+async def by_shield(wait, seconds):
+    job = asyncio.ensure_future(wait())
+    try:
+        return await asyncio.wait_for(asyncio.shield(job), seconds)
+    finally:
+        job.cancel()
+
+
 async def by_anyio(wait, seconds):
     with anyio.fail_after(seconds):
         return await wait()
 
 
 each_limit = pytest.mark.parametrize(
-    "limit", [by_wait_for, by_timeout, by_timeout_at, by_wait, by_race, by_call_later, by_gather, by_anyio]
+    "limit", [by_wait_for, by_timeout, by_timeout_at, by_wait, by_race, by_call_later, by_gather, by_shield, by_anyio]
 )
 
 

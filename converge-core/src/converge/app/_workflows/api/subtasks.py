@@ -209,7 +209,7 @@ class Subtask(Handle[R_co]):
             await replay.admit(self._call)
             # A timeout that ran out in an outage has ended the wait. The task would begin only to be cut short.
             has_timed_out = self._is_unwanted and replay.loop_events.firings_before_calls > firings_before
-            self._is_withheld = has_timed_out and not self._is_shared and not outlives_parent
+            self._is_withheld = has_timed_out and not self._is_shared
             if self._is_withheld:
                 return
             await self._record_call()

@@ -8,7 +8,7 @@ attributes. Whatever it does not recognise counts as work, which only keeps the 
 import asyncio
 import gc
 import inspect
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 lazy from collections.abc import Callable, Container, Iterable
 lazy from types import FrameType
 
@@ -89,12 +89,23 @@ def is_idle(
 
 
 def _is_join(waiter: asyncio.Future[Any], branches: Container[object]) -> bool:
-    """Return whether `waiter` is one of `branches`, or a `gather` that waits for nothing but those."""
+    """Return whether `waiter` is one of `branches`, or a `gather` or `shield` that waits for nothing but those."""
+    if waiter in branches:
+        return True
     gathered = getattr(waiter, "_children", None)
     if gathered is None:
-        return waiter in branches
+        shielded = _shielded_by(waiter)
+        return shielded is not None and _is_join(shielded, branches)
     left = [child for child in gathered if not child.done()]
     return bool(left) and all(_is_join(child, branches) for child in left)
+
+
+def _shielded_by(waiter: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+    """Return the future that `waiter` shields, if `asyncio.shield` has returned it."""
+    for callback, _context in getattr(waiter, "_callbacks", None) or ():
+        if _name_of(callback) == "shield.<locals>._outer_done_callback":
+            return cast("asyncio.Future[Any] | None", inspect.getclosurevars(callback).nonlocals.get("inner"))
+    return None
 
 
 def _only_waits(task: asyncio.Task[Any], branches: Container[object], is_own_file: Callable[[str], bool]) -> bool:
