@@ -38,12 +38,19 @@ STRUCTURES = {
     "group": BRANCHES + "async with asyncio.TaskGroup() as group:\n"
     "    group.create_task({label}_left())\n    group.create_task({label}_right())",
 }
+HABITS = {
+    "long sleep": "await asyncio.sleep(60)",
+    "long timeout": 'try:\n    await asyncio.wait_for(receive("{label} " + {at}), 60)\nexcept TimeoutError:\n{0}',
+    "equal calls": 'await asyncio.gather(stamp("{label} left"), stamp("{label} right"))',
+    "except": "try:\n{0}\nexcept TaskFailed:\n{1}\n    raise",
+    "shield": "async def {label}_tidy():\n{1}\ntry:\n{0}\nfinally:\n    await asyncio.shield({label}_tidy())",
+}
 ONLY_IN_EDITS = {
     "helper": "await {label}(order, turn, {lap}, results)",
     "changed": 'if changed("{label}"):\n{0}',
     "raise": 'raise NameError("a typo")',
 }
-TEMPLATES = CALLS | WAITS | TALKS | STRUCTURES | ONLY_IN_EDITS
+TEMPLATES = CALLS | WAITS | TALKS | STRUCTURES | HABITS | ONLY_IN_EDITS
 
 HEAD = """\
 import asyncio
@@ -68,6 +75,18 @@ async def deal(partner_id):
 
 async def nap(name, seconds):
     await sleep(name, seconds)
+"""
+STAMPING = """
+@app.step(harmless=True)
+async def now() -> int:
+    return world.tick()
+
+@app.step(harmless=True)
+async def write(name: str, time: int) -> None:
+    pass
+
+async def stamp(name):
+    await write(name, await now())
 """
 FUNCTION = """
 @app.{kind}({options})
@@ -124,6 +143,7 @@ class Program:
     retries: int
     restarts: int
     talks: bool
+    has_habits: bool
     retired: list[Statement] = field(default_factory=list)  # an edit has removed them, but left their functions
 
     def statements(self):
@@ -143,6 +163,7 @@ class Program:
         definitions = map(_definitions_of, walk([*self.body, *self.retired]))
         options = {"retries": self.retries, "restarts": self.restarts}
         head = HEAD + TALKING if self.talks else HEAD
+        head += STAMPING if self.has_habits else ""
         return "".join([head, *definitions, WORKFLOW.format(body=_block_source(self.body), **options)])
 
 
@@ -204,8 +225,9 @@ HARMLESS = {"rename with name=", "add behind changed()", "extract a helper"}
 class Author:
     """Writes a program, and edits it. `functions` are the kinds of function to choose from."""
 
-    def __init__(self, random: Random, functions, *, talks):
+    def __init__(self, random: Random, functions, *, talks, has_habits):
         self._talks = talks
+        self._has_habits = has_habits
         self._random, self._functions = random, functions
         self._labels = (f"s{number}" for number in itertools.count(1))
         self._compensated = []  # the labels of the calls whose results differ after a compensation
@@ -219,12 +241,15 @@ class Author:
             retries=random.choice([0, 2]),
             restarts=int(random.random() < 0.25),
             talks=self._talks,
+            has_habits=self._has_habits,
         )
 
     def _block(self, length, depth, **place):
         kinds = ["call"] * 7 + ["batch", "receive", "receive", "sleep"]
         kinds += [*TALKS, "deal", "state"] * 2 if self._talks else []
         kinds += ["declined", "timeout", "finally", *STRUCTURES] if depth else []
+        if self._has_habits:
+            kinds += [kind for kind in HABITS if depth or "{0}" not in HABITS[kind]] * 2
         kinds = [kind for kind in kinds if kind != "loop" or not place["is_in_loop"]]
         return [self._statement(self._random.choice(kinds), depth, **place) for _ in range(length)]
 
@@ -241,8 +266,8 @@ class Author:
                 statement.compensation = Function("step", f"undo_{label}", f"undo_{label}")
                 self._compensated += [label] if kind == "call" and not is_concurrent else []
         for mark in (mark for mark in ("{0}", "{1}") if mark in TEMPLATES[kind]):
-            # A `finally` runs beside the branches that a failed `gather` has left.
-            is_branch = kind in ("gather", "group") or (kind, mark) == ("finally", "{1}")
+            # A handler runs beside the branches that a failed `gather` has left.
+            is_branch = kind in ("gather", "group") or (kind in ("finally", "except", "shield") and mark == "{1}")
             place = {"is_in_loop": is_in_loop or kind == "loop", "is_concurrent": is_concurrent or is_branch}
             statement.blocks.append(self._block(random.randint(1, 2), depth - 1, **place))
         return statement
@@ -278,6 +303,7 @@ class Author:
                 del block[index]
                 new.retired += [target] if random.random() < 0.5 else []
             case "reorder":
+                breaks = None if block[index + 1].kind == "long sleep" else breaks  # that is no call
                 block[index : index + 2] = block[index + 1], target
             case "extract a helper":
                 end = random.randint(index + 1, len(block))

@@ -4,9 +4,10 @@ import asyncio
 import random
 import zlib
 from collections import defaultdict
+from contextlib import suppress
 from typing import Any
 
-from converge.app import App, GiveUp, TaskFailed, restart, sleep
+from converge.app import App, GiveUp, TaskFailed, receive, restart, sleep
 from converge.core.tools import current_call
 
 LEAVES = [
@@ -21,6 +22,7 @@ LEAVES = [
     "retried",
     "sleep",
 ]
+HABITS = ["long sleep", "long timeout", "equal calls", "handler", "shielded handler"]
 BRANCHES = ["sequence", "gather", "group", "as_completed", "semaphore", "recursion"]
 PAYMENTS = ["paid step", "paid subtask", "refused step", "refused subtask"]
 GRANT = {"pay": {"euros": {"max": 50}}, "pay_later": {"euros": {"max": 50}}}
@@ -28,10 +30,10 @@ GRANT = {"pay": {"euros": {"max": 50}}, "pay_later": {"euros": {"max": 50}}}
 app = App()
 
 
-def generate(random, depth=3, label="p"):
+def generate(random, depth=3, label="p", leaves=LEAVES):
     if depth == 0 or (depth < 3 and random.random() < 0.3):
-        return [random.choice(LEAVES), label, []]
-    parts = [generate(random, depth - 1, f"{label}{number}") for number in range(random.randint(2, 3))]
+        return [random.choice(leaves), label, []]
+    parts = [generate(random, depth - 1, f"{label}{number}", leaves) for number in range(random.randint(2, 3))]
     return [random.choice(BRANCHES), label, parts]
 
 
@@ -56,12 +58,12 @@ class Service:
         self.refunded = set()  # labels
         self.turns = []  # the task of a session, for each round that begins and each refund
 
-    async def call(self, label, value):
+    async def call(self, label, value, *, may_repeat=False):
         key, keys = current_call().once_key, self.keys[label]
         if key not in keys:
             keys.append(key)
         receipt = f"<{label} {zlib.crc32(value.encode()):x} #{keys.index(key)}>"
-        if any(receipt in outcome for outcome in self.finished):
+        if not may_repeat and any(receipt in outcome for outcome in self.finished):
             self.repeated.append(receipt)
         await asyncio.sleep(random.uniform(0, 0.2))  # so that calls end in another order each time
         return receipt
@@ -96,6 +98,11 @@ async def declined_step(label: str, value: str) -> str:
 @app.step
 async def flaky_step(label: str, value: str) -> str:
     return await service.fail_once(label, value)
+
+
+@app.step(harmless=True)
+async def tidy(label: str) -> str:
+    return await service.call(label, "", may_repeat=True)  # it runs after each failure, under one key
 
 
 @app.task(retries=1, backoff=0.1)
@@ -149,7 +156,7 @@ async def follow(plan, value):
     kind, label, parts = plan
     if parts:
         return f"({' '.join(await branch(kind, parts, value))})"
-    return await seen(leaf(kind, label, value))
+    return await seen((habit if kind in HABITS else leaf)(kind, label, value))
 
 
 async def seen(call):
@@ -185,6 +192,33 @@ async def leaf(kind, label, value):
     # The failure of a flaky call escapes, so the whole workflow is retried.
     calls = {"step": step, "subtask": subtask.submit, "flaky step": flaky_step, "flaky subtask": flaky_subtask.submit}
     return await calls[kind](label, value)
+
+
+async def habit(kind, label, value):
+    async def stamp(side):
+        await asyncio.sleep(random.uniform(0, 0.2))  # so that the branches come in another order each time
+        receipt = await seen(step(label, value))
+        await seen(step(f"{label} {side}", receipt))  # with the other's receipt, this would not fit
+        return receipt
+
+    async def clean_up():
+        return await tidy(f"{label} tidy")
+
+    match kind:
+        case "long sleep":
+            await asyncio.sleep(60)
+        case "long timeout":
+            with suppress(TimeoutError):
+                await asyncio.wait_for(receive(label), 60)
+        case "equal calls":
+            return "".join(sorted(await asyncio.gather(stamp("left"), stamp("right"))))
+        case _:  # the failure passes the handler and escapes, so the whole workflow is retried
+            try:
+                receipt = await flaky_step(label, value)
+            finally:
+                tidied = await (clean_up() if kind == "handler" else asyncio.shield(clean_up()))
+            return receipt + tidied
+    return await step(label, value)
 
 
 async def branch(kind, parts, value):

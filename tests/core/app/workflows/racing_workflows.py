@@ -18,9 +18,11 @@ from converge.core.tools import current_call
 LEAVES = ["step", "pause", "sleep", "twice", "model", "subtask", "large", "event", "caught", "tries", "escape"]
 BRANCHES = ["sequence", "gather", "group", "race", "timeout", "cleanup"]
 OPTIONS = ["changed", "defaults", "restart", "cancel", "deploy", "stop", "flag", "io"]
-FEATURES = frozenset([*LEAVES, *BRANCHES, *OPTIONS]) - {"step"}
+HABITS = ["long_sleep", "long_timeout", "equal_calls", "shielded"]
+FEATURES = frozenset([*LEAVES, *BRANCHES, *OPTIONS, *HABITS]) - {"step"}
 NEW, BOTH = (1,), (0, 1)  # the versions of the source that have a line
 EVENT_SEC = 1.0  # how long a workflow waits for an event
+LONG_SEC = 60
 TRIES = 3
 
 HEAD = """\
@@ -95,6 +97,7 @@ class Workflow:
         self.cleanups = []  # (label, whether it is in a `finally`)
         self.gates = []  # (label before, gated label, label after)
         self.tries = []  # (label, fallback)
+        self.timers = []  # (label that follows a long timer, seconds after its start by which that has to be called)
         self.deploys = "deploy" in features and random.random() < 0.5
         self.cancels = "cancel" in features and random.random() < 0.25
         # A value that is read outside a step changes with each worker. Then a refusal is right too.
@@ -190,10 +193,10 @@ class Workflow:
             self._changed(place)
         if self.reads_flag and self._random.random() < 0.5:
             self._choose(place, "world.worker % 2")
-        kinds = ["step", *LEAVES, "event", "caught"]
+        kinds = ["step", *LEAVES, "event", "caught", *HABITS * 2]
         if place.depth == 2 or (place.depth == 1 and self._random.random() < 0.45):
             kinds = [*BRANCHES, "race", "race", "timeout"]
-        barred = {"escape": not place.may_fail, "cleanup": not place.may_clean_up}
+        barred = {"escape": not place.may_fail, "cleanup": not place.may_clean_up, "shielded": place.is_cancellable}
         kinds = [kind for kind in kinds if (kind in self._features or kind == "step") and not barred.get(kind)]
         getattr(self, f"_{self._random.choice(kinds or ['step'])}")(place)
 
@@ -212,6 +215,39 @@ class Workflow:
         label = self._label(place, "buy", keys=2)
         for number in range(2):
             self._write(f'path["{label} {number}"] = await buy("{label}")')
+
+    def _long_sleep(self, place):
+        label = self._label(place, "buy")
+        self._write(f'world.note("before {label}")')
+        self._write(self._random.choice(["await {}", "await asyncio.gather({})"]).format(f"asyncio.sleep({LONG_SEC})"))
+        self._write(f'path["{label}"] = await buy("{label}")')
+        self.timers.append((label, 1.5 * LONG_SEC))
+
+    def _long_timeout(self, place):
+        label = self._label(place, "decline")
+        self._write(f'world.note("before {label}")')
+        with self._block("try:"):
+            self._write(f'await asyncio.wait_for(receive("never {label}"), {LONG_SEC})')
+        with self._block("except TimeoutError:"):
+            self._write(f'path["{label}"] = await decline("{label}")')
+        self.timers.append((label, math.inf))  # a retry starts it anew
+
+    def _equal_calls(self, place):
+        label = self._label(place, "buy", keys=2)
+        with self._block(f"async def both_{label}(number):"):
+            self._write("await asyncio.sleep(random.uniform(0, 0.3))")
+            self._write(f'path[f"{label} {{number}}"] = await buy("{label}")')
+        self._write(f"await asyncio.gather(both_{label}(0), both_{label}(1))")
+
+    def _shielded(self, place):
+        name = self._name("handler")
+        with self._block(f"async def {name}():"):
+            fallback = self._call(place, "decline", may_follow_cancel=True)
+        with self._block("try:"):
+            label = self._failing(place)
+        with self._block("except TaskFailed:"):
+            self._write(f"await asyncio.shield({name}())")
+        self.choices.append((label, fallback))
 
     def _model(self, place):
         label = self._label(place, "pack")
@@ -467,7 +503,7 @@ class Connection:
 
 def faults(world, path):
     """Yield each way in which the world differs from `path`, which is None for a task that was cancelled."""
-    for check in (_check_keys, _check_choices, _check_events, _check_cleanups, _check_gates):
+    for check in (_check_keys, _check_choices, _check_events, _check_timers, _check_cleanups, _check_gates):
         yield from check(world)
     if path is not None:
         yield from _check_path(world, path)
@@ -509,6 +545,14 @@ def _check_events(world):
         is_stored = notes[0].worker == 0 and min(world.ended_at, default=math.inf) > began + 0.1
         if world.receipts[in_time] and (sent_at == math.inf or (is_stored and sent_at > began + EVENT_SEC + 1)):
             yield f"wrong winner: {name} was sent too late"
+
+
+def _check_timers(world):
+    for label, latest_sec in world.workflow.timers:
+        if calls := world.find(label):
+            seconds = calls[0].at - world.find(f"before {label}")[0].at
+            if not LONG_SEC - 0.1 < seconds < latest_sec:
+                yield f"wrong time: {label} came after {seconds:.0f} s"
 
 
 def _check_cleanups(world):

@@ -134,7 +134,7 @@ def run(program, seed, crashes=(), plan=None, kind=OneWorkflow):
         work = kind(program, seed, plan)
         work.submit(simulation.tasks)
         is_working = True
-        simulation.run_until(has_ended, timeout_sec=300)
+        simulation.run_until(has_ended, timeout_sec=3_000)
         is_working = False
         result = work.result(simulation.tasks, where)
         assert not service.repeated, f"{where}: repeated calls"
@@ -156,6 +156,12 @@ def check(program, seed, *, samples=None, plan=None, kind=OneWorkflow):
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(60)])
 def test_crashes_at_random_writes_change_nothing(program, seed):
     check(program, seed, samples=3)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(30)])
+def test_nor_with_long_timers_equal_calls_and_handlers(program, seed):
+    plan = program.generate(Random(seed), leaves=[*program.LEAVES, *program.HABITS * 3])
+    check(program, seed, samples=3, plan=plan)
 
 
 def test_a_failed_subtask_is_retried_before_the_call_to_which_it_had_left_its_semaphore(program):

@@ -27,9 +27,10 @@ from converge.core.store import VersionedStore
 from converge.core.task import TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.simulation import run_in_virtual_time
-from tests.core.app.workflows.racing_workflows import FEATURES, Connection, Workflow, World, faults
+from tests.core.app.workflows.racing_workflows import FEATURES, HABITS, LONG_SEC, Connection, Workflow, World, faults
 
 SEEDS, SAMPLE, CHUNK = 2_000, 10, 10
+HABIT_SEEDS = range(SEEDS, SEEDS + 300)  # only these draw `HABITS`, whose timers make a run longer
 MODULE = "racing_shop"
 HANG_SEC = 120
 READS = ["get", "list", "get_versioned", "versions_of", "changes", "may_have_changed", "notices"]
@@ -88,6 +89,8 @@ class Run:
 
     def __init__(self, seed, folder, without=()):
         random, features = Random(seed), FEATURES - {*without}
+        if seed < SEEDS:
+            features -= {*HABITS}
         self.seed = seed
         self.workflow = Workflow(random, features)
         self.world = World(self.workflow)
@@ -167,7 +170,8 @@ class Run:
             if unfinished or (is_cancelled and not self._is_serving):
                 quiet_since = now
             # After a cancel, a worker gets the time to do something wrong.
-            if now > HANG_SEC or now - quiet_since > 2.5 * is_cancelled:
+            hang_sec = HANG_SEC + 3 * LONG_SEC * len(self.workflow.timers)
+            if now > hang_sec or now - quiet_since > 2.5 * is_cancelled:
                 return unfinished
 
     def _judge(self, tasks, unfinished):
@@ -253,7 +257,10 @@ def verdict(seed, tmp_path, without=()):
 
 @pytest.mark.parametrize(
     "first",
-    [pytest.param(first, marks=pytest.mark.soak if first >= SAMPLE else ()) for first in range(0, SEEDS, CHUNK)],
+    [
+        pytest.param(first, marks=pytest.mark.soak if first % SEEDS >= SAMPLE else ())
+        for first in range(0, HABIT_SEEDS.stop, CHUNK)
+    ],
 )
 def test_the_effects_are_those_of_the_reported_path(first, tmp_path):
     runs = (Run(seed, tmp_path) for seed in range(first, first + CHUNK))
