@@ -20,7 +20,7 @@ from converge.coordination._sessions.unfinished_turns import (
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, user_session_key, with_turn
 from converge.coordination._tasks.ends.chat_turns import turn_identity
 from converge.coordination._tasks.starts.session_queue import entries_around, tasks_at, turn_key
-from converge.coordination._tasks.starts.stopping import lease_end
+from converge.coordination._tasks.starts.taken_tasks import lease_end
 from converge.coordination.errors import ClaimLost, TaskConflict
 from converge.core._grants.chain import user_of
 from converge.core._lineage import claim_id, digest

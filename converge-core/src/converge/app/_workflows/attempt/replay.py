@@ -132,7 +132,9 @@ class Replay:
         """What the body gets as `current_call().task_id`. Its calls may have that among their arguments."""
         self._calls = Calls(self.entries, self.facts)
         queues = WaitQueues()
-        self.order = BranchScheduler(self.facts, self.body, queues, self.loop_events.fire, self.fail, self.mismatch)
+        self.order: BranchScheduler = BranchScheduler(
+            self.facts, self.body, queues, self.loop_events.fire, self.fail, self.mismatch
+        )
         self.running = RunningSteps(self.body.working)
         self._loop = asyncio.get_running_loop()
         self._owner = this_task()  # the asyncio task of the attempt, which its worker cancels to stop it

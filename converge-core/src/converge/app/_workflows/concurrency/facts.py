@@ -227,7 +227,8 @@ class Facts:
         indexes: Iterable[int] = range(self._next, end)
         if branch is not None:
             indexes = self._unmade_call_indexes(branch) if branch in self._to_make else ()
-        return any(at < end and not self._is_over[at] and self._facts[at].binds for at in indexes)
+        ahead = (at for at in indexes if at < end and not self._is_over[at])
+        return any(self._facts[at].binds for at in ahead)
 
     def branches_with_calls_to_make(self) -> Iterator[str]:
         """Yield the names of the branches that have recorded calls ahead."""

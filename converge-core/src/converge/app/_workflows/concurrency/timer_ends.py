@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 lazy from collections.abc import Mapping
 
 from converge.app._workflows.concurrency.branch_scheduler import CANCEL
@@ -23,11 +23,17 @@ from converge.app._workflows.concurrency.facts import SEEN
 from converge.app._workflows.undo.failures import end_of
 from converge.coordination._journal import MARK
 from converge.core._lineage import digest
-lazy from converge.app._workflows.attempt.replay import Replay
+lazy from converge.app._workflows.attempt.interceptor import Interceptor
+lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
+lazy from converge.app._workflows.concurrency.branch_scheduler import BranchScheduler
+lazy from converge.app._workflows.concurrency.branch_states import Body
 lazy from converge.app._workflows.concurrency.branches import Branch
+lazy from converge.app._workflows.concurrency.facts import Facts
 lazy from converge.app._workflows.concurrency.timers import Timer
-lazy from converge.app._workflows.identity.call_sites import Stack
+lazy from converge.app._workflows.identity.call_sites import Project, Stack
+lazy from converge.app._workflows.undo.cleanup import Cleanup
 lazy from converge.coordination._journal import Entry, Mark
+lazy from converge.runtime._work.job import Attempt
 
 LONG_SEC = 59.0
 """A timer of more seconds is long. One of a minute has a little less left when the event loop gets it."""
@@ -48,10 +54,34 @@ class Setting(NamedTuple):
     """The time of the event loop that `call_at` was given."""
 
 
+class _StateWriter(Protocol):
+    def catch_up(self) -> None: ...
+
+
+class _Replay(Protocol):
+    """What `TimerEnds` needs of a `Replay`."""
+
+    attempt: Attempt
+    writer: JournalWriter
+    project: Project
+    entries: dict[str, Entry]
+    marks: dict[str, Mark]
+    facts: Facts
+    body: Body
+    order: BranchScheduler
+    cleanup: Cleanup | None
+    interceptor: Interceptor | None
+    is_agent: bool
+    active_at: float
+
+    @property
+    def state(self) -> _StateWriter: ...
+
+
 class TimerEnds:
     """Gives the timers of one attempt the ends that the journal has, and stores the ends of new ones."""
 
-    def __init__(self, replay: Replay) -> None:
+    def __init__(self, replay: _Replay) -> None:
         self._replay = replay
         self._unclaimed: defaultdict[str, dict[str, Mark]] = defaultdict(dict)  # by group and entry key, oldest first
         self._counts: Counter[str] = Counter()  # of the marks in each group
@@ -98,7 +128,7 @@ class TimerEnds:
             if entry_key is not None and timer.timeout is None and self._has_later_timer(entry_key):
                 timer.make_due()
         elif entry_key is not None:
-            self._resume(timer, setting, entry_key)
+            self._apply_mark(timer, setting, entry_key)
         elif id(setting.deadline) in self._deadlines:
             # `timeout_at` in a loop gets one deadline again and again, and a replay has computed that from its clock.
             _deadline, until = self._deadlines[id(setting.deadline)]
@@ -167,7 +197,8 @@ class TimerEnds:
                 # The same try of the same code would have found the mark in its group.
                 if mark["code"] == replay.project.version and mark["by"] == self._present_try():
                     continue
-                if mark["statements"][-1] == statement and mark["seconds"] == _seconds_of(setting):
+                is_same_statement = mark["statements"][-1] == statement
+                if is_same_statement and mark["seconds"] == _seconds_of(setting):
                     return entry_key
                 is_same_place = mark["follows"] == _call_before(setting.branch)
                 if edited is None and is_same_place and _has_lost_statement(mark, setting.stack):
@@ -199,7 +230,7 @@ class TimerEnds:
 
     # -- setting its end
 
-    def _resume(self, timer: Timer, setting: Setting, entry_key: str) -> None:
+    def _apply_mark(self, timer: Timer, setting: Setting, entry_key: str) -> None:
         """Let a timer end when its mark says, unless a retry or an interrupted effect gives it more time."""
         mark = self._replay.marks[entry_key]
         until = mark["until"]
@@ -318,4 +349,8 @@ def _seconds_of(setting: Setting) -> float:
 
 def _has_lost_statement(mark: Mark, stack: Stack) -> bool:
     """Return whether one of the statements that have set a stored timer is in none of the functions of `stack`."""
-    return not all(any(frame.function.has_statement(statement) for frame in stack) for statement in mark["statements"])
+    for statement in mark["statements"]:
+        is_kept = any(frame.function.has_statement(statement) for frame in stack)
+        if not is_kept:
+            return True
+    return False

@@ -10,11 +10,10 @@ import sys
 import time
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, Literal, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, Protocol, cast
 lazy from collections.abc import Callable
 
 from converge.app._current_replay import current_replay, outside_replay
-lazy from converge.app._workflows.attempt.replay import Replay
 lazy from converge.app._workflows.concurrency.branches import Branch
 
 type _Callback = Callable[..., object]
@@ -191,6 +190,21 @@ class Timers:
             timer.fire()
 
 
+class _TimerStarter(Protocol):
+    def start_timer(self, seconds: float, run: Callable[[], object], kind: TimerKind, deadline: float | None) -> Timer:
+        """See `LoopEvents`."""
+
+
+class _Replay(Protocol):
+    """What the hooks need of a `Replay`."""
+
+    @property
+    def is_ending(self) -> bool: ...
+
+    @property
+    def loop_events(self) -> _TimerStarter: ...
+
+
 class _TimerHooks:
     """Stands in for the two methods of an event loop that set timers."""
 
@@ -221,9 +235,9 @@ def follow_timers(loop: Any) -> None:  # noqa: ANN401  # its methods are replace
         loop.call_later = hooks.call_later
 
 
-def _replay_in(context: Context | None) -> Replay | None:
+def _replay_in(context: Context | None) -> _Replay | None:
     """Return the replay whose body runs in `context`, or in the present one. None once its attempt is ending."""
-    replay = cast("Replay | None", current_replay.get() if context is None else context.get(current_replay))
+    replay = cast("_Replay | None", current_replay.get() if context is None else context.get(current_replay))
     return None if replay is None or replay.is_ending else replay
 
 
@@ -242,7 +256,7 @@ def _without_look_at_clock(callback: _Callback) -> _Callback:
     return expire
 
 
-def _start(replay: Replay, seconds: float, run: Callable[[], object], deadline: float | None) -> Timer:
+def _start(replay: _Replay, seconds: float, run: Callable[[], object], deadline: float | None) -> Timer:
     """Start a timer of the body, and tell the replay whether a sleep or a known kind of timeout has set it."""
     caller = sys._getframe(2)  # that of `call_at` or `call_later`
     kind: TimerKind = "callback"

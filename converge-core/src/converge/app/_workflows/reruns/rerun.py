@@ -27,7 +27,7 @@ from converge.app._workflows.undo.ended_tasks import read_with_cleanup
 from converge.coordination._attachments import attachment_key, update_attachment
 from converge.coordination._journal import JournalLog
 from converge.coordination._payments.stored_calls import StoredRun, payments_under, read_doubt, read_outside_calls
-from converge.coordination._tasks.starts.stopping import lease_end
+from converge.coordination._tasks.starts.taken_tasks import lease_end
 from converge.core._doubts import Doubt
 from converge.core._migrations.journal_rules import CALLS_OUTSIDE_STEPS, RUN_HISTORY
 from converge.core._type_name import type_name

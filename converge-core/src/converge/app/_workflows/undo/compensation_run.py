@@ -19,7 +19,7 @@ from converge.app._workflows.concurrency.facts import Facts
 from converge.app._workflows.undo.compensations import owed
 from converge.app._workflows.undo.ended_tasks import read_with_cleanup
 from converge.app._workflows.undo.unbegun import has_never_begun
-from converge.coordination._tasks.starts.stopping import lease_end
+from converge.coordination._tasks.starts.taken_tasks import lease_end
 from converge.core.task import TaskState
 lazy from converge.app._workflows.attempt.journal_writer import JournalWriter
 lazy from converge.app._workflows.identity.call_identity import Call, Request

@@ -18,7 +18,7 @@ from converge.app._endings import Parked
 from converge.app._workflows.concurrency.facts import SEEN
 from converge.coordination._journal import MARK
 from converge.coordination._tasks.rules import Rules
-from converge.coordination._tasks.starts.stopping import was_taken
+from converge.coordination._tasks.starts.taken_tasks import was_taken
 from converge.core._lineage import cleanup_id
 from converge.core._store.task_layout import wake_up
 from converge.core._user_code import call_in_thread

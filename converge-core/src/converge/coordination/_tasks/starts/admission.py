@@ -6,7 +6,7 @@ where no worker sees it. To *admit* the task is to give its next attempt a permi
 the task as admitted, which moves the task to a ready lane.
 
 Nobody returns a permit: it is free once the task's record shows that the attempt is over, or the permit withdrawn.
-An attempt that was ended from outside keeps it until its code has ended too (`stopping`).
+An attempt that was ended from outside keeps it until its code has ended too (`taken_tasks`).
 Unused permits are withdrawn when an operator changes the limits (`controls`). `limits` has the arithmetic. A task that
 awaits a descendant shares its place with that descendant (`loans`).
 
@@ -33,7 +33,7 @@ from converge.coordination._tasks.starts.limits import (
     windows,
 )
 from converge.coordination._tasks.starts.loans import Loan, awaited_below, offers_for
-from converge.coordination._tasks.starts.stopping import may_run_until
+from converge.coordination._tasks.starts.taken_tasks import may_run_until
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
@@ -442,7 +442,8 @@ def _free_permits(
             ledger.permits[task_id] = permit._replace(has_started=True)
             ledger.starts.append((now, permit.queue))
         has_stopped = (task_id, permit.attempt) in stopped
-        if record is not None and not has_stopped and (until := _held_until(record, permit)) > now:
+        until = -math.inf if record is None or has_stopped else _held_until(record, permit)
+        if until > now:
             ends.append(until)
             continue
         spent = ledger.permits.pop(task_id)
