@@ -263,8 +263,9 @@ async def test_a_replay_does_not_wait_for_a_sleep_that_has_ended(app, seconds, h
     assert handle.status().value == "completed"
 
 
-@pytest.mark.parametrize("rounds", [5, pytest.param(1_010, marks=pytest.mark.soak)])
-async def test_a_polling_loop_keeps_its_pace(app, rounds):
+async def test_a_polling_loop_keeps_its_pace_for_more_rounds_than_short_sleeps_are_ordered(app, monkeypatch):
+    monkeypatch.setattr("converge.app._workflows.concurrency.loop_events._MAX_ORDERED_SLEEPS", 2)  # each round replays
+    rounds = 5
     polled_at = []
 
     @app.step
