@@ -186,7 +186,7 @@ def app():
 @pytest.mark.parametrize(("hint", "valid", "invalid"), BOUNDS.values(), ids=BOUNDS)
 def test_a_task_takes_a_value_within_its_bounds_and_no_other(app, hint, valid, invalid):
     echo = app.task(echo_of(hint, hint))
-    with pytest.raises(TypeError, match="the argument 'value' cannot be stored"):
+    with pytest.raises(TypeError, match=r"the argument 'value' (does not fit|cannot be stored)"):
         echo.submit(invalid)
     assert run(app, lambda: echo.submit(valid)) == valid
 

@@ -45,6 +45,8 @@ HANDLERS = {
     "an inner handler": SELL + "finally: await undo_after_error()",
     "an inner handler in a branch": SELL + "finally: await asyncio.shield(undo_after_error())",
     "the error of a branch": "await hold()\ntry: await gather(sell(), tidy())\nfinally: await free()",
+    "after a gather": "await hold()\n[error] = await gather(sell(), return_exceptions=True)\nawait free(); raise error",
+    "after except": SELL + "except TaskFailed as error: kept = error\nawait gather(undo())\nraise ValueError from kept",
     "a sibling that is cancelled": "async def wait():\n    async with held(): await receive('never')\n"
     "async def fail(): await sleep('a while', 5); await sell()\n"
     "async with asyncio.TaskGroup() as group: group.create_task(wait()); group.create_task(fail())",
@@ -69,6 +71,25 @@ async def test_a_timeout_and_a_subtask_count_too(shop):
     body = "await hold()\ntry: await asyncio.wait_for(sell(), 5)\nexcept TimeoutError: await child.submit(); raise"
     shop.start(STEPS + body, "retries=3")
     await shop.fail("child ran after a failure, and may have taken back hold")
+
+
+OTHER_WORK = {
+    "a loop goes on": "errors = []\nfor item in 'abc':\n    try: await sell(item); await mail(item)\n"
+    "    except TaskFailed as error: errors.append(error)\nif errors: raise errors[0]",
+    "the failure is not awaited yet": "task = asyncio.create_task(sell('b'))\nawait pay(); await mail(); await task",
+    "a sibling goes on": "async def other(): await pay(); await gather(asyncio.wait_for(mail(), 9))\n"
+    "[error, _] = await gather(sell('b'), other(), return_exceptions=True)\n"
+    "if isinstance(error, Exception): raise error",
+}
+
+
+@pytest.mark.parametrize("body", OTHER_WORK.values(), ids=OTHER_WORK)
+@virtual
+async def test_other_work_between_a_failure_and_its_end_is_no_handler(shop, body):
+    shop.world.failures["sell:b"], shop.world.seconds["pay"] = 1, 1
+    shop.start(f"{STEPS}await hold()\n{body}\nreturn 1", "retries=1")
+    await shop.finish()
+    assert [label for label in shop.world.labels if shop.world.labels.count(label) > 1] == ["sell:b", "sell:b"]
 
 
 FALLBACKS = {

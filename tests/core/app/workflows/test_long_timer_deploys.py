@@ -45,6 +45,37 @@ async def test_an_edit_leaves_the_end_as_it_was(shop, text, monkeypatch):
     assert shop.world.times[-1] - shop.world.times[0] == pytest.approx(600, abs=2)
 
 
+REMINDER = """
+    - async def remind():
+    -     await asyncio.sleep(600)
+    + async def nudge():
+    +     await asyncio.sleep(700)
+          await mail()
+      await pay()
+    - reminder = asyncio.create_task(remind())
+    + reminder = asyncio.create_task(nudge())
+      try: await asyncio.wait_for(receive("accept"), 750)
+      except TimeoutError: await ship()
+      reminder.cancel()
+      await receive("go")
+      return 1
+"""
+
+
+@pytest.mark.parametrize("deployed_at", [50, 650, 800])
+@virtual
+async def test_a_deploy_may_rename_a_branch_and_change_its_sleep(shop, deployed_at):
+    shop.start(REMINDER)
+    await shop.work(deployed_at)
+    shop.edit(REMINDER)
+    for _ in range(8):
+        shop.store.put(*wake_up(shop.task_id))
+        await shop.work(100)
+    await shop.finish()
+    assert shop.world.effects == "pay mail ship"
+    assert [at - shop.world.times[0] for at in shop.world.times] == pytest.approx([0, 600, 750], abs=2)
+
+
 @virtual
 async def test_after_an_edit_each_round_of_a_loop_still_sleeps(shop):
     text = (

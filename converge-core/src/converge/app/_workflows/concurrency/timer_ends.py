@@ -179,7 +179,12 @@ class TimerEnds:
 
         # Move the mark to this group, where the next replay looks for it.
         new_key = self._new_entry_key(setting)
-        self._replay.writer.note(new_key, mark | self._describe(setting))
+        moved_mark = mark | self._describe(setting)
+        # The facts of a branch whose function was renamed have its old name, so it keeps that in each replay.
+        if self._is_of_renamed_branch(mark, setting.branch):
+            moved_mark["branch"] = mark["branch"]
+            self._replay.body.rename(setting.branch, mark["branch"])
+        self._replay.writer.note(new_key, moved_mark)
         self._replay.writer.note(entry_key, {"until": None})
         return new_key
 
@@ -200,10 +205,20 @@ class TimerEnds:
                 is_same_statement = mark["statements"][-1] == statement
                 if is_same_statement and mark["seconds"] == _seconds_of(setting):
                     return entry_key
-                is_same_place = mark["follows"] == _call_before(setting.branch)
+                follows_same_call = mark["follows"] == _call_before(setting.branch)
+                is_same_place = follows_same_call or self._is_of_renamed_branch(mark, setting.branch)
                 if edited is None and is_same_place and _has_lost_statement(mark, setting.stack):
                     edited = entry_key
         return edited
+
+    def _is_of_renamed_branch(self, mark: Mark, branch: Branch) -> bool:
+        """Return whether `branch` may have set this timer before its first call, when its function had another name."""
+        old_name = mark["branch"]
+        was_before_calls = bool(old_name) and mark["follows"] == old_name.rpartition(".")[0]
+        is_sibling = old_name.rpartition("/")[0] == branch.name.rpartition("/")[0]
+        if not was_before_calls or not is_sibling or branch.has_made_calls:
+            return False
+        return all(running.name != old_name for running in self._replay.body.branches.values())
 
     def _is_passed_sleep(self, timer: Timer, setting: Setting) -> bool:
         """Return whether the timer is a sleep that an earlier attempt has left behind, as its later calls show."""

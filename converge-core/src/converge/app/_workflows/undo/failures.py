@@ -10,6 +10,7 @@ Errors are compared by `id`, and `at` is the index of a call in the order in whi
 """
 
 import asyncio
+import opcode
 from typing import NamedTuple
 lazy from collections.abc import Collection, Container, Mapping
 
@@ -21,6 +22,8 @@ lazy from converge.app._workflows.undo.refunds import Handler
 lazy from converge.coordination._journal import Entry, Fields
 
 _NO_FACTS: Entry = {"place": None, "seen": None}
+_RAISE = opcode.opmap["RAISE_VARARGS"]
+_PASS_ON_ERRORS = ("converge.", "asyncio.", "anyio.", "contextlib")
 
 
 class StartedCall(NamedTuple):
@@ -154,7 +157,29 @@ class Failures:
         of_calls = {id(raised.error) for raised in self._raised}
         passed = self._reactions_to({id(cause) for cause in causes_of(error, ends=of_calls)}, escaped)
         in_handlers = self._reactions_to(_ids_of_causes(error), escaped)
-        return {at: "left" if at in passed or at in later else "resumed" for at in in_handlers}
+        handlers: dict[int, Handler] = {at: "left" if at in passed or at in later else "resumed" for at in in_handlers}
+        # As after `gather(…, return_exceptions=True)`. Without a `raise`, the body may not have known of the failure.
+        if escaped and any(map(_has_passed_raise_statement, causes_of(error, ends=of_calls))):
+            handlers |= dict.fromkeys(self._calls_while_kept(escaped), "left")
+        return handlers
+
+    def _calls_while_kept(self, escaped: list[_Raised]) -> list[int]:
+        """Return the calls that the body has made between these failures and its own `raise` of their errors.
+
+        A statement that had run before does not count: that is a loop which goes on with its other items.
+        """
+        first_after = self._first_call_after(escaped)
+        first_number = min(raised.number for raised in escaped)
+        in_line = {branch for raised in escaped for branch in raised.branch.line()}
+        earlier_sites = {begun.call.site for begun in self._begun[:first_after]}
+
+        found = []
+        for at, begun in enumerate(self._begun[first_after:], first_after):
+            # A branch that was started after the failure belongs to the one that has started it.
+            starter = next(branch for branch in begun.call.branch.line() if branch.born <= first_number)
+            if starter in in_line and begun.call.site not in earlier_sites:
+                found.append(at)
+        return found
 
     def _reactions_to(self, causes: Container[int], escaped: list[_Raised]) -> set[int]:
         """Return the calls that were made in a handler of these errors, or of a cancellation that followed them."""
@@ -385,6 +410,18 @@ def causes_of(error: BaseException | None, *, ends: Container[int] = ()) -> list
             found[id(current)] = current
             waiting += [] if id(current) in ends else _next_causes(current)
     return [*found.values()]
+
+
+def _has_passed_raise_statement(error: BaseException) -> bool:
+    """Return whether the program itself has raised `error` by name, which a bare `raise` or an `await` does not."""
+    traceback = error.__traceback__
+    while traceback is not None:
+        frame = traceback.tb_frame
+        is_of_program = not str(frame.f_globals.get("__name__")).startswith(_PASS_ON_ERRORS)
+        if is_of_program and frame.f_code.co_code[traceback.tb_lasti] == _RAISE:
+            return True
+        traceback = traceback.tb_next
+    return False
 
 
 def _ids_of_causes(error: BaseException) -> set[int]:

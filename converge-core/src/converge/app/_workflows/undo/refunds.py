@@ -1,8 +1,8 @@
 """Which earlier steps a step in a handler may have taken back, so that no retry builds on them. No I/O.
 
-A *handler* is an `except`, `finally` or `async with` that the body's error has passed, with all that it starts. Nothing
-says what its steps do, so each may be a refund unless it is declared `harmless`. `converge.coordination._refunds` asks
-a person.
+A *handler* is an `except`, `finally` or `async with` that the body's error has passed, with all that it starts. So is
+the code between a failure and the `raise` of its error. Nothing says what their steps do, so each may be a refund
+unless it is declared `harmless`. `converge.coordination._refunds` asks a person.
 """
 
 from typing import Literal, NamedTuple
