@@ -177,7 +177,10 @@ def test_log_records_reach_the_terminal_and_no_handler(all_ways):
 
 def test_sentry_gets_no_event_and_hides_no_thread(shop, all_ways):
     pytest.importorskip("sentry_sdk")
-    assert shop.backtest(new="sentry") == all_ways[0]
+    # Its verdict depends on whether its workflow ends within 50 ms. Either way, it must not connect.
+    racing = {"callback_and_task_that_are_left_behind": None}
+    assert shop.backtest(new="sentry") | racing == all_ways[0] | racing
+    assert shop.connections == 1  # that of the read-only tool
     assert shop.effects == ["mail search Hello"]
 
 

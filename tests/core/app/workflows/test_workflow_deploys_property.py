@@ -8,7 +8,7 @@ Some retries redo a step. These rules must hold:
    A retry that redoes a payment says that the steps in `except` were refunds, which then count as named too.
 2. A task that does not fit the code runs nothing but compensations.
 3. A task that has only waited ends, after a rollback, as if there had been no deploy.
-4. `check_workflows` names exactly the tasks that wait for other code once they are woken.
+4. `check_workflows` names exactly the tasks that wait for other code once they are woken, or that no worker takes.
 5. If a task does not complete, each call that it began is compensated, newest first. If it does, none is.
 6. A harmless edit fits every task, and any edit fits a task that has not come to it.
 7. A task that completes shows the state that it has set last, and has replied to each question that it took.
@@ -190,6 +190,7 @@ class Scenario(Shop):
         self.orders = [Order(number) for number in range(ORDERS)]
         self.store, self.world = new_store(), World(seed, self.statements, self.orders)
         self.faults, self.met = [], Counter()
+        self.unoffered = set()  # the tasks that no worker took when all last came to rest
 
     # -- what happens
 
@@ -278,7 +279,9 @@ class Scenario(Shop):
 
     async def check_and_wake(self, number, *, is_repeated=False):
         """Run `check_workflows`, and then all tasks as far as they get. Return the ids of those that do not fit."""
-        verdicts = {each["id"]: each["misfit"] async for each in check_workflows(str(self.file))}
+        checked = [verdict async for verdict in check_workflows(str(self.file))]
+        stranded = {verdict["id"] for verdict in checked if verdict.get("is_gone")}
+        verdicts = {verdict["id"]: verdict["misfit"] for verdict in checked if verdict["id"] not in stranded}
         named = {task_id for task_id, misfit in verdicts.items() if misfit}
         self.tell(f"check names { {short(task_id): verdicts[task_id] for task_id in named} }")
         self.judge_harmless_edit(number, named)
@@ -292,6 +295,9 @@ class Scenario(Shop):
         overdue = {task_id for task_id in named if self.task(task_id).events()[-1].event == "overdue"}
         if named - overdue != waiting - overdue:
             self.faults.append(f"4: check names {[*map(short, named)]}, but {[*map(short, waiting)]} wait")
+        not_cancelled = {task_id for task_id in stranded if self.task(task_id).state != "cancelled"}
+        if not_cancelled != self.unoffered & was_open:
+            self.faults.append(f"4: check finds no function for {stranded}, but nobody offers {self.unoffered}")
         self.met["misfits"] += len(waiting)
         return named | waiting
 
@@ -386,6 +392,7 @@ class Scenario(Shop):
                 view = StoreView(self.store)
                 reasons = {task.id: view.why(task) for task in view.select(Selector()) if task.is_open}
                 misfits |= {task_id for task_id, reason in reasons.items() if reason.code == "misfit"}
+                self.unoffered = {task_id for task_id, reason in reasons.items() if reason.code == "nobody"}
                 quiet_looks = quiet_looks + 1 if all(map(is_at_rest, reasons.values())) else 0
             if not quiet_looks:
                 self.faults.append("these tasks do not come to rest: " + "; ".join(self.open_tasks()))
