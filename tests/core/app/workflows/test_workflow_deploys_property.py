@@ -315,7 +315,8 @@ class Scenario(Shop):
     def requeue(self, order):
         self.judge_ending(order)
         with suppress(InvalidTransition):  # its cleanup has failed
-            order.task_ids.append(self.redo(order) or self.tasks.requeue(order.task_ids[-1]))
+            # No step in these handlers takes another back.
+            order.task_ids.append(self.redo(order) or self.tasks.requeue(order.task_ids[-1], same=True))
             order.failures.clear()
             self.tell(f"order {order.number} is requeued")
             self.met["requeues"] += 1
@@ -329,7 +330,7 @@ class Scenario(Shop):
         count = sum(call[1] == label for call in calls)
         step = f"{self.statements[label].function.name}:{self.operator.randint(1, count)}"
         recorded = read_calls(self.store, order.task_ids[0]).values()
-        refunds = [call["name"].split("_")[1] for call in recorded if call.get("may_refund")]
+        refunds = [call["name"].partition("_")[2] for call in recorded if call.get("may_refund")]
         try:
             retry_id = self.tasks.requeue(order.task_ids[-1], redo=[step])
         except InvalidTransition as refusal:
