@@ -12,6 +12,7 @@ from converge.app import App, current_call
 from converge.coordination.ballots import BallotBox
 from converge.coordination.task_manager import TaskManager
 from converge.core._migrations.kinds import FORMAT
+from converge.core._migrations.records import MIGRATIONS
 from converge.core._store.format import FORMAT_KEY, NewerFormat, is_taken_over, migrate
 from converge.core.agent import Agent
 from converge.core.identity import Identity
@@ -78,6 +79,22 @@ def test_work_begins_when_the_older_worker_has_left_or_after_30_s(leaves_after, 
     assert run_in_virtual_time(deploy()) == pytest.approx(waited, abs=1)
     assert is_taken_over(store)
     assert caplog.text.count("77 on attic") == bool(leaves_after)
+
+
+def test_it_also_waits_on_a_store_that_the_last_release_has_taken_over():
+    assert MIGRATIONS[-1].__name__ == f"_to_format_{FORMAT}", "a takeover lasts until its migration is counted"
+    store = MemoryStore()
+
+    async def deploy():
+        start_older_worker(store)
+        store.put(FORMAT_KEY, {"format": 5, "migrations": 4})
+        app, ping = pinging(store)
+        began = time.monotonic()
+        asyncio.get_running_loop().call_later(12, NodeDirectory(store).remove, "old")
+        async with app.workers():
+            return await ping.submit() - began
+
+    assert run_in_virtual_time(deploy()) == pytest.approx(12, abs=1)
 
 
 def test_a_heartbeat_that_names_no_format_is_that_of_an_older_process():
