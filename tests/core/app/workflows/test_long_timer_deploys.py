@@ -45,6 +45,23 @@ async def test_an_edit_leaves_the_end_as_it_was(shop, text, monkeypatch):
     assert shop.world.times[-1] - shop.world.times[0] == pytest.approx(600, abs=2)
 
 
+@virtual
+async def test_a_new_sleep_is_passed_if_the_branches_after_it_have_made_their_calls(shop):
+    text = """
+          async def send(item): await mail(item)
+          async def send_all():
+        +     await asyncio.sleep(600)
+              await gather(send("a"), send("b"))
+          await gather(send_all())
+    """
+    shop.start(text)
+    await shop.work()
+    shop.edit(text)
+    await shop.handle.send("go")
+    await shop.work(2)
+    assert (shop.state, shop.world.effects) == ("completed", "mail:a mail:b")
+
+
 REMINDER = """
     - async def remind():
     -     await asyncio.sleep(600)

@@ -13,7 +13,7 @@ have acted, so no timer may cut it short just because of the time that the outag
 import asyncio
 import time
 from collections import Counter, defaultdict
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple, Protocol
 lazy from collections.abc import Mapping
 
@@ -235,7 +235,29 @@ class TimerEnds:
             # It must not overtake the timers that have no place in the order.
             return has_fired and all(other.timeout is not None for other in self._replay.body.timers.pending)
         has_branch_ended = facts.is_ahead(end_of(setting.branch), SEEN)
-        return has_fired or has_branch_ended or facts.has_binding_call(before=CANCEL, branch=setting.branch.name)
+        later_names = [setting.branch.name, *self._unstarted_below(setting.branch)]
+        has_later_call = any(facts.has_binding_call(before=CANCEL, branch=name) for name in later_names)
+        return has_fired or has_branch_ended or has_later_call
+
+    def _unstarted_below(self, branch: Branch) -> list[str]:
+        """Return the names of the recorded branches that `branch` is still to start, and of their descendants."""
+        recorded = self._descendants.get(branch.name, ())
+        if not recorded:
+            return []
+        running = {other.name for other in self._replay.body.branches.values()}
+        return [name for child, name in recorded if child not in running]
+
+    @cached_property
+    def _descendants(self) -> dict[str, list[tuple[str, str]]]:
+        """By the name of a branch: each descendant with recorded calls, after the child that leads to it."""
+        found: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
+        for name in self._replay.facts.branches_with_calls_to_make():
+            child = name
+            while child:
+                parent = child.rpartition("/")[0]
+                found[parent].append((child, name))
+                child = parent
+        return found
 
     def _has_later_timer(self, entry_key: str) -> bool:
         """Return whether the try that has set this timer has set a later one, with no fact between the two."""
