@@ -487,7 +487,7 @@ class BodyRun:
                 with suppress(asyncio.CancelledError):
                     main.exception()
         finally:
-            if left := [*body.suspended, *body.working]:
+            if left := [*body.suspended, *body.working, *body.awaiting]:
                 for branch in (*left, *branches_of(replay)):
                     if not branch.cancelling():
                         branch.cancel()
