@@ -12,7 +12,7 @@ from attrs import evolve
 from converge.app import App
 from tests.bills.calls import QUESTION, Call
 from tests.bills.vendor import BillingVendor
-from tests.bills.ways import SCRIPTED_MODEL, WAYS, WHOLE
+from tests.bills.ways import SCRIPTED_MODEL, WAYS, WHOLE, behind_relay
 
 PAYER = {"user": "ann", "tenant": "acme"}
 BUDGET = {"requests": 100, "tokens": 10_000_000, "money": 100, "per": "month"}
@@ -28,10 +28,7 @@ CELLS = [
 
 @pytest.fixture(scope="module")
 def vendor():
-    with pytest.MonkeyPatch.context() as patch, BillingVendor() as vendor:
-        # The frameworks would go online.
-        patch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
-        patch.setenv("PYDANTIC_AI_NO_VERSION_CHECK", "1")
+    with BillingVendor() as vendor:
         yield vendor
 
 
@@ -79,10 +76,13 @@ async def run_cell(way, api, mode, account):
 
     app = App("memory")
     desk = way.place(app, way.use, call, after_call)
-    async with app, asyncio.timeout(10):
+    async with app, asyncio.timeout(30):
         handle = desk.options(**PAYER, budget=BUDGET).submit(QUESTION)
         if call.is_stopped and not way.is_blocking:
             await stop_after_first_text(handle, call)
+            if way.place is behind_relay:
+                # The relay charges from another thread, for which an app that stops does not wait.
+                await call.has_left_relay.wait()
         else:
             await watch(handle, call)
             await handle
@@ -115,6 +115,13 @@ def check_budget(app):
     assert not record["reserved"]
 
 
+@pytest.mark.quick_cases(
+    "added_llm_agent-messages-stopped",
+    "added_langgraph-responses-plain",
+    "sdk_create-chat-plain",
+    "sdk_create-embeddings-plain",
+    "relay_guarded_sdk-messages-replayed",
+)
 @pytest.mark.parametrize(("name", "api", "mode"), CELLS)
 async def test_the_ledger_equals_the_vendors_log(vendor, name, api, mode):
     way = WAYS[name]

@@ -57,8 +57,11 @@ def in_task(app, use, call, after_call):
 
 def behind_relay(app, use, call, after_call):
     async def ask(call):
-        async with relay(call.url) as url:
-            await use(evolve(call, url=url))
+        try:
+            async with relay(call.url) as url:
+                await use(evolve(call, url=url))
+        finally:
+            call.has_left_relay.set()
 
     def ask_blocking(call):
         with relay(call.url) as url:
