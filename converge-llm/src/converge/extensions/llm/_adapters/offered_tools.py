@@ -4,7 +4,9 @@ Under `may`, structured output and tool search need no listing. For an agent tha
 `may` omits are left out of the request. Hosted tools in `extra_body` count too.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from attrs import frozen
 
@@ -18,6 +20,9 @@ from converge.extensions.llm._providers.unchecked import (
     refuse_unchecked,
     tools_in,
 )
+
+_USUAL_TIERS: Final = (None, "auto", "default", "standard_only")
+_WEB_SEARCH: Final = re.compile(r"(web|google)_?search", re.IGNORECASE)
 
 
 @frozen(kw_only=True)
@@ -48,6 +53,16 @@ class OfferedTools:
         functions = [tool.name for tool in found if not tool.is_hosted]
         hosted = [tool.name for tool in found if tool.is_hosted]
         return cls(functions=functions, hosted=hosted)
+
+
+def has_extras(offered: OfferedTools) -> bool:
+    """Return whether the request offers a web search or asks for a service tier, either of which changes its price."""
+    hosted = [*offered.hosted]
+    for body in offered.settings:
+        if isinstance(body, Mapping) and body.get("service_tier") not in _USUAL_TIERS:
+            return True
+        hosted += hosted_names_in(body)
+    return any(_WEB_SEARCH.search(name) for name in hosted)
 
 
 def declare_request(offered: OfferedTools, digest: str | None) -> bool:

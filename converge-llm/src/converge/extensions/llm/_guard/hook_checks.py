@@ -17,13 +17,11 @@ lazy from collections.abc import Mapping
 lazy from importlib.metadata import Distribution, EntryPoint
 
 
-def find_dead_hook(point: EntryPoint) -> str | None:
-    """Return what is wrong with the first hook of this adapter that its framework would never call, or None.
+def find_dead_hook(callers: Mapping[str, str]) -> str | None:
+    """Return what is wrong with the first hook that its library would never call, or None.
 
-    The module of `point` may list its hooks in `HOOKED_METHODS`. A key is a method, as `module:Class.method`, and its
-    value is the module or package that calls it.
+    A key of `callers` is a hooked method, as `module:Class.method`. Its value is the module or package that calls it.
     """
-    callers: Mapping[str, str] = getattr(sys.modules[point.module], "HOOKED_METHODS", {})
     for method, caller in callers.items():
         try:
             pkgutil.resolve_name(method)
