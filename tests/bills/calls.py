@@ -1,6 +1,5 @@
 """How a program asks a model with each library, as that library's tutorial does. Each function makes one call."""
 
-import asyncio
 import threading
 from contextlib import aclosing, closing
 
@@ -42,7 +41,6 @@ class Call:
     is_stopped: bool
     is_guarded: bool = False
     has_text: threading.Event = Factory(threading.Event)
-    has_left_relay: asyncio.Event = Factory(asyncio.Event)
 
     @property
     def model(self):

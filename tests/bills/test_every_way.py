@@ -12,7 +12,7 @@ from attrs import evolve
 from converge.app import App
 from tests.bills.calls import QUESTION, Call
 from tests.bills.vendor import BillingVendor
-from tests.bills.ways import SCRIPTED_MODEL, WAYS, WHOLE, behind_relay
+from tests.bills.ways import SCRIPTED_MODEL, WAYS, WHOLE
 
 PAYER = {"user": "ann", "tenant": "acme"}
 BUDGET = {"requests": 100, "tokens": 10_000_000, "money": 100, "per": "month"}
@@ -80,9 +80,6 @@ async def run_cell(way, api, mode, account):
         handle = desk.options(**PAYER, budget=BUDGET).submit(QUESTION)
         if call.is_stopped and not way.is_blocking:
             await stop_after_first_text(handle, call)
-            if way.place is behind_relay:
-                # The relay charges from another thread, for which an app that stops does not wait.
-                await call.has_left_relay.wait()
         else:
             await watch(handle, call)
             await handle

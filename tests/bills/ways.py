@@ -57,11 +57,8 @@ def in_task(app, use, call, after_call):
 
 def behind_relay(app, use, call, after_call):
     async def ask(call):
-        try:
-            async with relay(call.url) as url:
-                await use(evolve(call, url=url))
-        finally:
-            call.has_left_relay.set()
+        async with relay(call.url) as url:
+            await use(evolve(call, url=url))
 
     def ask_blocking(call):
         with relay(call.url) as url:

@@ -18,6 +18,7 @@ from converge.core.plain import Plain
 from converge.core.task import Task
 from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent, Overloaded, ScriptedProvider, Usage
+from converge.extensions.llm._budgets.charges import Charge
 from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share, read_amounts_left
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
@@ -158,8 +159,8 @@ async def test_a_damaged_record_allows_no_call(record: Plain) -> None:
 
 
 def reserved(store: MemoryStore, clock: FakeClock, **limits: int) -> Share:
-    reservation = Share(partial(update_budget, store=store), {"t": limits}, Budget().cost, clock)
-    reservation.reserve(Usage(100, 900), 60)
+    reservation = Share(partial(update_budget, store=store), {"t": limits}, clock)
+    reservation.reserve(Usage(100, 900), Budget().cost, 60, can_wait=True)
     return reservation
 
 
@@ -194,7 +195,7 @@ async def test_a_task_waits_for_what_a_running_call_leaves(clock: FakeClock, mon
     for _ in range(3):
         await reads.acquire()
     assert model.calls == 0
-    running.settle(Usage(100, 10))
+    running.settle([Charge("m", Usage(100, 10), None)])
     assert (await work).result == "done"
 
 
@@ -207,14 +208,14 @@ def test_calls_run_at_once_for_as_long_as_they_all_fit(clock: FakeClock) -> None
 
 
 def test_a_large_budget_does_not_lengthen_a_reply(clock: FakeClock) -> None:
-    share = Share(partial(update_budget, store=MemoryStore()), {"t": {"tokens": 50_000}}, Budget().cost, clock)
-    assert share.reserve(Usage(100, 900), 60) == 900
+    share = Share(partial(update_budget, store=MemoryStore()), {"t": {"tokens": 50_000}}, clock)
+    assert share.reserve(Usage(100, 900), Budget().cost, 60, can_wait=True) == 900
 
 
 @pytest.mark.parametrize("order", [("t", "other"), ("other", "t")])
 def test_what_is_left_is_the_least_of_all_budgets(order: tuple[str, str], clock: FakeClock) -> None:
     store = MemoryStore()
-    reserved(store, clock, tokens=1_000).settle(Usage(100, 500))
+    reserved(store, clock, tokens=1_000).settle([Charge("m", Usage(100, 500), None)])
     budgets = {task_id: {"tokens": 1_000} for task_id in order}
     assert read_amounts_left(store, budgets) == {"tokens": 400}
 
@@ -237,12 +238,13 @@ def test_a_renewed_reservation_does_not_count_as_spent(clock: FakeClock) -> None
 
 
 @pytest.mark.guarantee("A task's budget covers all")
-def test_the_reservation_of_a_killed_process_counts_as_spent(clock: FakeClock) -> None:
+def test_the_reservation_of_a_killed_process_counts_as_one_request(clock: FakeClock) -> None:
     store = MemoryStore()
-    reserved(store, clock, tokens=1_000)
-    clock.now += 60
-    with pytest.raises(OverBudget, match="used up"):
-        reserved(store, clock, tokens=1_000)
+    for _ in range(2):
+        reserved(store, clock, tokens=1_000, requests=2)
+        clock.now += 60
+    with pytest.raises(OverBudget, match=r"used up \(requests = 2\)"):
+        reserved(store, clock, tokens=1_000, requests=2)
 
 
 def test_the_record_is_deleted_long_after_its_last_use(clock: FakeClock) -> None:
@@ -262,8 +264,8 @@ def test_retention_keeps_the_record_of_a_period_until_that_has_ended(clock: Fake
     budget_id = f"per-user:{kind}:0"
     clock.now -= clock.time()  # 1 January 1970
     start = clock.now
-    share = Share(partial(update_budget, store=store), {budget_id: {"requests": 1}}, Budget().cost, clock)
-    share.reserve(Usage(1, 1), 60)
+    share = Share(partial(update_budget, store=store), {budget_id: {"requests": 1}}, clock)
+    share.reserve(Usage(1, 1), Budget().cost, 60, can_wait=True)
     for elapsed, left in ((31 * 86_400 - 1, [f"budget:{budget_id}"]), (32 * 86_400, [])):
         clock.now = start + elapsed
         sweeper = Sweeper(store, Retention(budgets_sec=150), clock=clock)

@@ -29,7 +29,9 @@ class Charge:
         usage, replied_by, url, vendor = attempt
         money = cost_of(usage, prices, replied_by, asked, url=url, vendor=vendor)
         has_own_prices = prices is not None and prices.has_prices
-        lacks_fees = bill_of(usage).lacks_fees and not has_own_prices
+        # A model may bill tokens although its API reports only seconds, or nothing.
+        is_unmeasured = not (usage.input_tokens or usage.output_tokens or money) and bool(bill_of(usage).units)
+        lacks_fees = (bill_of(usage).lacks_fees or is_unmeasured) and not has_own_prices
         return cls(name_on_bill(replied_by or asked, asked), usage, money, lacks_fees)
 
     @property

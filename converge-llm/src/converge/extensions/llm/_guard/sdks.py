@@ -79,15 +79,16 @@ class _SdkCall:
             self.listener.taps.append(tap)
         return tap
 
-    @contextmanager
-    def sending(self) -> Iterator[None]:
-        """Enclose the SDK's `request`, so that the hook of `_process_response` finds this call."""
-        token = _sending.set(self)
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # the event loop has ended
-                _sending.reset(token)
+
+@contextmanager
+def _sending_for(call: _SdkCall | None) -> Iterator[None]:
+    """Enclose an SDK's `request`, so that the hook of `_process_response` finds its call, and not one around it."""
+    token = _sending.set(call)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the event loop has ended
+            _sending.reset(token)
 
 
 def is_billed_by_hooks() -> bool:
@@ -123,7 +124,7 @@ def _hook(module_name: str) -> None:
 
 def _billing_request(original: Callable[..., object]) -> Callable[..., object]:
     def send(call: _SdkCall, request: Callable[[Any], object], options: object) -> object:
-        with call.sending():
+        with _sending_for(call):
             try:
                 return request(call.options_to_send(options))
             except Exception as error:
@@ -134,7 +135,8 @@ def _billing_request(original: Callable[..., object]) -> Callable[..., object]:
     def request(client: object, cast_to: object, options: object, *args: Any, **kwargs: Any) -> object:
         call = _SdkCall.of(client, options)
         if call is None:
-            return original(client, cast_to, options, *args, **kwargs)
+            with _sending_for(None):
+                return original(client, cast_to, options, *args, **kwargs)
         if call.direct is not None:
             call.direct.begin()
         failure = None
@@ -152,7 +154,7 @@ def _billing_request(original: Callable[..., object]) -> Callable[..., object]:
 
 def _billing_async_request(original: Callable[..., Awaitable[object]]) -> Callable[..., object]:
     async def send(call: _SdkCall, request: Callable[[Any], Awaitable[object]], options: object) -> object:
-        with call.sending():
+        with _sending_for(call):
             try:
                 return await request(call.options_to_send(options))
             except Exception as error:
@@ -163,7 +165,8 @@ def _billing_async_request(original: Callable[..., Awaitable[object]]) -> Callab
     async def request(client: object, cast_to: object, options: object, *args: Any, **kwargs: Any) -> object:
         call = _SdkCall.of(client, options)
         if call is None:
-            return await original(client, cast_to, options, *args, **kwargs)
+            with _sending_for(None):
+                return await original(client, cast_to, options, *args, **kwargs)
         if call.direct is not None:
             await call.direct.abegin()
         failure = None

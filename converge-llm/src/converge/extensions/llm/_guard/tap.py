@@ -67,7 +67,7 @@ class Tap:
     def usage(self, partial_reply: PartialReply) -> Usage:
         """Return the usage, with estimates for what the vendor has not reported. They go by `partial_reply`."""
         reported = self.reported
-        is_whole = reported.output_tokens if self.request.is_chat else reported.input_tokens
+        is_whole = reported.output_tokens if self.request.is_chat else reported.input_tokens or reported._bill.units
         if is_whole:
             partial_reply.note_finished(reported)
             return reported
