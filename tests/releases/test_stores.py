@@ -795,6 +795,17 @@ async def test_the_ledger_keeps_each_bill_and_adds_to_it(upgrade, store):
     assert totals == [("acme", 5, pytest.approx(0.02))]
 
 
+@since(0, 10)
+async def test_an_id_stays_with_the_tenant_that_the_ledger_has(upgrade):
+    desk = upgrade(programs_0_10.Ledger)
+    async with desk.app.workers():
+        for user, tenant in ("acme/tia", "bolt"), ("admin", "acme"), ("admin", "bolt"):
+            with pytest.raises(TaskFailed, match="in use under another tenant"):
+                await desk.priced.options(user=user, tenant=tenant).ask("Hi.")
+        for user, tenant in ("acme/tia", "acme"), ("vic", "bolt"), ("acme/una", "bolt"):
+            assert await desk.priced.options(user=user, tenant=tenant).ask("Hi.")
+
+
 @pytest.mark.usefixtures("written")
 async def test_the_replay_log_and_the_llm_recording_are_read(tmp_path):
     log = ReplayLog()

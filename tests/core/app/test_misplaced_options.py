@@ -10,7 +10,9 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import TaskSubmitter
 from tests.llm.agent.delegating import calls, delegating, run
 
-OPTIONS = "session key priority delay deadline detached if_busy retries timeout budget user may expires history"
+OPTIONS = (
+    "session key priority delay deadline detached if_busy retries timeout budget user tenant may expires history show"
+)
 LIMITS = {"payback": {"euros": {"max": 50}}}
 
 

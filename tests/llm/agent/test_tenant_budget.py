@@ -11,7 +11,7 @@ from converge.coordination.errors import TaskConflict
 from converge.extensions.llm import ChatMessage, LLMAgent, ScriptedProvider
 from converge.inspection import StoreView
 from converge.testing.simulation._loop import virtual_loop
-from tests.llm.agent.chatting import calls, last_words, outcome, run
+from tests.llm.agent.chatting import calls, outcome, run
 
 
 def of_tenant(requests, per="month"):
@@ -142,12 +142,6 @@ def test_a_subtask_cannot_change_the_tenant_and_tenants_share_no_key():
             await desk.options(tenant="bolt", key="greeting").ask("Hi.")
 
     run(app, main)
-
-
-def test_an_input_may_still_be_named_tenant():
-    app, desk, model = shop()
-    run(app, lambda: desk.ask("Hi.", tenant="acme"))
-    assert "acme" in last_words(model)
 
 
 def test_a_half_used_budget_of_0_9_is_kept_and_its_retention_allows_a_month():

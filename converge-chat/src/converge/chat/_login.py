@@ -1,6 +1,8 @@
 """Asking the host application who is logged in."""
 
+import asyncio
 import inspect
+import logging
 from http import HTTPStatus
 lazy from collections.abc import Awaitable, Callable
 
@@ -10,15 +12,19 @@ lazy from starlette.requests import Request
 from converge.chat._refusal import Refusal
 from converge.chat._team import Team
 from converge.chat._user import ChatUser
+lazy from converge.app import App
 lazy from converge.chat._settings import ChatAgent
 
 type UserFunction = Callable[[Request], str | ChatUser | Awaitable[str | ChatUser | None] | None]
+
+_log = logging.getLogger("converge.chat")
 
 
 class Login:
     """Calls the host's `function`, for a chat with `agent`."""
 
-    def __init__(self, function: UserFunction, agent: ChatAgent | Team) -> None:
+    def __init__(self, function: UserFunction, app: App, agent: ChatAgent | Team) -> None:
+        self._app = app
         self._function = function
         self._agent = agent
 
@@ -38,7 +44,18 @@ class Login:
         if not isinstance(found, ChatUser):
             raise TypeError(f"chat_api: user must return a str, a ChatUser or None, not {type(found).__name__}")
         check_inputs(found, self._agent)
+        await self._check_tenant(found)
         return found
+
+    async def _check_tenant(self, user: ChatUser) -> None:
+        """Raise `Refusal` if the id of `user` is another tenant's, whose threads it would open."""
+        tenant = user.grant.get("tenant", self._agent._tenant)
+        if tenant is None:
+            return
+        refusal = await asyncio.to_thread(self._app._claim_user_id, user.id, tenant)
+        if refusal is not None:
+            _log.warning("the user %r of the tenant %r is refused: %s", user.id, tenant, refusal)
+            raise Refusal(refusal, HTTPStatus.FORBIDDEN)
 
 
 def check_inputs(user: ChatUser, agent: ChatAgent | Team) -> None:

@@ -56,7 +56,8 @@ class RunConfig:
     With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard. A stop gives running
     tasks `grace_sec` seconds to finish; by default 5 after a signal, and none when a program leaves its block.
     `task_processes` is a table for the processes of plain functions. `app` names a program, as `jobs`, `jobs:app` or
-    `shop/jobs.py`: all that is registered on it runs too, without an entry.
+    `shop/jobs.py`: all that is registered on it runs too, without an entry. With `global_user_ids`, a user's id
+    means the same person under every tenant; otherwise it is refused under any tenant but its first.
 
     `processes` is from 1 to 256, and more than one needs a store that processes share. Agent number n runs in process n
     modulo `processes`. The `count` of `task_processes` is divided among them, with at least one each. Concurrent runs
@@ -79,6 +80,7 @@ class RunConfig:
     )
     task_processes: TaskProcesses = field(factory=TaskProcesses)
     app: str | None = None
+    global_user_ids: bool = False
 
 
 @frozen(kw_only=True)

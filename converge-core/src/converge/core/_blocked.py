@@ -9,6 +9,9 @@ Such a task is counted as "declined", since the state "blocked" is that of a tas
 says "failed". Arrivals lose their cause, so it has a bucket, unlike a failure.
 """
 
+OVER_BUDGET = "converge.extensions.llm._budgets.share.OverBudget"
+"""The base class of `USER_OVER_BUDGET`, for which callers test."""
+
 USER_OVER_BUDGET = "converge.extensions.llm._budgets.share.UserOverBudget"
 """An error type that declines a task wherever it is in the list, since steps and subtasks share the budget."""
 

@@ -63,6 +63,8 @@ class Constraints(TypedDict, total=False, closed=True):
     """The id of the task whose journal it goes on with. A retry and a cleanup set it, but a fresh retry drops it."""
     cleans_up: str
     """The id of the ended task whose steps it undoes. A cleanup sets it."""
+    is_subscriber: bool
+    """A topic sets it for the task of a subscriber, which no user awaits."""
     publisher: str
     """A topic sets it for the task of a subscriber. It tells which step or tool of the parent has published."""
 

@@ -37,6 +37,7 @@ def check(
     """Name the open tasks and stored schedules that would not fit PROGRAM after its deploy.
 
     PROGRAM is as for `converge run`. The code of its workflows runs, but no step does, and the store is only read.
+    It also names each user's id that would be refused because several tenants have used it.
 
     Exit codes: 0 all fit, 1 some do not, 2 wrong program or usage.
     """
@@ -65,7 +66,7 @@ def check(
 
 
 async def _collect_misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
-    """Return how many workflows were checked, and the tasks and schedules that do not fit."""
+    """Return how many workflows were checked, and the tasks, schedules and users' ids that do not fit."""
     count = 0
     misfits = []
     async for verdict in verdicts:
@@ -77,7 +78,7 @@ async def _collect_misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int
 
 
 def _is_of_workflow(verdict: dict[str, Any]) -> bool:
-    return "schedule" not in verdict and "function" not in verdict
+    return verdict.keys().isdisjoint({"schedule", "function", "user"})
 
 
 def _print_tasks(misfits: list[dict[str, Any]]) -> None:
@@ -90,6 +91,7 @@ def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
     tasks = [misfit for misfit in misfits if "function" in misfit and not misfit["is_gone"]]
     stranded = [misfit for misfit in misfits if "function" in misfit and misfit["is_gone"]]
     schedules = [misfit for misfit in misfits if "schedule" in misfit]
+    users = [misfit for misfit in misfits if "user" in misfit]
     _print_tasks(workflows)
     verb = "does" if len(workflows) == 1 else "do"
     click.echo(f"{len(workflows):,} of {counted(count, 'open workflow')} {verb} not fit this code")
@@ -111,4 +113,12 @@ def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
         click.echo(
             f"{counted(len(schedules), 'stored schedule')} cannot run with this code; "
             "let the code take the stored arguments, or set or delete each schedule"
+        )
+    if users:
+        for misfit in users:
+            click.echo(printable(f"{misfit['title']}: {misfit['misfit']}"))
+        click.echo(
+            f"{counted(len(users), 'user id')} would be refused. If an id means the same person under every tenant, "
+            "write App(global_user_ids=True), or set global_user_ids in [run]. Otherwise put the tenant in front of "
+            "each id, and erase the shared chats with `converge forget --user ID`"
         )

@@ -92,11 +92,11 @@ class PollCaller:
                 self.void, poll_id = poll_id, str(UUID(digest(poll_id)))
         call = evolve(self._call, poll=poll_id, users=_current_users(), traceparent=get_current_traceparent())
         if caller is not None:
-            call = evolve(call, grants=caller._grants)
+            call = evolve(call, grants=caller._grants, budgets=dict(caller.budgets or {}))
         if caller is None or caller.task_id is None:
             return call
         parent = [caller.task_id, caller.epoch if self._replay is None else None]
-        return evolve(call, parent=parent, budgets=dict(caller.budgets or {}))
+        return evolve(call, parent=parent)
 
     def _open(self, open_poll: Callable[[Call], tuple[float, float]]) -> tuple[float, float]:
         if self._replay is None:

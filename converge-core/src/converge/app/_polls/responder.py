@@ -50,9 +50,9 @@ def start_answer(worker: Worker, call: Call, capability: str) -> asyncio.Task[No
 
     async def give() -> None:
         worker._enter_job()
-        for_user = ToolCall(call.kind, worker.id, call.task_id, grants=call.grants)
-        with_grants = calling(for_user) if method is not None and call.grants else nullcontext()
-        with with_grants, handling(call.users):
+        for_user = ToolCall(call.kind, worker.id, call.task_id, budgets=call.budgets or None, grants=call.grants)
+        has_rules = method is not None and (call.grants or call.budgets)
+        with calling(for_user) if has_rules else nullcontext(), handling(call.users):
             await answer.give(method or partial(answer.by_task, capability))
 
     return asyncio.create_task(give(), name=f"converge-{call.kind}-{worker.name}")

@@ -78,7 +78,8 @@ class AppTopic[E]:
         """Decorate a function to be called with each event; a plain function runs in a thread.
 
         With `each="deployment"` each event is a task, which one machine does, and which waits while none runs. It takes
-        the `options` of `App.task`, with 4 `retries` by default.
+        the `options` of `App.task`, with 4 `retries` by default. The publisher's tenant pays for its model calls,
+        within the budgets of that tenant and the publisher's user, unless a call names another tenant.
 
         With `each="machine"` the replica on each machine gets each event as a message, one at a time. If it raises, it
         gets the event again; after five failures the event is a dead letter.
@@ -127,6 +128,7 @@ class AppTopic[E]:
         except TypeError as error:
             raise TypeError(f"topic {self.name!r} cannot carry this event: {error}") from None
         users = _current_users()
+        publisher = current_call() if in_tool() else None
         is_step = current_replay.get() is not None
         origin: Origin | None = current_tries.get()
         if not is_step and in_tool() and current_call().task_id is not None:
@@ -143,7 +145,10 @@ class AppTopic[E]:
                 message = message.evolve(id=current_call()._once_key)
             tasks = agent.context.tasks or self._client.app_store.tasks
             own_origin = StepEvent(current_call()) if is_step else origin
-            await Publication(agent, tasks, message, self._read_subscriptions, own_origin, is_step=is_step).deliver()
+            publication = Publication(
+                agent, tasks, message, self._read_subscriptions, own_origin, is_step=is_step, publisher=publisher
+            )
+            await publication.deliver()
 
         await recorded(f"publish to {self.name}", plain_part(payload["event"]), send, event)
 

@@ -17,6 +17,7 @@ lazy from contextlib import AbstractAsyncContextManager
 
 from converge.app._writes import names_of, outlast_outage
 from converge.coordination.errors import TaskConflict
+from converge.core._budgets import charge_to_publisher
 from converge.core._user_code import describe, may_pass
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.message import Message
@@ -29,6 +30,7 @@ lazy from converge.coordination._topics.subscriptions import Subscription
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.agent import Agent
 lazy from converge.core.task import Task
+lazy from converge.core.tools import ToolCall
 
 _SEND_TIMEOUT_SEC = 60.0  # for a transport that hangs; by default, the built-in ones give up earlier
 _log = logging.getLogger(__name__)
@@ -38,6 +40,7 @@ class Publication:
     """Delivers the event in the unsigned `message`, for `agent`. `read_subscriptions` may block on the store.
 
     With `is_step`, a try before a crash may have stored the tasks already, and it waits for a transport that is down.
+    `publisher` is the call that publishes, if any. Its tenant pays for the tasks.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class Publication:
         origin: Origin | None,
         *,
         is_step: bool,
+        publisher: ToolCall | None,
     ) -> None:
         self._sender = agent.id
         self._network = agent.context.network
@@ -58,6 +62,7 @@ class Publication:
         self._read_subscriptions = read_subscriptions
         self._is_step = is_step
         self._origin = origin
+        self._publisher = publisher
         self._outage = OutageWait.of(self._network, f"task {current_call().task_id}") if is_step else None
         self._tasks: list[Task] = []  # one for each subscription, once those are read
 
@@ -177,6 +182,8 @@ class Publication:
         tasks = [subscription.task(self._message) for subscription in subscriptions]
         for task in tasks:
             task.submitted_by = self._sender
+            if self._publisher is not None:
+                charge_to_publisher(task, self._publisher.budgets, self._publisher._grants)
         if self._origin is not None and tasks:
             self._origin.link(self._manager._tasks, subscriptions, tasks)
         self._tasks = tasks

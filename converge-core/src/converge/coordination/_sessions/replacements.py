@@ -14,7 +14,9 @@ from converge.coordination._sessions.notes import Notes
 from converge.coordination._sessions.unfinished_turns import saver_of
 from converge.coordination._tasks.rules import HISTORY_INPUT
 from converge.coordination._tasks.starts.session_queue import turn_key
+from converge.coordination._user_tenants import claim_user_id
 from converge.coordination.errors import UnknownTask
+from converge.core._grants.chain import Grants
 from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import session_name
 from converge.core._store.updates import UNREADABLE
@@ -93,6 +95,10 @@ def _note_replacement(tasks: TaskStore, ended: TaskRecord) -> None:
     is_saved = saved_by == ended.journal_id
     is_foreign = history.get("user") not in (None, digest(ended.user))
     if order is None or is_saved or is_foreign:
+        return
+    # A namesake from another tenant is refused, and must not replace the history either.
+    membership = Grants.of(ended.constraints.get("grants")).membership
+    if membership is not None and claim_user_id(tasks, *membership) is not None:
         return
     replacing = NotedTask(id=first_id(ended.id), order=order, constraint=ended.constraints["replaces_history"])
     given = tasks.one_whole(ended).inputs.get(HISTORY_INPUT)

@@ -57,7 +57,7 @@ class Subscription(NamedTuple):
             id=task_id,
             objective=self.capability,
             inputs={"event": message.payload["event"]},
-            constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, "once_key": task_id},
+            constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, "once_key": task_id, "is_subscriber": True},
             required_capabilities=[self.capability],
         )
         note_users(task, user_digests_in(message.payload.get(USERS_IN_PAYLOAD)))

@@ -5,6 +5,7 @@ from typing import Any
 lazy from collections.abc import Awaitable, Callable, Collection
 
 from converge.coordination._grants import Asker, Receipt
+from converge.core._budgets import inherit_budgets
 from converge.core._grants.chain import Grants, inherit_grants
 from converge.core.decisions import InvokeTool, SubmitTask
 from converge.runtime._agent.grants import DecisionCheck, checking_grant, claim_with_grants, lacks_task, task_named_by
@@ -51,7 +52,7 @@ class GrantChecks:
     async def admit(self, decision: InvokeTool | SubmitTask, keys: CallKeys) -> Permit | None:
         """Check `decision` before a plugin sees it. Return a permit if it now counts towards a total.
 
-        A task to submit inherits the grants of its parent here, since the plugin may store it itself.
+        A task to submit inherits its parent's grants and budgets here, since the plugin may store it itself.
         """
         task_id = task_named_by(decision)
         claim = None if task_id is None else self._tasks._own_claim(self._agent_id, task_id)
@@ -62,6 +63,7 @@ class GrantChecks:
             return None
         if isinstance(decision, SubmitTask):
             await self._on_store(self._check_claim, decision, claim)
+            inherit_budgets(decision.task, claim.budgets, claim._grants)
             inherit_grants(decision.task, claim._grants)
             return None
 

@@ -199,7 +199,7 @@ def _bind_to_task(replay: Replay, call: Call, decision: Decision) -> Decision:
     if isinstance(decision, SubmitTask):
         task = decision.task
         task.constraints = {"parent": [task_id, None], **task.constraints}  # None: tied to no single attempt
-        inherit_budgets(task, current_call().budgets)
+        inherit_budgets(task, current_call().budgets, current_call()._grants)
         inherit_grants(task, current_call()._grants)
         note_users(task, current_call()._noted_users or ())
         if _RANDOM_ID.fullmatch(task.id):  # so that a step in flight does not submit a second one

@@ -29,9 +29,11 @@ from converge.application._program import load_target
 from converge.application._store_names import NamedStore, named_store
 from converge.coordination._journal import JournalLog, read_together
 from converge.coordination._tasks.known.ready import Filter
+from converge.coordination._user_tenants import find_shared_ids
 from converge.coordination.task_manager import TaskManager
 from converge.core._lineage import CLEANUP_KIND, WORKFLOW_KIND, can_resume, for_any_code, workflow_kind
 from converge.core.identity import Identity
+from converge.core.store import versioned
 from converge.core.text import did_you_mean
 from converge.core.tools import calling
 from converge.inspection import Selector, StoreView, TaskSummary
@@ -72,6 +74,9 @@ async def check_workflows(
     After the workflows, it yields each stored schedule whose function is gone or rejects the stored arguments. Such an
     item also has `schedule`, the name of the schedule, and its `id` is not that of a task.
 
+    Last, it yields each user's id that would be refused because the ledger has it under several tenants. Such an item
+    also has `user` and `tenants`. With `only`, they are not looked for.
+
     `program` is a file, a module or a configuration, as for `converge run`, and `store` replaces its store. `only`
     names the functions and agents to check. Thousands of workflows are checked in so many `processes`, each of which
     imports the program. `on_progress` gets how many open tasks were looked at, and their total.
@@ -104,6 +109,11 @@ async def check_workflows(
                 on_progress(done, max(done, total))
         for verdict in unfit_schedules(view._tasks, checker.sources, only):
             yield verdict
+        if not only and not checker.has_global_user_ids:
+            for user, tenants in find_shared_ids(versioned(checker.store)).items():
+                misfit = f"the ledger has this id under the tenants {', '.join(tenants)}"
+                verdict = {"id": user, "name": user, "title": f"user {user}", "misfit": misfit}
+                yield verdict | {"user": user, "tenants": tenants}
 
 
 async def _in_pool(
@@ -158,6 +168,7 @@ class _Checker:
         self._workers = [cast("Worker", source.agent(Identity.generate())) for source in checked]
         self._projects = {worker.id: project_of(worker._own_code()) for worker in self._workers}
         self._only = only
+        self.has_global_user_ids = config.run.global_user_ids
         self._offers = Offers(config, sources)
         self._functions = _functions_by_name(source for name, source in sources.items() if name in only or not only)
 
@@ -215,7 +226,11 @@ class _Checker:
         missing = [needed for needed in task._record.required_capabilities if not self._offers.has(needed)]
         if not missing:
             return None
-        return verdict | {"misfit": f"this program has no function or agent {', '.join(missing)}", "is_gone": True}
+        misfit = f"this program has no function or agent {', '.join(missing)}"
+        if unbuilt := self._offers.unbuilt:
+            reasons = "; ".join(f"{agent} cannot be built here: {reason}" for agent, reason in unbuilt.items())
+            misfit = f"{misfit}, unless it is one that could not be asked ({reasons})"
+        return verdict | {"misfit": misfit, "is_gone": True}
 
     def _worker_for(self, task: TaskRecord) -> Worker | None:
         """Return the first worker of the program that could claim `task` and resume its journal."""

@@ -1,13 +1,14 @@
 """Which tasks would the agents of a program take? This finds their capabilities, and starts none of them."""
 
 import re
-from contextlib import suppress
 from functools import cached_property
 from pkgutil import resolve_name
 from typing import Final
 lazy from collections.abc import Mapping
 
 from converge.application._declared import declared_agents
+from converge.application._program_config import ProgramAgent
+from converge.core._user_code import describe
 from converge.core.capability import CapabilitySet
 from converge.core.identity import Identity
 lazy from converge.application._registry import Registered
@@ -25,6 +26,8 @@ class Offers:
         self._config = config
         self._sources = sources
         self._entries = [*config.agents, *config.agents_elsewhere]
+        self.unbuilt: dict[str, str] = {}
+        """By name, why an agent could not be built, as for lack of a key. `has` knows only what such agents declare."""
 
     def has(self, capability: str) -> bool:
         """Return whether an agent of the program has `capability`. That of a guest does not depend on the program."""
@@ -51,13 +54,17 @@ class Offers:
         names: set[str] = set()
         for source in self._sources.values():
             if not hasattr(source._task_function(), "typed") and "use" not in source._entry:
-                # An agent that cannot be built here, as for lack of a key, has only what it declares.
-                with suppress(Exception):
+                try:
                     names.update(source.agent(Identity.generate()).capabilities.names())
+                except Exception as error:  # noqa: BLE001  # the program's own code
+                    self.unbuilt[source.name] = describe(error)
         for entry in self._entries:
-            if ":" in entry.driver:
-                with suppress(Exception):  # as above
+            is_registered = isinstance(entry, ProgramAgent) or entry.name in self._sources
+            if ":" in entry.driver and not is_registered:
+                try:
                     names.update(_names_of_driver(resolve_name(entry.driver)))
+                except Exception as error:  # noqa: BLE001  # as above
+                    self.unbuilt[entry.name] = describe(error)
         return names
 
 

@@ -16,6 +16,7 @@ from converge.coordination._sessions.note_layout import facts_key
 from converge.coordination._sessions.user_sessions import noted_sessions_prefix, sessions_prefix
 from converge.coordination._tasks.ends.graph_erasure import ITEM, THREAD, erase_from_graphs
 from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords
+from converge.coordination._user_tenants import tenant_key
 from converge.core._lineage import first_id
 from converge.core._store.schedule_layout import by_user, schedule_of
 from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_lane, user_lane
@@ -83,6 +84,10 @@ class UserErasure:
         # An open task must not find its total unused.
         if not any(task.is_open and task.user == self._user for task in staying):
             self._ledger.forget_totals(self._user)
+        # While a task or a history of the user stays, a namesake from another tenant must not get the id.
+        has_tasks = any(task.user == self._user for task in staying)
+        if not has_tasks and not store.list(sessions_prefix(self._user)):
+            store.delete_many([tenant_key(self._user)])
         staying.sort(key=lambda task: not task.is_open)  # open ones first, because a report may be cut short
         left = {task.id: self._why_it_stays(task, holders) for task in staying}
         for key, why in (others | self._left | records.left | of_graphs).items():
