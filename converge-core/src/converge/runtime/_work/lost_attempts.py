@@ -14,6 +14,7 @@ lazy from converge.coordination.task_manager import TaskManager
 
 type _WaitForCode = Callable[[], Awaitable[None]]
 
+_ENDING_SEC = 0.5
 _log = logging.getLogger(__name__)
 
 
@@ -39,6 +40,11 @@ class LostAttempts:
         report = asyncio.Task(self._report(task_id, attempt, wait_for_code), context=Context())
         self._reports.add(report)
         report.add_done_callback(self._reports.discard)
+
+    async def wait_briefly(self) -> None:
+        """Before a stop, give cancelled code a moment to end. It may have yet to charge a stopped model call."""
+        if self._reports:
+            await asyncio.wait(self._reports, timeout=_ENDING_SEC)
 
     def close(self) -> None:
         """Report nothing more."""

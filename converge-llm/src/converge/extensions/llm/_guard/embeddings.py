@@ -16,7 +16,8 @@ def may_be_embedding(request: Request) -> bool:
     """Return whether `request` may ask for embeddings that a task has yet to be charged for."""
     if request.method != "POST" or not request.url.path.endswith("/embeddings"):
         return False
-    return needs_charge() and not is_in_call() and not is_relay(str(request.url))
+    is_billed_elsewhere = is_in_call() or is_relay(str(request.url))
+    return needs_charge() and not is_billed_elsewhere
 
 
 def embedding_in(request: Request) -> WireRequest | None:

@@ -40,7 +40,8 @@ class _SdkCall:
         listener = current_listener.get()
         if listener is not None and not listener.is_open:
             listener = None
-        if options.method.lower() != "post" or (listener is None and not needs_charge()):
+        is_wanted = listener is not None or needs_charge()
+        if not is_wanted or options.method.lower() != "post":
             return None
         request = WireRequest.of_sdk(options.url, as_dict(options.json_data) | as_dict(options.extra_json))
         if request is None:

@@ -78,7 +78,8 @@ class Tap:
     def follow(self, on_end: Callable[[], None] = lambda: None) -> None:
         """Read along with a blocking SDK. `on_end` is called once, before the SDK gets the last event."""
         response = self._response
-        read, close = response.iter_bytes, response.close
+        read = response.iter_bytes
+        close = response.close
 
         def end() -> None:
             if not self.is_complete:
@@ -111,7 +112,8 @@ class Tap:
     def afollow(self, on_end: Callable[[], Awaitable[None]] | None = None) -> None:
         """Like `follow`, for an async SDK."""
         response = self._response
-        read, close = response.aiter_bytes, response.aclose
+        read = response.aiter_bytes
+        close = response.aclose
 
         async def end() -> None:
             if not self.is_complete:

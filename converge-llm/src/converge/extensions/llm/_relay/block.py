@@ -7,7 +7,7 @@ cancellation, `Retry`, a used-up budget, a vendor's outage or a lack of credit.
 import asyncio
 import re
 import socket
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
@@ -22,7 +22,6 @@ lazy from converge.extensions.llm._agent.budget import Budget
 lazy from converge.extensions.llm._relay.calls import RelayedCalls
 lazy from converge.extensions.llm._relay.server import serving
 
-_CHARGE_SEC: Final = 1.0
 _TIMESTAMP: Final = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z-]*"
 
 
@@ -95,10 +94,6 @@ class Relay:
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._serving is not None:
             self._leave(error)
-            if isinstance(error, asyncio.CancelledError):
-                # A worker that stops does not await a cancelled task, and the stopped call would be on no bill. So this
-                # holds up the event loop, for the few milliseconds that the relay needs to charge it.
-                wait([self._serving], timeout=_CHARGE_SEC)
             await asyncio.shield(asyncio.wrap_future(self._serving))
 
     def _leave(self, error: BaseException | None) -> None:
