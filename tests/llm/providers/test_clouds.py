@@ -68,7 +68,7 @@ async def test_the_client_of_a_cloud_keeps_a_budget(cloud, model, stream, budget
         ("/model/anthropic.claude/invoke-with-response-stream", {"messages": PLAIN}, "said"),
         ("/publishers/meta/models/llama:predict", {"instances": []}, "said"),
         ("/chat/completions", {"messages": PLAIN}, "said"),
-        ("/embeddings", {"model": "m", "input": "Hello"}, "said"),
+        ("/rerank", {"model": "m", "query": "Hello"}, "said"),
         ("/publishers/anthropic/models/count-tokens:rawPredict", {"model": "m", "messages": PLAIN}, "free"),
         ("/vector_stores", {"name": "notes"}, "free"),
     ],

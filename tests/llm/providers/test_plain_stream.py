@@ -15,6 +15,7 @@ lazy from opentelemetry.instrumentation.anthropic import AnthropicInstrumentor
 
 from converge.extensions.llm import ToolSpec
 from converge.extensions.llm._providers.connections import tls_context
+from converge.extensions.llm._guard.frameworks import install_hooks
 from converge.extensions.llm._providers.plain_stream import is_instrumented
 from converge.testing.llm import Answer, FunctionCall
 from tests.llm.providers.calling import HELLO, KINDS, asking
@@ -34,6 +35,7 @@ async def test_a_reply_is_whole_at_its_end_marker_even_if_the_connection_then_br
 
 
 def test_the_libraries_as_installed_take_the_short_way():
+    install_hooks()
     client = openai.AsyncOpenAI(api_key="key")
     assert not is_instrumented(openai, client, client.chat.completions)
     assert not is_instrumented(openai, client, client.responses)

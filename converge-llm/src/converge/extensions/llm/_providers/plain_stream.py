@@ -7,11 +7,14 @@ that, a message costs 8 Python calls instead of 129. The large turn of `benchmar
 import inspect
 from contextlib import suppress
 from types import FunctionType
-from typing import Any
+from typing import Any, Final
 lazy from collections.abc import Mapping
 lazy from types import ModuleType
 
 import msgspec
+
+SDK_HOOKS: Final = "converge.extensions.llm._guard.sdks"
+"""The module of Converge's own wrappers in these libraries. They pass a provider's calls on unread."""
 
 
 def is_instrumented(library: ModuleType, client: object, resource: object) -> bool:
@@ -22,6 +25,8 @@ def is_instrumented(library: ModuleType, client: object, resource: object) -> bo
     folder = library.__path__[0]
     for owner, name in ((resource, "create"), (client, "post"), (client, "request")):
         method = inspect.getattr_static(owner, name, None)
+        if type(method) is FunctionType and method.__globals__.get("__name__") == SDK_HOOKS:
+            method = vars(method)["__wrapped__"]
         # A proxy of wrapt passes `isinstance`, and `functools.wraps` copies all but the code.
         if type(method) is not FunctionType or not method.__code__.co_filename.startswith(folder):
             return True
