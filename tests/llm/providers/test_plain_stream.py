@@ -14,8 +14,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 lazy from opentelemetry.instrumentation.anthropic import AnthropicInstrumentor
 
 from converge.extensions.llm import ToolSpec
-from converge.extensions.llm._providers.connections import tls_context
 from converge.extensions.llm._guard.frameworks import install_hooks
+from converge.extensions.llm._providers.connections import tls_context
 from converge.extensions.llm._providers.plain_stream import is_instrumented
 from converge.testing.llm import Answer, FunctionCall
 from tests.llm.providers.calling import HELLO, KINDS, asking
