@@ -15,6 +15,8 @@ from converge.coordination._usage.reader import money_rates, read_spending, read
 from converge.coordination._usage.records import Amounts, Charge
 from converge.coordination._usage.writer import ChargeWriter
 from converge.core._lineage import digest
+from converge.core._migrations.records import MIGRATIONS
+from converge.core._store.format import migrate, raise_format
 from converge.core.errors import OutcomeUnknown, StoreCorruption
 from converge.core.plain import pack
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, Usage
@@ -71,6 +73,11 @@ def dump(store):
     return pack({key: store.get(key) for key in store.list("usage:")})
 
 
+def take_over(store):
+    raise_format(store)
+    migrate(store, len(MIGRATIONS))
+
+
 def stored(store, *charges):
     writer = ChargeWriter(store)
     for one in charges:
@@ -107,6 +114,11 @@ def test_rows_are_by_any_labels_and_until_is_not_included():
         ({"since": datetime.now(UTC)}, "must be dates"),
         ({"since": date(2027, 1, 1), "until": date(2027, 1, 1)}, "must be after since"),
         ({"user": 42}, "user must be a text"),
+        ({"user": "\udcff"}, "the user has a lone surrogate"),
+        ({"model": "m" * 5_000}, "the model has 5000 bytes"),
+        ({"tenant": ""}, "the tenant cannot be empty"),
+        ({"since": ""}, "must be dates"),
+        ({"by": None}, "by must be a text or a list"),
         ({"tenant": None}, "tenant cannot be None"),
         ({"customer": "acme"}, "no argument .customer."),
     ],
@@ -116,20 +128,33 @@ def test_a_bad_question_is_refused(arguments, text):
         App("memory").usage(**arguments)
 
 
-def test_a_damaged_record_is_reported_and_never_makes_a_bill_too_low():
+@pytest.mark.parametrize(
+    ("since", "until", "rows"), [(date.min, date.max, {(): 1}), (date.max, None, {}), (date.min, date(2, 1, 1), {})]
+)
+def test_the_ends_of_the_calendar_are_dates_like_any_other(since, until, rows):
+    store = MemoryStore()
+    take_over(store)
+    stored(store, charge(JANUARY_30))
+    assert usage(store, since=since, until=until) == usage(store, since=since, until=until, tenant="acme") == rows
+
+
+@pytest.mark.parametrize("damaged", [{"lines": 5}, {"id": "a", "lines": [[["2027-01-30"], [1, 1, 1, 0, 0, 0]]]}])
+def test_a_damaged_record_is_reported_and_never_makes_a_bill_too_low(damaged):
     store = MemoryStore()
     stored(store, charge(JANUARY_30))
     assert [*unreadable_records(store)] == []
     (key,) = store.list("usage:user:")
-    store.put(key, {"lines": 5})
+    store.put(key, damaged)
     with pytest.raises(StoreCorruption, match="too low"):
         usage(store)
     assert [error.key for error in unreadable_records(store)] == [key]
+    assert [*App(store).tasks.forget_user("ann")[2]] == [key]
 
 
 @pytest.mark.parametrize("seed", range(25))
 def test_lost_answers_folds_and_erasures_change_no_amount(seed):
     chance, store, now = random.Random(seed), UnreliableStore(), JANUARY_30
+    take_over(store)
     writers = [ChargeWriter(store) for _ in range(3)]
     right = {("acme",): 0, ("bolt",): 0}
     for _ in range(150):
@@ -152,6 +177,7 @@ def test_lost_answers_folds_and_erasures_change_no_amount(seed):
             writer.flush()
         store.chance = None
         assert {tenant: usage(store, "tenant", now).get(tenant, 0) for tenant in right} == right
+        assert {(tenant,): usage(store, now=now, tenant=tenant).get((), 0) for (tenant,) in right} == right
     assert [row["requests"] for row in read_spending(store)] == [sum(right.values())]
 
     erase_name(store, "ann", now)

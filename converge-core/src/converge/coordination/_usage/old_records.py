@@ -4,9 +4,10 @@
 2. Its target gets its lines, and its id under `includes`, so that readers skip it.
 3. A later pass deletes it. By then no reader is left that has seen the target without it.
 
-The records of an erased user go to the owner `erased`, so that her digest leaves the keys.
+The records of an erased user go to the owner `erased-<digest of her tenant>`, so that her digest leaves the keys.
 """
 
+from itertools import chain
 from typing import Any, Final
 from uuid import uuid4
 
@@ -17,11 +18,14 @@ from converge.coordination._usage.records import (
     ERASED,
     FOLDED,
     HOUR_SEC,
+    UNKNOWN_TENANT,
     USERS,
     hour_text,
+    index_keys,
     is_record,
     merged_lines,
 )
+from converge.core._lineage import digest
 from converge.core._store.key_search import KeyPages
 from converge.core._store.updates import read_some
 from converge.core.store import Write
@@ -33,6 +37,7 @@ lazy from converge.core.store import VersionedStore
 _FOLD_AFTER_SEC: Final = {USERS: 2 * DAY_SEC, AGENTS: 2 * HOUR_SEC}
 _READERS_GONE_SEC: Final = 600
 _FORGET_IDS_SEC: Final = 3 * DAY_SEC
+_MAX_LINES: Final = 10_000  # of a merged record; the records that do not fit into it stay as they are
 _COST_OF_OWNER: Final = 10  # of an `Allowance`, for its statements
 
 
@@ -99,7 +104,7 @@ def fold_owner(store: VersionedStore, prefix: str, now: float) -> None:
 
 def _read_records(store: VersionedStore, keys: list[str]) -> dict[str, tuple[Record, int]]:
     """Return the records with their versions. A damaged one stays as it is, and `store check` reports it."""
-    return {key: (value, version) for key, value, version in read_some(store, keys) if is_record(value)}
+    return {key: (value, version) for key, value, version in read_some(store, keys) if is_record(key, value)}
 
 
 def _choose_target(key: str, of_owner: dict[str, tuple[Record, int]], now: float) -> str | None:
@@ -111,12 +116,14 @@ def _choose_target(key: str, of_owner: dict[str, tuple[Record, int]], now: float
     prefix = _owner_prefix(key)
     if not record.get("is_erased"):
         return prefix + FOLDED if _is_old(key, now) else None
-    # An erased record goes to the owner `erased`. But it waits until the records that it includes are deleted, since
-    # only it tells readers to skip them.
+    # An erased record goes to another owner. But it waits until the records that it includes are deleted, since only it
+    # tells readers to skip them.
     if any(other["id"] in record.get("includes", {}) for other, _ in of_owner.values()):
         return None
     month = prefix.rsplit(":", 2)[0]
-    return f"{month}:erased:{FOLDED}"
+    # Each tenant has such an owner, or its bill would have to read the erased users of all tenants.
+    tenant = next((tenant for (_day, _user, tenant, *_), _ in record["lines"]), None)
+    return f"{month}:erased-{digest(tenant)}:{FOLDED}"
 
 
 def _merge(store: VersionedStore, key: str, sources: dict[str, tuple[Record, int]], now: float) -> None:
@@ -130,7 +137,10 @@ def _merge(store: VersionedStore, key: str, sources: dict[str, tuple[Record, int
         if includes.get(record["id"], now) < now - _READERS_GONE_SEC
     ]
     if merged_long_ago:
-        store.delete_many(merged_long_ago)
+        # A worker that was frozen during an upgrade may have merged them without an entry in the index.
+        _add_to_index(store, key, target["lines"])
+        with_entries = [_with_index_keys(source_key, sources[source_key][0]) for source_key in merged_long_ago]
+        store.delete_many([*chain.from_iterable(with_entries)])
 
     new = {source_key: found for source_key, found in sources.items() if found[0]["id"] not in includes}
     # A user may have come back after her erasure. Her new records wait until the erased one has left this key.
@@ -142,7 +152,11 @@ def _merge(store: VersionedStore, key: str, sources: dict[str, tuple[Record, int
     merged: dict[str, Any] = {"id": target["id"]}
     merged["lines"] = merged_lines(_coarser(lines, now) if key.startswith(AGENTS) else lines)
     merged["includes"] = kept | {record["id"]: now for record, _ in new.values()}
-    store.compare_and_set_many([Write(key, merged, version)])
+    if len(merged["lines"]) > _MAX_LINES:
+        return
+    entries = index_keys(key, (labels for labels, _ in lines))
+    index_writes = [Write(entry, {}, 0) for entry in entries]
+    store.compare_and_set_many([*index_writes, Write(key, merged, version)])
 
     # A closed record changes only by an erasure, which may have missed the target.
     was_erased = store.versions_of(new) != {source_key: version for source_key, (_, version) in new.items()}
@@ -152,13 +166,28 @@ def _merge(store: VersionedStore, key: str, sources: dict[str, tuple[Record, int
         erase_record(store, key)
 
 
+def _add_to_index(store: VersionedStore, key: str, lines: list[Line]) -> None:
+    """Write those index entries that the record at `key` lacks for its `lines`."""
+    entries = index_keys(key, (labels for labels, _ in lines))
+    if entries and len(store.versions_of(entries)) < len(entries):
+        store.put_many({entry: {} for entry in entries})
+
+
+def _with_index_keys(key: str, record: Record) -> list[str]:
+    """Return `key`, followed by the keys of all index entries that may lead to its `record`."""
+    if not key.startswith(USERS):
+        return [key]
+    entries = index_keys(key, (labels for labels, _ in record["lines"]))
+    return [key, *entries, UNKNOWN_TENANT + key.removeprefix(USERS)]
+
+
 def _coarser(lines: list[Line], now: float) -> list[Line]:
     """Return an agent's usage lines with coarser times, so that `merged_lines` can add up more of them.
 
     A line of the last two days, which the charts may show, moves to the start of its hour. An older one moves to the
     time of the first line. That time is kept, because it says since when the agent has spent.
     """
-    first = min(at for (at, _), _ in lines)
+    first = min((at for (at, _), _ in lines), default=0)
     coarser = []
     for (at, agent), amounts in lines:
         is_in_charts = at > now - 2 * DAY_SEC

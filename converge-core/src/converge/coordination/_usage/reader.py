@@ -1,10 +1,12 @@
 """Reading the ledger. `spending:<name>` is an opening balance: what an agent had spent before there was a ledger."""
 
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, date, datetime
+from itertools import groupby
 from typing import Any, Final
-lazy from collections.abc import Iterable, Iterator, Mapping, Sequence
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from converge.coordination._usage.records import (
     AGENTS,
@@ -12,17 +14,23 @@ from converge.coordination._usage.records import (
     HOUR_SEC,
     MINUTE_SEC,
     NANO,
+    UNKNOWN_TENANT,
     USER_LABELS,
     Amounts,
+    index_prefix,
+    indexed_key,
     is_record,
+    month_of,
     month_prefix,
     sum_lines,
     task_prefix,
 )
 from converge.core._lineage import digest
+from converge.core._store.format import is_taken_over
 from converge.core._store.key_search import keys_under
 from converge.core._store.updates import UNREADABLE, read_some, scan
 from converge.core.errors import StoreCorruption
+from converge.core.plain import check_text
 from converge.core.text import did_you_mean
 lazy from converge.coordination._usage.records import Line
 lazy from converge.core.store import VersionedStore
@@ -42,17 +50,16 @@ def read_usage(
 ) -> list[dict[str, Any]]:
     """See `App.usage`. `only` has the wanted value of a label, or None for any."""
     groups = _check_groups(by)
-    wanted = {label: value for label, value in only.items() if value is not None}
-    for label, value in wanted.items():
-        if not isinstance(value, str):
-            raise TypeError(f"usage: {label} must be a text, not {value!r:.60}")
+    wanted = {label: _checked_name(label, name) for label, name in only.items() if name is not None}
     today = datetime.fromtimestamp(now, UTC).date()
-    first, end = _check_days(since or today.replace(day=1), until or date.max)
-    owner = f"{digest(wanted['user'])}:" if "user" in wanted else ""
+    first = today.replace(day=1) if since is None else since
+    end = date.max if until is None else until
+    _check_days(first, end)
+    keys = _find_keys(store, [*_months(first, min(end, today))], wanted)
 
     selected = []
-    for month in _months(first, min(end, today)):
-        for labels, amounts in _read_lines(store, month_prefix(month) + owner, is_strict=True):
+    for month, keys_of_month in groupby(sorted(keys), month_of):
+        for labels, amounts in _lines_at(store, [*keys_of_month], is_strict=True):
             line = dict(zip(USER_LABELS, labels, strict=True), month=month)
             is_in_time = first.isoformat() <= line["day"] < end.isoformat()
             if is_in_time and wanted.items() <= line.items():
@@ -63,22 +70,47 @@ def read_usage(
     return [dict(zip(groups, labels, strict=True)) | _as_row(totals[labels]) for labels in in_order]
 
 
+def _find_keys(store: VersionedStore, months: list[str], wanted: Mapping[str, str]) -> Iterable[str]:
+    """Return the keys of the users' records of `months` that may have lines with the `wanted` labels."""
+    if not months:
+        return []
+    if "user" in wanted:
+        return keys_under(store, [f"{month_prefix(month)}{digest(wanted['user'])}:" for month in months])
+    # The index is whole only once the store has had all migrations.
+    if "tenant" in wanted and is_taken_over(store):
+        of_tenant = keys_under(store, [f"{index_prefix(wanted['tenant'])}{month}:" for month in months])
+        keys = {*map(indexed_key, [*of_tenant, *store.list(UNKNOWN_TENANT)])}
+        return [key for key in keys if months[0] <= month_of(key) <= months[-1]]
+    return keys_under(store, [*map(month_prefix, months)])
+
+
+def _checked_name(label: str, name: object) -> str:
+    """Return `name` as a plain str, also if it is a member of a `StrEnum`."""
+    if not isinstance(name, str):
+        raise TypeError(f"usage: {label} must be a text, not {type(name).__name__}")
+    # A vendor may report its model without a name. Any other empty name comes from a lookup that has failed.
+    check_text(name, f"usage: the {label}", empty=label == "model")
+    return str.__str__(name)
+
+
 def _check_groups(by: str | Sequence[str]) -> list[str]:
-    groups = [by] if isinstance(by, str) else [*dict.fromkeys(by)]
+    if not isinstance(by, Iterable):
+        raise TypeError(f"usage: by must be a text or a list of texts, not {type(by).__name__}")
+    groups = [by] if isinstance(by, str) else [*by]
     for group in groups:
         if group not in GROUPS:
-            advice = did_you_mean(str(group), GROUPS) or f" There are {', '.join(GROUPS)}."
+            advice = did_you_mean(f"{group!s:.60}", GROUPS) or f" There are {', '.join(GROUPS)}."
             raise ValueError(f"usage cannot be grouped by {group!r:.60}.{advice}")
-    return groups
+    return [*dict.fromkeys(groups)]
 
 
-def _check_days(first: date, end: date) -> tuple[date, date]:
+def _check_days(first: date, end: date) -> None:
     for day in (first, end):
         if isinstance(day, datetime) or not isinstance(day, date):
             raise TypeError(f"usage is kept by the day in UTC, so since and until must be dates, not {day!r:.60}")
-    if end <= first:
+    # No call is made on the last day of the calendar, so nothing is wrong with a range that begins there.
+    if end <= first and end != date.max:
         raise ValueError(f"usage: until ({end}) is not included, so it must be after since ({first})")
-    return first, end
 
 
 def _months(first: date, last: date) -> Iterator[str]:
@@ -96,14 +128,19 @@ def _as_row(amounts: Amounts) -> dict[str, Any]:
     return row
 
 
-def _read_lines(store: VersionedStore, prefix: str, *, is_strict: bool = False) -> Iterator[Line]:
-    """Yield the labels and amounts of each usage line under `prefix`. With `is_strict`, a damaged record raises.
+def _read_lines(store: VersionedStore, prefix: str) -> Iterator[Line]:
+    """Like `_lines_at`, for the records under `prefix`."""
+    return _lines_at(store, store.list(prefix))
+
+
+def _lines_at(store: VersionedStore, keys: list[str], *, is_strict: bool = False) -> Iterator[Line]:
+    """Yield the labels and amounts of each line of the records at `keys`. With `is_strict`, a damaged record raises.
 
     A record that was merged into another one, and is not deleted yet, is skipped, so that no line counts twice.
     """
     records = []
-    for key, stored in _read_all(store, store.list(prefix)):
-        if is_record(stored):
+    for key, stored in _read_all(store, keys):
+        if is_record(key, stored):
             records.append(stored)
         elif is_strict:
             raise StoreCorruption(key, "the usage ledger", "the sums would be too low without it")
@@ -128,7 +165,7 @@ def read_task_amounts(store: VersionedStore, task_ids: Iterable[str]) -> dict[st
     keys = keys_under(store, {*prefixes.values()})
     lines = []
     for key, stored in _read_all(store, keys):
-        if is_record(stored):
+        if is_record(key, stored):
             prefix = key.rpartition(":")[0] + ":"
             lines += [([prefix], amounts) for _, amounts in stored["lines"]]
     totals = sum_lines(lines)

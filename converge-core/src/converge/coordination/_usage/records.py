@@ -9,17 +9,28 @@
 The *owner* is a digest of the user or the agent. Each id is new, and only the process that has chosen it adds to that
 record, so processes never compete. Old records of an owner are folded into the one that ends in `<owner>:all`.
 The records of a task are deleted with it. The others never expire.
+
+An index leads to the users' records of one tenant. Its entries are empty, and have the keys
+`usage:tenant:<digest of the tenant>:<the record's key after usage:user:>`. An entry is written before its record has a
+line of that tenant, and is deleted with the record.
 """
 
 import time
+from operator import add
 from typing import Any, Final, NamedTuple, NotRequired, TypedDict
 lazy from collections.abc import Iterable, Sequence
 
+lazy import msgspec
+
 from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import COST, owned
+from converge.core.plain import MAX_INT
 
 USERS: Final = "usage:user:"
 AGENTS: Final = "usage:agent:"
+TENANTS: Final = "usage:tenant:"
+UNKNOWN_TENANT: Final = f"{TENANTS}unknown:"
+"""The index of the records that were damaged when the index was built. They may be on any tenant's bill."""
 ERASED: Final = "usage-erased:"
 """With the digest of a user, the key of the time `at` which she was last erased."""
 FOLDED: Final = "all"
@@ -30,8 +41,13 @@ HOUR_SEC: Final = 3_600
 DAY_SEC: Final = 86_400
 
 type Labels = tuple[Any, ...]
-type Line = tuple[list[Any], tuple[int, int, int, int, int, int]]
+type _StoredAmounts = tuple[int, int, int, int, int, int]
+type Line = tuple[list[Any], _StoredAmounts]
 """Labels and their `Amounts`, as they are stored."""
+
+_LINES_OF_USERS: Final = list[tuple[tuple[str, str | None, str | None, str, str], _StoredAmounts]]
+_LINES_OF_AGENTS: Final = list[tuple[tuple[float, str], _StoredAmounts]]
+_LINES_OF_TASKS: Final = list[tuple[tuple[()], _StoredAmounts]]
 
 
 class Amounts(NamedTuple):
@@ -86,6 +102,29 @@ def month_prefix(month: str) -> str:
     return f"{USERS}{month}:"
 
 
+def month_of(key: str) -> str:
+    """Return the month of a user's record, such as "2027-01"."""
+    return key.removeprefix(USERS).partition(":")[0]
+
+
+def index_prefix(tenant: str) -> str:
+    """Return the prefix of a tenant's entries in the index."""
+    return f"{TENANTS}{digest(tenant)}:"
+
+
+def index_keys(key: str, labels_of_lines: Iterable[Sequence[Any]]) -> list[str]:
+    """Return the keys of the index entries for the record at `key`, whose lines have these labels."""
+    if not key.startswith(USERS):
+        return []
+    tenants = {tenant for _day, _user, tenant, _agent, _model in labels_of_lines if tenant is not None}
+    return [index_prefix(tenant) + key.removeprefix(USERS) for tenant in sorted(tenants)]
+
+
+def indexed_key(index_key: str) -> str:
+    """Return the key of the record to which an entry of the index leads."""
+    return USERS + index_key.removeprefix(TENANTS).partition(":")[2]
+
+
 def task_prefix(task_id: str) -> str:
     """Return the prefix of the records of a task, which its retries and its cleanup share."""
     return owned(COST, first_id(task_id))
@@ -128,13 +167,36 @@ def total_of(amounts: Iterable[Sequence[int]]) -> Amounts:
 
 
 def merged_lines(lines: Iterable[tuple[Sequence[Any], Sequence[int]]]) -> list[Any]:
-    """Like `sum_lines`, as plain data."""
-    return [[[*labels], [*amounts]] for labels, amounts in sum_lines(lines).items()]
+    """Like `sum_lines`, as plain data. A sum that would not fit into 64 bits goes on in a line with the same labels."""
+    full = []
+    totals: dict[Labels, Sequence[int]] = {}
+    for listed_labels, amounts in lines:
+        labels = tuple(listed_labels)
+        total = [*map(add, totals[labels], amounts, strict=True)] if labels in totals else amounts
+        if labels in totals and max(map(abs, total)) > MAX_INT:
+            full.append((labels, totals[labels]))
+            total = amounts
+        totals[labels] = total
+    return [[[*labels], [*amounts]] for labels, amounts in [*full, *totals.items()]]
 
 
-def is_record(stored: object) -> bool:
-    """Return whether a stored value looks like a `Record`. `store check` tests each line."""
-    match stored:
-        case {"id": str(), "lines": list()}:
-            return True
-    return False
+def check_record(key: str, stored: object) -> None:
+    """Raise `ValueError` unless `stored` is a `Record` whose lines have the labels of the book of `key`."""
+    lines_type: object = _LINES_OF_TASKS
+    if key.startswith(USERS):
+        lines_type = _LINES_OF_USERS
+    elif key.startswith(AGENTS):
+        lines_type = _LINES_OF_AGENTS
+    try:
+        msgspec.convert(msgspec.convert(stored, Record)["lines"], lines_type)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+
+
+def is_record(key: str, stored: object) -> bool:
+    """Return whether the value at `key` passes `check_record`."""
+    try:
+        check_record(key, stored)
+    except ValueError:
+        return False
+    return True
