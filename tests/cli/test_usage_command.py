@@ -69,7 +69,7 @@ def test_csv_has_plain_decimals_and_needs_no_write_access(converge, store, tmp_p
 
 @pytest.mark.quick
 def test_a_name_in_csv_stays_text(converge, store):
-    formulas = ["=1+1", "+1", "-1", "@SUM(A1)", "\tx", "\rx", " =1", "'=1+1"]
+    formulas = ["=1+1", "+1", "-1", "@SUM(A1)", "\tx", "\rx", " =1", "'=1+1", "\0=1", "\uff1d1"]
     plain = ['a,"b"\nc', "Müller"]
     for name in formulas + plain:
         charge(store, None, name, name, 1, agent=name, model=name)
@@ -77,6 +77,20 @@ def test_a_name_in_csv_stays_text(converge, store):
     assert done.raw.startswith(b"\xef\xbb\xbf")
     _, *rows = csv.reader(io.StringIO(done.raw.decode("utf-8-sig"), newline=""))
     assert sorted(row[:4] for row in rows) == sorted([name] * 4 for name in [*(f"'{it}" for it in formulas), *plain])
+
+
+def test_no_formula_begins_after_a_semicolon_or_a_line_break_in_a_name(converge, store):
+    for name in ("a;=1", "a;'=1", "b\n@c", "c;d-e"):
+        charge(store, None, name, None, 1)
+    _, *rows = csv.reader(io.StringIO(converge("usage", "--csv", "--by=user").raw.decode(), newline=""))
+    assert [row[0] for row in rows] == ["a;''=1", "a;'=1", "b\n'@c", "c;d-e"]
+
+
+@pytest.mark.parametrize("command", ["usage", "tasks", "forget --yes", "cancel --yes"])
+def test_a_user_that_is_not_utf_8_is_refused(converge, store, command):
+    done = converge(*command.split(), "--user", "\udcff")
+    assert (done.code, done.out) == (2, "")
+    assert "cannot be encoded as UTF-8" in done.err
 
 
 def test_json_has_the_rows_of_the_python_call(converge, store):
@@ -94,6 +108,8 @@ def test_json_has_the_rows_of_the_python_call(converge, store):
         ("--since 2024-01-01 --user ann", [1.5, 4]),
         ("--month 2024-01 --agent scout", [0.25]),
         ("--month 2024-02 --model small", [4]),
+        ("--since 0001-01-01 --until 9999-12-31 --tenant acme", [1.75, 4]),
+        ("--since 9999-12-31", []),
         ("", []),
     ],
 )

@@ -44,6 +44,8 @@ def test_a_month_has_a_bar_for_each_day_and_a_row_for_each_tenant(store):
         ({"month": "2024-02"}, "Total cost: 4.0000"),
         ({}, "No model calls were recorded"),
         ({"month": "9999-12"}, "such as 2030-01"),
+        ({"tenant": "\udcff"}, "cannot be encoded as UTF-8"),
+        ({"tenant": "x" * 2_000}, "the tenant has 2000 bytes"),
         ({"by": "team"}, "group by one of"),
     ],
 )

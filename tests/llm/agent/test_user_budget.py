@@ -311,6 +311,7 @@ def test_a_limit_on_money_needs_a_price():
         ({"requests": 1, "per": "month", "of": "team"}, 'must be "user" or "tenant"'),
         ({"requests": 1, "of": "tenant"}, "the budget of a tenant needs a period"),
         ([], "the list of budgets is empty"),
+        ([{"requests": 1, "per": per} for per in range(1, 2_001)], "at most 20 budgets that differ in per or of"),
         ([None], "a budget limits requests, tokens or money"),
         ({"requests": 1, "per": None}, 'unless it is "month", must be a finite number of seconds'),
         ({"requests": 1, "per": "day"}, 'unless it is "month", must be a finite number of seconds'),

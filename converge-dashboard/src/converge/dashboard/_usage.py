@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 lazy from collections.abc import Mapping, Sequence
 
+from converge.core.plain import check_text
 from converge.core.text import parse_month
 from converge.dashboard._charts import round_up
 from converge.inspection import StoreView
@@ -45,9 +46,11 @@ class UsageReadings:
         group = query.get("by") or _GROUPS[0]
         tenant = query.get("tenant") or None
         if group not in _GROUPS:
-            return ValueError(f"group by one of {', '.join(_GROUPS)}, not {group!r}")
+            return ValueError(f"group by one of {', '.join(_GROUPS)}, not {group!r:.60}")
         try:
             first, end = parse_month(month)
+            if tenant is not None:
+                check_text(tenant, "the tenant")
         except ValueError as error:
             return error
 
