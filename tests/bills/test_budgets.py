@@ -13,6 +13,7 @@ from converge.app import App, report_spending
 from converge.extensions.llm import (
     BadReply,
     LLMAgent,
+    OpenAIProvider,
     OverBudget,
     Reply,
     Reservation,
@@ -155,3 +156,8 @@ async def test_a_stopped_answer_of_openai_has_the_cached_share_of_the_last_whole
     cached_tokens = row["input_tokens"] * whole.cached_tokens // whole.input_tokens
     stopped = type(whole)(whole.model, row["input_tokens"], row["output_tokens"], cached_tokens, tier="flex")
     assert row["money"] == pytest.approx(stopped.money, rel=0.001)
+
+
+def test_the_name_of_a_model_that_is_not_utf_8_is_refused():
+    with pytest.raises(ValueError, match="model must be the name of a model"):
+        OpenAIProvider(model="gpt-\udcff", api_key="none")

@@ -407,3 +407,29 @@ def test_a_worker_loads_no_sdk_and_hooks_one_that_a_task_imports(account, tmp_pa
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
 
     assert done.stdout.split() == ["[]", "2"], done.stderr
+
+
+ASKED_FUNCTION = """
+import sys
+from openai import AsyncOpenAI
+from converge.app import App
+
+app = App("memory")
+
+@app.agent
+async def indexer(text: str) -> None:
+    async with AsyncOpenAI(base_url=sys.argv[1], api_key="none") as client:
+        await client.embeddings.create(model="text-embedding-3-small", input=text)
+
+app.run(indexer.ask("tea"))
+print(*[row["agent"] for row in app.usage(by="agent")])
+"""
+
+
+@pytest.mark.real_starts
+def test_a_program_without_tasks_bills_its_agents(account):
+    command = [sys.executable, "-c", ASKED_FUNCTION, f"{account.root}/v1"]
+
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    assert done.stdout.split() == ["indexer"], done.stderr

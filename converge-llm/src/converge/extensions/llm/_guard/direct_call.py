@@ -20,7 +20,7 @@ class _Collector(threading.local):
 
     is_running = False
 
-    def note(self, phase: str, _details: object) -> None:
+    def note(self, phase: str, _counts: object) -> None:
         self.is_running = phase == "start"
 
 
