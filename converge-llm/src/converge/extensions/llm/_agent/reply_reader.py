@@ -156,7 +156,7 @@ class ReplyReader:
         mismatches: dict[str, str] | None = None,
         choices: Choices | None = None,
     ) -> list[Decision] | str | None:
-        """Return the decisions in `reply`, None if the model has to correct it, or the reason to give up.
+        """Return the decisions in `reply`, None if the model has to correct or continue it, or the reason to give up.
 
         A recorded reply is read with the `tools`, `mismatches` and `choices` of its time. Otherwise a deploy that
         changes a tool would turn a finished call into a refused one, and the model would make it again.
@@ -164,6 +164,9 @@ class ReplyReader:
         offer = self._requests.offer(talk)
         mismatches = self.mismatches(talk, self.tool_calls(talk, reply)) if mismatches is None else mismatches
         talk.choices = self.choices_for(talk, reply) if choices is None else choices
+        if reply.finish == "paused" and not reply.tool_calls:
+            talk.transcript.add_reply(remembered(reply, native=self._requests.native))
+            return None
         try:
             decisions = await self._read(
                 talk, reply, offer if tools is None else evolve(offer, tools=tools), mismatches

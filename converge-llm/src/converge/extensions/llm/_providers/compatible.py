@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from attrs import field, frozen
 
-from converge.extensions.llm._providers.ollama_context import OLLAMA_PORT
+from converge.extensions.llm._providers.ollama import OLLAMA_PORT
 from converge.extensions.llm._providers.openai import OpenAIProvider
 from converge.extensions.llm._providers.placeholders import UNREASONED, add_placeholders
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorSettings

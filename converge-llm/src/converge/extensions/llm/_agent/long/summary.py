@@ -52,7 +52,7 @@ class RoundsDoNotFit(Exception):
 
 def is_summary(reply: Reply, functions: Collection[str], *, native: bool) -> bool:
     """Return whether `reply` is a whole text that calls none of the `functions`, also not in words."""
-    is_whole = reply.finish not in ("length", "refused", "invalid")
+    is_whole = reply.finish not in ("length", "refused", "invalid", "paused")
     has_text = bool(reply.text.strip())
     if reply.tool_calls or not (is_whole and has_text):
         return False
