@@ -154,3 +154,9 @@ def test_a_backslash_that_toml_refuses_is_explained(converge, tmp_path: Path) ->
         (tmp_path / "converge.toml").write_text(f'[store]\nuse = "sqlite"\npath = "{path}"\n')
         done = converge("tasks")
         assert (done.code, "if that is a Windows path, put it in single quotes" in done.err) == (2, True), done.err
+
+
+def test_a_no_break_space_that_toml_refuses_is_named(converge, tmp_path: Path) -> None:
+    (tmp_path / "converge.toml").write_text('[store]\nuse =\u00a0"sqlite"\n', encoding="utf-8")
+    done = converge("tasks")
+    assert (done.code, "that is a no-break space" in done.err) == (2, True), done.err

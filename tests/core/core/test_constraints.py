@@ -37,6 +37,8 @@ EXAMPLES = {
     "resumes": "first",
     "cleans_up": "first",
     "publisher": "step",
+    "is_subscriber": True,
+    "converted_inputs": ["day"],
     "once_key": "call",
     "runs_again": [],
     "doubt": ["differs", "id", "pay()", "run", [], [], False, False],

@@ -134,7 +134,7 @@ async def test_a_span_has_the_cached_tokens_and_a_hash_of_the_session() -> None:
     assert first["gen_ai.conversation.id"] == second["gen_ai.conversation.id"] != other["gen_ai.conversation.id"]
     assert "ann@" not in str(first)
     assert first["gen_ai.usage.cache_read.input_tokens"] == 80
-    assert first["gen_ai.usage.cache_creation.input_tokens"] == 15
+    assert first["gen_ai.usage.cache_write.input_tokens"] == 15
 
 
 async def test_a_call_that_failed_is_made_again_though_nothing_is_new() -> None:

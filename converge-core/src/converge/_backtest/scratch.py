@@ -18,7 +18,7 @@ lazy from converge.core.plain import Plain
 BUDGET_NAME: Final = "backtest"
 """The task that errors name as the holder of `--budget`."""
 # No time, limit or key of the past applies.
-_KEPT_CONSTRAINTS: Final = ("session", "digits", "budget", "page_tools", "replaces_history")
+_KEPT_CONSTRAINTS: Final = ("session", "digits", "converted_inputs", "budget", "page_tools", "replaces_history")
 # The real store says if a grant has ended.
 _KEPT_OF_GRANTS: Final = ("to", "at", "user", "tenant", "may", "undoes", "event_budgets")
 _LEASE_SEC: Final = 3_600.0

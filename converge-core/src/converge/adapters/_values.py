@@ -3,10 +3,11 @@
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
-lazy from collections.abc import Iterator
+lazy from collections.abc import Callable, Iterator
 
 from attrs import evolve
 
+from converge.app._callables import Callee
 from converge.core._exact_form import POSITIONAL, ExactForm, exact_part, plain_inputs
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._values.fields import is_record
@@ -89,6 +90,7 @@ class TaskInputs:
 
     def __init__(self, task: Task) -> None:
         self._inputs = task.inputs
+        self._converted = task.constraints.get("converted_inputs", ())
         # An objective has to be plain data, so an input that nobody is shown has its exact form.
         exact_objective = task.inputs.get(POSITIONAL)
         self._objective = task.objective if exact_part(exact_objective) is None else exact_objective
@@ -98,6 +100,22 @@ class TaskInputs:
     def input(self, name: str, hint: object = Any) -> Any:  # noqa: ANN401  # what the hint says
         """Return the input `name`."""
         return _load_input(self._inputs[name], hint)
+
+    def argument(self, function: Callable[..., object], name: str) -> Any:  # noqa: ANN401  # as above
+        """Return the input `name` for the parameter of that name. The hints of other parameters do not matter.
+
+        Raises `NameError` if the hint uses an undefined name, and the input needs it to get its type back.
+        """
+        try:
+            hint = Callee(function).hint(name)
+        except TypeError:  # it is a class, say
+            hint = Any
+        except NameError as error:
+            if name in self._converted:
+                text = f"the input {name!r} would lose its type, since its hint cannot be resolved ({error})"
+                raise NameError(f"{text}; import that name outside `if TYPE_CHECKING`, as with `lazy from`") from None
+            hint = Any
+        return self.input(name, hint)
 
     def objective(self, hint: object = Any) -> Any:  # noqa: ANN401  # as above
         """Return the objective."""

@@ -8,6 +8,7 @@ lazy from types import ModuleType
 
 from converge.application._project import find_config, module_of
 from converge.application._registry import Program, Registered
+from converge.core._lazy_imports import load_own_imports
 from converge.core._user_code import describe_import
 from converge.core.text import did_you_mean
 from converge.runtime._main_guard import importing_program
@@ -66,7 +67,12 @@ def import_programs(target: str, config: Path | None = None) -> tuple[ModuleType
             "each process of the run imports it, and would start it again"
         )
         raise ConfigError(where, text) from error.__cause__
+    with importing_program():
+        failures = load_own_imports(module)  # they may have the app, or register functions on it
     apps = {key: value for key, value in vars(module).items() if issubclass(type(value), Program)}
+    if failures and (name not in apps if name else not apps):
+        target, failure = next(iter(failures.items()))
+        raise ConfigError(where, f"importing {target!r} failed: {describe_import(failure)}") from failure
     if name and name not in apps:
         raise ConfigError(where, f"it has no App named {name!r}.{did_you_mean(name, apps)}")
     programs = [apps[name]] if name else [*dict.fromkeys(apps.values())]
@@ -77,7 +83,11 @@ def import_programs(target: str, config: Path | None = None) -> tuple[ModuleType
 
 def registered_in(module: ModuleType | None, name: str) -> Registered | None:
     """Return what `module` has registered as `name`, even if another decorator has wrapped it since."""
-    scope = {} if module is None else vars(module)
+    if module is None:
+        return None
+    with importing_program():
+        load_own_imports(module)
+    scope = vars(module)
     if isinstance(found := scope.get(name), Registered):
         return found
     for program in scope.values():

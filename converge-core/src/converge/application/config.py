@@ -43,6 +43,7 @@ _AGENT_FIELDS = ("name", "count", "pools", "capabilities", "approvals", "executo
 _DRIVERS = ("class", "function", "use")
 _AGENT_KEYS = (*_DRIVERS, "options", *_AGENT_FIELDS)
 _Table = dict[str, Any]
+_NO_BREAK_SPACES = ("\u00a0", "\u2007", "\u202f")
 
 
 @frozen(kw_only=True)
@@ -271,9 +272,16 @@ def _read(file: Path, path: str | Path) -> _Table:
     except OSError as error:
         raise ConfigError(str(path), f"it cannot be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        is_backslash = str(error).startswith(("Invalid hex value", "Unescaped '\\'"))
-        hint = r"; if that is a Windows path, put it in single quotes: 'C:\data'" if is_backslash else ""
-        raise ConfigError(file.name, f"invalid TOML: {error}{hint}") from None
+        raise ConfigError(file.name, f"invalid TOML: {error}{_advice_on(error)}") from None
+
+
+def _advice_on(error: Exception) -> str:
+    """Return the likely cause of an error in TOML that its author cannot see, or ""."""
+    if str(error).startswith(("Invalid hex value", "Unescaped '\\'")):
+        return r"; if that is a Windows path, put it in single quotes: 'C:\data'"
+    if isinstance(error, tomllib.TOMLDecodeError) and error.doc.startswith(_NO_BREAK_SPACES, error.pos):
+        return "; that is a no-break space, as in text from a web page, so type a plain space in its place"
+    return ""
 
 
 def _of_program(file: Path) -> _Table:

@@ -14,7 +14,6 @@ its line in the docstring of `App.task`, and for a scenario in `tests/cli/test_t
 import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
-from copy import copy
 from datetime import timedelta
 from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDict, cast
 
@@ -84,9 +83,10 @@ def _timeout_to_constraints(owner: Owner, timeout: float | timedelta | None) -> 
 
 
 def _budget_to_constraints(_owner: Owner, budget: dict[str, Plain] | None) -> Constraints:
-    if budget is not None:
-        check_budget(budget)
-    return {"budget": copy(budget)}
+    limits = {**budget} if isinstance(budget, Mapping) else budget
+    if limits is not None:
+        check_budget(limits)
+    return {"budget": limits}
 
 
 class TaskOptions(TypedDict, total=False):
@@ -100,7 +100,7 @@ class TaskOptions(TypedDict, total=False):
     backoff: Annotated[float, Default(_DEFAULT_BACKOFF_SEC), Stored(_backoff_to_constraints, ("retry_backoff_sec",))]
     timeout: Annotated[float | timedelta | None, Stored(_timeout_to_constraints, ("timeout_sec",))]
     concurrency: int | None
-    budget: Annotated[BudgetKeys | dict[str, float] | None, Stored(_budget_to_constraints, ("budget",))]
+    budget: Annotated[BudgetKeys | Mapping[str, float] | None, Stored(_budget_to_constraints, ("budget",))]
     durable: Annotated[bool | Literal["strict"], Default(False)]
     compensate: object
     on_restart: Literal["commit", "carry"]

@@ -50,6 +50,8 @@ class Constraints(TypedDict, total=False, closed=True):
     """From the option `limits`. They only choose its queue: the numbers that apply are those of the running workers."""
 
     # -- where it comes from
+    converted_inputs: list[str]
+    """The inputs of an added agent that were sent as other than builtins, such as a date. Only a hint restores them."""
     parent: list[str | int | None]
     """The fields of a `Parent`. An app sets it for each subtask, and so a handoff has its own."""
     detached: bool

@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from attrs import frozen
 
+from converge.core._lazy_imports import load_own_imports
 from converge.core.errors import ToolNotImportable
 from converge.core.tools import FunctionTool
 from converge.runtime._main_guard import importing_program
@@ -103,8 +104,12 @@ def prepare_tool(tool: Tool) -> None:
 
 def _run_start_hooks(module: str) -> None:
     """Run `@app.on_process_start` of the apps that the module of a tool defines or imports."""
+    if module not in sys.modules:
+        return
+    with importing_program():
+        load_own_imports(sys.modules[module])
     registry = sys.modules.get("converge.application._registry")  # no app exists without it, and it is slow to import
-    if registry is None or module not in sys.modules:
+    if registry is None:
         return
     for value in [*vars(sys.modules[module]).values()]:
         if issubclass(type(value), registry.Program) and value._hooks is not None:

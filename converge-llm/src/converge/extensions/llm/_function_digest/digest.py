@@ -5,6 +5,9 @@ where a function stands, what it or its helpers are called, or whether a text ha
 
 A library's code is described by its name alone, so that an upgrade changes no digest. A value that is neither a
 constant nor the program's own, such as a connection, is not described.
+
+A `lazy` import of the program's own module is loaded for its description. That of a library is not, and is described in
+the same way before and after its first use.
 """
 
 import ast
@@ -19,9 +22,13 @@ from collections import ChainMap
 from contextlib import suppress
 from enum import Enum, EnumType
 from functools import cached_property, partial
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
+from importlib import import_module
+from importlib.util import find_spec
+from types import FunctionType, LazyImportType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 lazy from collections.abc import Callable, Iterator
+
+from attrs import frozen
 
 from converge.extensions.llm._agent.specialists import AddedAgent
 from converge.extensions.llm._function_digest.constants import describe_constant
@@ -56,6 +63,13 @@ def function_digest(function: Callable[..., object]) -> str | None:
     return hashlib.sha256(json.dumps(description).encode()).hexdigest()[:16]
 
 
+@frozen
+class _LibraryName:
+    """Stands for what a library has under `name`, which a `lazy` import may not have loaded yet."""
+
+    name: str
+
+
 class _Program:
     """Describes the values that one function reaches."""
 
@@ -75,6 +89,8 @@ class _Program:
         self._count += 1
         if self._count > _MAX_VALUES:
             raise OverflowError("it reads too much data")
+        if isinstance(value, _LibraryName):
+            return ["library", value.name]
         if (constant := describe_constant(value, self.describe)) is not None:
             return constant
         if isinstance(value, MethodType):
@@ -101,7 +117,7 @@ class _Program:
             elif (attribute := _attribute_of(value, step)) is _UNKNOWN:
                 return ["unknown", *map(str, steps)]
             else:
-                value = attribute
+                value = self.load(attribute)
             steps = steps[1:]
         description = self.describe(value)
         for step in steps:  # as for a literal
@@ -110,6 +126,20 @@ class _Program:
             else:
                 description = ["Attribute", ["value", description], ["attr", step]]
         return description
+
+    def load(self, value: object) -> object:
+        """Return `value`, or what it stands for if it is the placeholder of a `lazy` import."""
+        if type(value) is not LazyImportType:
+            return value
+        target = repr(value).split("'")[1]  # as in <lazy_import 'rules.is_bad'>
+        return value.resolve() if self.is_own_import(target) else _LibraryName(target)
+
+    def is_own_import(self, target: str) -> bool:
+        """Return whether the dotted name `target` is in a package of the program. It imports nothing."""
+        package = target.partition(".")[0]
+        if package in sys.stdlib_module_names or (spec := find_spec(package)) is None:
+            return False
+        return self._is_own_file(package, spec.origin or next(iter(spec.submodule_search_locations or ()), ""))
 
     def file_of(self, function: FunctionType) -> SourceFile:
         """Return the source file of a function. Raises `NoSource`."""
@@ -180,7 +210,9 @@ class _Program:
             file = getattr(sys.modules.get(module_name), "__dict__", {}).get("__file__") or "<built-in>"
         else:
             return False
-        package = module_name.partition(".")[0]
+        return self._is_own_file(module_name.partition(".")[0], file)
+
+    def _is_own_file(self, package: str, file: str) -> bool:
         if package == "converge" or file.startswith(_BUILT_IN):
             return False
         is_installed = "site-packages" in file or "dist-packages" in file
@@ -225,13 +257,23 @@ class _Function:
         function = self._function
         code = function.__code__
         visible = ChainMap(function.__globals__, vars(builtins))
-        values = {name: visible.get(name, _UNKNOWN) for name in global_names(code)}
+        values = {name: self._global_value(name, visible.get(name, _UNKNOWN)) for name in global_names(code)}
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # the cell is still empty
                 values[name] = cell.cell_contents
         if self._owner is not _UNKNOWN and code.co_argcount:
             values[code.co_varnames[0]] = self._owner
         return values
+
+    def _global_value(self, name: str, value: object) -> object:
+        """Return the `value` of a global. The source tells which are lazy, since their placeholders go at first use."""
+        for lazy_import in self._file.lazy_imports:
+            if lazy_import.variable != name:
+                continue
+            if not self._program.is_own_import(lazy_import.module):
+                return _LibraryName(lazy_import.name)
+            import_module(lazy_import.module)  # the placeholder of `shop.rules` would load only `shop`
+        return self._program.load(value)
 
     def _describe_syntax(self, node: object) -> object:
         if isinstance(node, list):
@@ -257,7 +299,7 @@ class _Function:
     def _describe_outer(self, name: str, steps: list[str | Key]) -> object:
         parts = [name, *map(str, steps)]
         value = self._outer_values[name]
-        shortest = 2 if isinstance(value, ModuleType) else 1  # `os.remove(…)` does not change `os`
+        shortest = 2 if isinstance(value, ModuleType | _LibraryName) else 1  # `os.remove(…)` does not change `os`
         prefixes = (".".join(parts[:length]) for length in range(shortest, len(parts) + 1))
         is_of_process = name in ("__file__", "__name__")
         if is_of_process or not self._file.variables.isdisjoint(prefixes):
