@@ -7,6 +7,8 @@ import json
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 
 import httpx2
 import openai
@@ -433,3 +435,83 @@ def test_a_program_without_tasks_bills_its_agents(account):
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
     assert done.stdout.split() == ["indexer"], done.stderr
+
+
+async def test_the_threads_of_a_pool_bill_the_task_that_has_given_them_the_work(account):
+    app = App("memory")
+    own_variable = ContextVar("own_variable", default="unset")
+
+    with ThreadPoolExecutor(1) as pool, OpenAI(base_url=f"{account.root}/v1", api_key="none") as client:
+
+        def embed():
+            client.embeddings.create(**EMBEDDING)
+            return own_variable.get()
+
+        @app.task
+        async def index():
+            own_variable.set("set")
+            return await asyncio.get_running_loop().run_in_executor(pool, embed)
+
+        plan = {"tokens": ENTRIES["embeddings"].input_tokens, "per": "month"}
+        async with app:
+            assert [await index.options(user=user, budget=plan).submit() for user in ("ann", "bob")] == ["unset"] * 2
+            with pytest.raises(TaskFailed, match="reached your limit"):
+                await index.options(user="ann", budget=plan).submit()
+            await asyncio.wrap_future(pool.submit(embed))
+
+    assert {row["user"]: row["requests"] for row in app.usage(by="user")} == {"ann": 1, "bob": 1}
+
+
+PLAIN_TASKS = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from anthropic import Anthropic
+from openai import OpenAI
+from converge.app import App
+
+app = App("memory")
+PLAN = {"tokens": 10**6, "per": "month"}
+
+@app.task
+def index(url):
+    client = OpenAI(base_url=url + "/v1", api_key="none")
+    with ThreadPoolExecutor(3) as pool:
+        [*pool.map(lambda page: client.embeddings.create(model="text-embedding-3-small", input=page), "abc")]
+
+@app.task
+def answer(url):
+    question = {"model": "claude-sonnet-5-5", "messages": [{"role": "user", "content": "Hi."}], "max_tokens": 9}
+    try:
+        with Anthropic(base_url=url, api_key="none").messages.stream(**question) as stream:
+            for text in stream.text_stream:
+                open("begun", "w").close()
+    finally:
+        open("cleaned up", "w").close()
+
+async def main():
+    import asyncio, os
+
+    await index.options(user="ann", budget=PLAN).submit(sys.argv[1])
+    handle = answer.options(user="bob", budget=PLAN).submit(sys.argv[1])
+    while not os.path.exists("begun"):
+        await asyncio.sleep(0.01)
+    handle.cancel()
+    while not os.path.exists("cleaned up"):
+        await asyncio.sleep(0.01)
+
+if __name__ == "__main__":
+    app.run(main())
+    store = app.tasks.store
+    print(*[row["input_tokens"] for row in app.usage(by="user")])
+    print(*sorted(int(store.get(key)["spent"]["tokens"]) // 10 for key in store.list("budget:")))
+"""
+
+
+@pytest.mark.real_starts
+def test_a_plain_task_is_billed_for_its_threads_and_for_the_answer_that_a_cancel_stops(vendor, tmp_path):
+    (tmp_path / "program.py").write_text(PLAIN_TASKS)
+    command = [sys.executable, "program.py", vendor.open_account(stalls=True, has_extras=False).root]
+
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+
+    assert done.stdout.splitlines() == ["15000 9020", "902 1500"], done.stderr

@@ -37,6 +37,9 @@ REQUESTS: Final = (
     "key",
 )
 """The kinds of `RemoteRequest`, by which the runtime tells a request from an answer."""
+CHARGES: Final = ("report", "budget")
+"""The requests that a cancelled call may still make. The model call that it has stopped has to be paid for."""
+_LAST_ANSWER_SEC: Final = 0.5  # the rest of its time is for its own clean-up
 
 
 class ChannelJob(RemoteJob):
@@ -48,6 +51,7 @@ class ChannelJob(RemoteJob):
         self._flags = flags
         self._process: int | None = process
         self._lock = threading.Lock()
+        self._awaits_answer = False  # it stays so if an interrupt ends the wait, and no later answer can be trusted
         Job.of_process = self
         current_job.set(self)
 
@@ -70,17 +74,29 @@ class ChannelJob(RemoteJob):
         with self._lock:
             if self._process != os.getpid():  # a fork, or a thread that outlives its call, would garble the channel
                 raise RuntimeError(NO_TASK)
-            if self._flags[CANCELLED]:  # nobody would answer
+            if self._flags[CANCELLED]:
                 if request[0] == "emit":  # an error would cut the clean-up short
                     return None
-                raise RuntimeError(NO_TASK)
-            self._channel.sendall(encode([*request]))
-            match receive(self._channel):
+                if request[0] not in CHARGES or self._awaits_answer:
+                    raise RuntimeError(NO_TASK)
+                self._channel.settimeout(_LAST_ANSWER_SEC)
+            match self._exchange(request):
                 case ["ok", answer]:
                     return answer
                 case [refusal, text]:
                     raise ValueError(text) if refusal == "invalid" else RuntimeError(text)
         return None
+
+    def _exchange(self, request: RemoteRequest) -> list[Any] | None:
+        frame = encode([*request])
+        self._awaits_answer = True
+        try:
+            self._channel.sendall(frame)
+            answer = receive(self._channel)
+        except TimeoutError:
+            raise RuntimeError(NO_TASK) from None
+        self._awaits_answer = False
+        return answer
 
 
 async def serve_request(request: RemoteRequest) -> bytes:

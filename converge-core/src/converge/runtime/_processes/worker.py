@@ -14,6 +14,7 @@ import socket
 import tempfile
 from collections import deque
 from contextlib import ExitStack, suppress
+from contextvars import Context, copy_context
 from operator import attrgetter
 from typing import Any, cast
 lazy from collections.abc import Awaitable, Sequence
@@ -41,7 +42,7 @@ from converge.runtime._processes.frames import (
     take_frame,
 )
 from converge.runtime._processes.logs import LogReceiver, describe_loggers
-from converge.runtime._processes.remote import REQUESTS, serve_request
+from converge.runtime._processes.remote import CHARGES, REQUESTS, serve_request
 from converge.runtime._processes.shutdown import EXIT_SEC
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
 from converge.runtime._work.origins import Origin, with_origin
@@ -114,6 +115,7 @@ class ToolWorker:
         self._log_level: int | None = None  # of the root logger, when the worker was last told the levels
         self._cleanup_sec = CLEANUP_SEC
         self._stopping: asyncio.Task[None] | None = None
+        self._gone_caller: Context | None = None  # of the running call, once that caller has stopped waiting
 
     async def call(
         self,
@@ -205,7 +207,11 @@ class ToolWorker:
             else:
                 async with asyncio.timeout(timeout):
                     answer = await self._read_answer(max_result_bytes)
+        except asyncio.CancelledError:
+            self._gone_caller = copy_context()
+            raise
         except TimeoutError:
+            self._gone_caller = copy_context()
             self._cleanup_sec = GRACE_SEC
             raise
         except (OSError, EOFError, FrameError) as error:
@@ -262,12 +268,34 @@ class ToolWorker:
                 await self._lifeline.wait(EXIT_SEC)
             elif self._flags[STARTED]:  # a call that has not begun has nothing to clean up
                 self._lifeline.interrupt()
-                await self._lifeline.wait(self._cleanup_sec)
+                await self._wait_for_cleanup()
                 if self._flags[EXITING]:  # it may hold what earlier calls have buffered
                     await self._lifeline.wait(EXIT_SEC)
         finally:
             self._lifeline.cut()
         await self._lifeline.wait(END_TIMEOUT_SEC)
+
+    async def _wait_for_cleanup(self) -> None:
+        """Give the interrupted call its time, and meanwhile take its last charges, unless its caller still does."""
+        if self._gone_caller is None:
+            await self._lifeline.wait(self._cleanup_sec)
+            return
+        serving = asyncio.create_task(self._serve_charges(), context=self._gone_caller)
+        try:
+            await self._lifeline.wait(self._cleanup_sec)
+        finally:
+            serving.cancel()
+            self._stop_watching()
+
+    async def _serve_charges(self) -> None:
+        with suppress(OSError, EOFError, FrameError):  # the process has ended
+            while True:
+                frame = take_frame(self._received, _MAX_OVERHEAD)
+                if frame is None:
+                    await self._receive(gathers=False)
+                elif frame[0] in CHARGES:
+                    request = cast("RemoteRequest", tuple(frame))
+                    await self.loop.sock_sendall(self._channel, await serve_request(request))
 
     async def _load(self, reference: ToolReference, max_result_bytes: int) -> list[Any] | None:
         """Wait until the tool is imported and runs; returns the answer when that has failed, else None."""

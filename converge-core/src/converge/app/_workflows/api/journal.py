@@ -411,7 +411,7 @@ class Journal:
                 await replay.end_attempt(retry)
             except Exception as error:  # noqa: BLE001  # a step may raise anything
                 await self._stop_if_interrupted(call, error)
-                pause = tries.pause_after(error, failures + 1)  # None after the last try
+                pause = tries.pause_after(error, failures + 1, replay.once_key(call))  # None after the last try
                 reason = _failure_text(call, error)
                 again = "" if pause is None else f"; try {failures + 2} of {tries.retries + 1} in {pause:.3g} s"
                 message = f"task {replay.attempt.task.id}: {reason}{again}"

@@ -8,7 +8,7 @@ lazy from datetime import timedelta
 from converge.app._endings import GiveUp, Retry
 from converge.app._options import seconds_of
 from converge.core._user_code import call_user_code
-from converge.core.clock import backoff
+from converge.core.clock import backoff, with_jitter
 from converge.runtime._work.plain_waits import PlainWaits, enclosing_waits
 
 _MAX_PAUSE_SEC = 3_600.0  # as for tasks
@@ -54,8 +54,9 @@ class StepRetries(NamedTuple):
             except ValueError:  # the coroutine is closed in another context
                 pass
 
-    def pause_after(self, error: Exception, failures: int) -> float | None:
-        """Return the seconds until the next try, when that many have failed; None if there is none."""
+    def pause_after(self, error: Exception, failures: int, call_id: str) -> float | None:
+        """Return the seconds until the next try of a call, when that many have failed; None if there is none."""
         if failures > self.retries or isinstance(error, GiveUp | Retry):
             return None
-        return backoff(failures, max(self.backoff, _MAX_PAUSE_SEC), first=self.backoff)
+        pause = backoff(failures, max(self.backoff, _MAX_PAUSE_SEC), first=self.backoff)
+        return with_jitter(pause, f"{call_id}#{failures}")

@@ -14,6 +14,7 @@ import logging
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
+from uuid import uuid4
 lazy from collections.abc import Awaitable, Callable, Coroutine, Iterator
 lazy from datetime import timedelta
 
@@ -296,7 +297,7 @@ class Step(Generic[P, R_co]):  # noqa: UP046  # declares its variance
                     return cast("Plain", await self._tries.once(functools.partial(self._run, inputs)))
             except Exception as error:
                 failures += 1
-                pause = self._tries.pause_after(error, failures)
+                pause = self._tries.pause_after(error, failures, uuid4().hex if call is None else call._once_key)
                 if pause is None:
                     raise
                 _log.warning("%s failed: %s; again in %.3g s", self.name, reason_of(error), pause)

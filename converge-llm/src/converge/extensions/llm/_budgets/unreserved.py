@@ -41,10 +41,11 @@ class UnreservedCall:
         """Count the request, so that a limit on requests is exact. Raises `OverBudget`, or what the store raises."""
         if self._share is None:
             return
+        caller = self._caller.copy()
         try:
-            self._share.admit(self._requests)
+            caller.run(self._share.admit, self._requests)
         except OverBudget as refusal:
-            log_refusal(refusal)
+            caller.run(log_refusal, refusal)
             raise
 
     async def abegin(self) -> None:

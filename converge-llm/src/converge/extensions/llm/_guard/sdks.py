@@ -16,6 +16,7 @@ lazy from collections.abc import Awaitable, Callable, Iterator
 from converge.extensions.llm._budgets.reservation import is_relay, needs_charge
 from converge.extensions.llm._guard.direct_call import DirectCall
 from converge.extensions.llm._guard.hook_checks import find_dead_hook
+from converge.extensions.llm._guard.pool_threads import find_submitter, follow_submitters
 from converge.extensions.llm._guard.tap import Listener, Tap, current_listener
 from converge.extensions.llm._guard.wire import WireRequest, guarded_clients
 from converge.extensions.llm._providers.usage import as_dict
@@ -37,6 +38,13 @@ class _SdkCall:
     @classmethod
     def of(cls, client: Any, options: Any) -> Self | None:  # noqa: ANN401  # classes of two SDKs
         """Return the call that `client` makes with `options`. None if it is no model call, or not ours to bill."""
+        if (submitter := find_submitter()) is not None:
+            # In a thread without context, a guarded client bills nothing.
+            return submitter.run(cls._for_caller, client, options, is_guarded=False)
+        return cls._for_caller(client, options, is_guarded=client._client in guarded_clients)
+
+    @classmethod
+    def _for_caller(cls, client: Any, options: Any, *, is_guarded: bool) -> Self | None:  # noqa: ANN401  # as above
         listener = current_listener.get()
         if listener is not None and not listener.is_open:
             listener = None
@@ -48,8 +56,8 @@ class _SdkCall:
             return None
         if listener is not None:
             return cls(request, listener, None)
-        is_guarded = client._client in guarded_clients or is_relay(str(client.base_url))
-        if is_guarded and (request.is_chat or request.api == "embeddings"):
+        is_billed_on_the_way = is_guarded or is_relay(str(client.base_url))
+        if is_billed_on_the_way and (request.is_chat or request.api == "embeddings"):
             return None
         return cls(request, None, DirectCall(request, client.base_url))
 
@@ -117,6 +125,7 @@ def _hook(module_name: str) -> None:
     }
     if (problem := find_dead_hook({f"{module_name}:{kind}.{name}": module_name for kind, name in hooks})) is not None:
         raise RuntimeError(problem)
+    follow_submitters()
     for (kind, name), hook in hooks.items():
         client_class = getattr(module, kind)
         original = getattr(client_class, name)
