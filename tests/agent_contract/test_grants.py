@@ -19,11 +19,12 @@ from langchain.tools import ToolRuntime
 from langchain_core.tools import tool as langchain_tool
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
 from pydantic import AfterValidator, BaseModel, Field
 from pydantic_ai.capabilities import NativeTool
 from pydantic_ai.toolsets import ExternalToolset
 
-from converge.app import App, TaskFailed, current_call
+from converge.app import App, TaskFailed, current_call, tool
 from converge.coordination.approvals import Approvals
 from converge.extensions.llm import LLMAgent, OpenAIProvider, guarded, once, relay
 from converge.extensions.llm.testing._completions import Completion, events
@@ -221,7 +222,7 @@ async def test_a_call_that_is_interrupted_counts_once(framework, model, app):
 
 @pytest.mark.soak_except("langgraph-task", "langgraph-tool")
 @pytest.mark.parametrize("where", ["task", "tool"])
-async def test_an_agent_that_code_runs_itself_may_offer_no_tools(framework, model, app, where):
+async def test_an_agent_that_code_runs_itself_may_offer_no_tool_with_limits(framework, model, app, where):
     async def consult() -> str:
         """Ask a specialist."""
         ran.append(await framework.run_alone(framework.build(model.url, "Help.", [], ()), "Go."))
@@ -237,13 +238,113 @@ async def test_an_agent_that_code_runs_itself_may_offer_no_tools(framework, mode
         target, request = (job, ()) if where == "task" else (clerk, ("Go.",))
         async with app:
             with pytest.raises(TaskFailed, match=r"cannot check calls of the tool refund; add its agent"):
-                await target.options(may=["consult", "refund"]).submit(*request)
+                await target.options(may={"consult": {}} | UP_TO_50).submit(*request)
             assert (ran, model.offered()) == (["done"], set())
             assert await target.options(user="ann").submit(*request) == "done"
 
 
+@pytest.mark.parametrize("where", ["task", "tool"])
+async def test_an_agent_that_code_runs_itself_calls_only_the_listed_tools(framework, model, app, where):
+    async def consult() -> str:
+        """Ask a specialist."""
+        return await framework.run_alone(framework.build(model.url, "Help.", [refund, wipe], ()), "Go.")
+
+    async def job() -> str:
+        return await consult()
+
+    job = app.task(job)
+    model.calls = [("wipe", {}), *refunds(5)]
+    with Model() as outer:
+        outer.calls = [("consult", {})]
+        clerk = app.add("clerk", framework.build(outer.url, "Help.", [consult], ()))
+        target, request = (job, ()) if where == "task" else (clerk, ("Go.",))
+        async with app:
+            told = await target.options(user="ann", may=["consult", "refund"]).submit(*request)
+    assert ran == [("ann", 5)]
+    assert "does not allow wipe" in told
+
+
+async def test_an_unlisted_call_stops_a_loop_of_langchain_unless_a_tool_node_refuses_it(model, app):
+    bound = chat(model).bind_tools([wipe])
+
+    @app.task
+    async def own_loop() -> str:
+        return await wipe() if (await bound.ainvoke("Go.")).tool_calls else "done"
+
+    @app.task
+    async def own_graph() -> str:
+        graph = StateGraph(MessagesState).add_node("tools", ToolNode([wipe])).add_edge("tools", "model")
+        graph.add_node("model", lambda state: {"messages": bound.invoke(state["messages"])})
+        graph.add_edge(START, "model").add_conditional_edges("model", tools_condition)
+        return (await graph.compile().ainvoke({"messages": "Go."}))["messages"][-1].text
+
+    model.calls = [("wipe", {})]
+    async with app:
+        with pytest.raises(TaskFailed, match="does not allow wipe"):
+            await own_loop.options(may=[]).submit()
+        assert "does not allow wipe" in await own_graph.options(may=[]).submit()
+    assert ran == []
+
+
+async def test_an_agent_that_code_runs_itself_hands_over_only_to_a_listed_agent(model, app):
+    cashier = SDK.build(model.url, "Pay.", [refund], ()).clone(name="cashier")
+    desk = SDK.build(model.url, "Help.", [], ()).clone(handoffs=[cashier])
+
+    @app.task
+    async def job() -> str:
+        return await SDK.run_alone(desk, "Go.")
+
+    model.calls = [("transfer_to_cashier", {}), *refunds(5)]
+    async with app:
+        with pytest.raises(TaskFailed, match="cannot check calls of the tool transfer_to_cashier"):
+            await job.options(may=["refund"]).submit()
+        await job.options(user="ann", may=["cashier", "refund"]).submit()
+    assert ran == [("ann", 5)]
+
+
+@pytest.mark.parametrize("may", [{}, {"may": ["leave", "web_search"]}], ids=["user", "may"])
+@pytest.mark.parametrize("kind", ["pydantic-ai", "openai-agents", "langgraph", "llm", "guarded", "relay"])
+async def test_a_hosted_tool_is_not_offered_once_the_grant_has_ended(kind, may, model, app):
+    async def leave() -> str:
+        """Log out."""
+        app.tasks.revoke_grants("ann")
+        return "gone"
+
+    async def ask_twice(**options):
+        async with openai.AsyncOpenAI(api_key="key", **options) as client:
+            for _ in range(2):
+                await client.chat.completions.create(model="gpt-4o", messages=[], web_search_options={})
+                await leave()
+
+    async def job(text: str) -> None:
+        if kind == "guarded":
+            return await ask_twice(base_url=model.url, http_client=guarded(httpx2.AsyncClient(verify=CONTEXT)))
+        async with relay(model.url) as url:
+            return await ask_twice(base_url=url)
+
+    search = {"web_search_options": {}}
+    if kind == "pydantic-ai":
+        clerk = app.add("clerk", agent := PYDANTIC_AI.build(model.url, "Help.", [leave], ()))
+        agent.model_settings = {"extra_body": search}
+    elif kind == "openai-agents":
+        agent = SDK.build(model.url, "Help.", [leave], ())
+        clerk = app.add("clerk", agent.clone(model_settings=agents.ModelSettings(extra_body=search)))
+    elif kind == "langgraph":
+        clerk = app.add("clerk", create_agent(chat(model, extra_body=search), [leave]))
+    elif kind == "llm":
+        provider = OpenAIProvider(model="gpt-4o", base_url=model.url, api_key="key", api="chat", extra_body=search)
+        clerk = app.add("clerk", LLMAgent, provider, tools=[tool(leave)])
+    else:
+        clerk = app.task(job)
+    model.calls = [("leave", {})]
+    async with app:
+        with pytest.raises(TaskFailed, match=r"would run web_search, and .* revoked"):
+            await clerk.options(user="ann", **may).submit("Go.")
+    assert len(model.bodies) == 1
+
+
 @pytest.mark.soak
-def test_an_agent_in_a_task_process_may_offer_no_tools(tmp_path):
+def test_an_agent_in_a_task_process_is_held_to_the_grant(tmp_path):
     program = """
         from pydantic_ai import Agent
         from converge.app import App, TaskFailed
@@ -268,7 +369,7 @@ def test_an_agent_in_a_task_process_may_offer_no_tools(tmp_path):
     """
     (file := tmp_path / "job.py").write_text(dedent(program))
     done = subprocess.run([sys.executable, file], cwd=tmp_path, capture_output=True, text=True, timeout=120)
-    assert "cannot check calls of the tool wipe" in done.stdout, done.stderr
+    assert "does not allow wipe" in done.stdout, done.stderr
 
 
 @pytest.mark.parametrize("kind", ["pydantic-ai", "openai-agents", "langgraph", "llm"])
@@ -458,15 +559,15 @@ class TestAVendorsLibrary:
             assert await job.options(may=[]).submit([])
             assert await job.options(user="ann").submit(tools)
 
-    async def test_a_marked_tool_knows_the_user_and_must_be_listed_without_limits(self, model, app):
+    async def test_a_marked_tool_knows_the_user_and_keeps_to_her_grant(self, model, app):
         @app.task(isolation="thread")
         def job() -> str:
             with relay(model.url):
                 return once(refund)(5)
 
         async with app:
-            for may in ([], UP_TO_50):
+            for may in ([], {"refund": {"euros": {"max": 4}}}):
                 with pytest.raises(TaskFailed, match="the grant of this task"):
                     await job.options(may=may).submit()
-            await job.options(user="ann", may=["refund"]).submit()
+            await job.options(user="ann", may=UP_TO_50).submit()
         assert ran == [("ann", 5)]

@@ -193,6 +193,7 @@ unmarked_refund = tool(refund.__wrapped__)
 
 OWN_RUNS = [f"{name} {place}" for name in (*FRAMEWORKS, "such a node") for place in ("in_task", "in_step")]
 OWN_RUNS += ["pydantic-ai in_workflow", "InnerCall in a task", "the relay", "the relay without once"]
+OWN_RUNS += ["a guarded client"]
 
 
 @pytest.mark.guarantee("However a model calls a")
@@ -216,6 +217,14 @@ async def test_the_config_also_reaches_an_agent_that_an_agent_function_runs(fram
 
     async with app:
         assert "needs a person's approval" in await desk.ask("Go.")
+    assert paid == []
+
+
+async def test_the_config_also_reaches_a_once_tool_that_no_request_offers(model, app_with):
+    def build(shop):
+        return ways.in_task(shop, partial(once(shop.refund), 40))
+
+    assert "needs a person's approval" in await run_way(app_with(rules_for("refund")), build, unmarked_refund, model)
     assert paid == []
 
 

@@ -359,10 +359,10 @@ for name, framework in FRAMEWORKS.items():
     WAYS[f"a workflow as a tool of {name}"] = Way(partial(workflow_as_tool, partial(added, framework)))
     for place in (in_task, in_step, in_workflow, in_tool):
         build = without_steps(partial(run_framework, framework), place)
-        WAYS[f"{name} {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, ADD_IT, ADD_IT)
+        WAYS[f"{name} {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, total=ADD_IT)
 for place in (in_task, in_step, in_tool):
     build = without_steps(run_own_node, place)
-    WAYS[f"such a node {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, ADD_IT, ADD_IT)
+    WAYS[f"such a node {place.__name__}"] = Way(build, MOVE_IT if place is in_tool else ADD_IT, total=ADD_IT)
 for executor in (subclass_that_pays, subclass_that_copies, handler_that_pays, wrapper, stranger_that_pays):
     agents = ["LLMAgent", "LLMAgent with decide", "ToolUse.run"]
     if executor in (subclass_that_copies, wrapper):  # only its adapter knows the form of a framework's result

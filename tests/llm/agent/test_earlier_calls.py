@@ -41,28 +41,24 @@ def stored_history(store):
 # -- what is kept
 
 
-async def test_hidden_inputs_are_masked_also_behind_an_escape_and_as_numbers(vendor, store):
+async def test_a_result_is_kept_as_the_model_has_read_it_and_an_error_without_hidden_inputs(vendor, store):
     @tool
-    async def account(token: str, pin: int) -> dict:
-        """Show the account."""
-        return {"note": f"Your token:\n{token}", "pin": pin, "plan": "gold"}
+    async def orders(customer: int) -> dict:
+        """List the orders."""
+        return {"euros": 42, "street": "42 Mill Lane"}
 
-    inputs = {"token": "s3cret", "pin": 4711}
-    await chat(vendor.provider(), store, "account()", "Thanks.", tools=[account], hidden=[*inputs], inputs=inputs)
-    [call] = vendor.prompts[-1].calls
-    assert json.loads(call.result) == {"note": "Your token:\n<token>", "pin": "<pin>", "plan": "gold"}
+    @tool
+    async def account(token: str) -> dict:
+        """Show the account."""
+        raise PermissionError(f"/bot{token}/send has failed")
+
+    inputs = {"customer": 42, "token": "s3cret-token"}
+    options = {"tools": [orders, account], "hidden": [*inputs], "inputs": inputs}
+    await chat(vendor.provider(), store, "orders()", "account()", "Thanks.", **options)
+    listed, failed = (json.loads(call.result) for call in vendor.prompts[-1].calls)
+    assert listed == {"euros": 42, "street": "42 Mill Lane"}
+    assert failed == {"error": "PermissionError: /bot<hidden>/send has failed"}
     assert "s3cret" not in stored_history(store)
-
-
-async def test_an_id_that_has_only_a_piece_of_a_hidden_input_stays(vendor, store):
-    @tool
-    async def account(customer: str) -> dict:
-        """Show the account."""
-        return {"customer": f"id_{customer}", "order": "order-00001234"}
-
-    inputs = {"customer": "customer-00001234"}
-    await chat(vendor.provider(), store, "account()", "Thanks.", tools=[account], hidden=[*inputs], inputs=inputs)
-    assert json.loads(vendor.prompts[-1].calls[0].result) == {"customer": "id_<customer>", "order": "order-00001234"}
 
 
 async def test_files_and_the_results_of_recall_are_not_kept(vendor, store):

@@ -120,15 +120,14 @@ def test_a_tool_of_the_readers_name_keeps_that_name():
     assert "the code is 4711" in model.results[1]
 
 
-def test_the_reader_shows_no_hidden_input_and_a_search_cannot_guess_one():
+def test_a_hidden_input_changes_nothing_that_the_reader_shows():
     @tool
-    async def echo(token: str) -> str:
-        return f"{token} {LOG} {token}"
+    async def orders(customer: int) -> str:
+        return f"{LOG} a teapot for 42 euros {LOG}"
 
-    model = Model(call("echo"), read_latest(), read_latest(search="hunter"))
-    ask(model, [echo], hidden=["token"], inputs={"token": "hunter2-secret"})
-    assert "hunter2" not in model.last_text
-    assert json.loads(model.results[2])["found"] == []
+    model = Model(call("orders"), read_latest(search="teapot"))
+    ask(model, [orders], hidden=["customer"], inputs={"customer": 42})
+    assert "a teapot for 42 euros" in model.results[1]
 
 
 @virtual
@@ -234,14 +233,13 @@ def test_a_model_that_writes_no_summary_is_told_that_its_rounds_are_left_out():
 
 def test_a_rare_effect_keeps_its_line_while_a_busy_tool_keeps_a_count():
     @tool
-    async def write(text: str, token: str) -> str:
-        return f"{token} has written {text}"
+    async def write(text: str) -> str:
+        return f"The clerk has written {text}"
 
     writes = [call("write", text=f"{number} " * 300) for number in range(40)]
     model = Model(call("refund", order=7), *writes)
-    ask(model, [refund, write], max_prompt_bytes=8_000, hidden=["token"], inputs={"token": "hunter2-secret"})
+    ask(model, [refund, write], max_prompt_bytes=8_000)
     request = next(message.content for message in model.prompts[-1] if message.role == "user")
     counted = json.loads(request.rpartition("function: ")[2].partition(". Their")[0])
     assert '"refund",{"order":7}' in request
     assert counted["write"] + request.count(',"write",') + len(model.results) == 40
-    assert "hunter2" not in request

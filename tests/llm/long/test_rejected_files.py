@@ -70,7 +70,7 @@ def test_the_reason_is_bounded_data_without_secrets():
     model.reason = "hunter2-secret at https://files.test/a?token=abc123def is\nbad " + "z" * 5_000
     assert ask(model, [photo], hidden=["token"], inputs={"token": "hunter2-secret"}) == "Done."
     reason = json.loads(model.results[0].partition("as data: ")[2])
-    assert "<token> at https://files.test/a" in reason
+    assert "<hidden> at https://files.test/a" in reason
     assert "abc123def" not in reason
     assert len(reason) <= 600
 

@@ -43,7 +43,7 @@ def test_an_audit_of_lookups_keeps_every_finding(caplog):
     assert caplog.text == ""
 
 
-def test_the_prompt_names_an_id_that_searches_all_results_without_hidden_inputs():
+def test_the_prompt_names_an_id_that_searches_all_results():
     @tool(read_only=True)
     async def account(token: str) -> str:
         return f"fault99 of {token}"
@@ -58,7 +58,7 @@ def test_the_prompt_names_an_id_that_searches_all_results_without_hidden_inputs(
         "r1.0 account({})",
         *(f'r{number}.0 audited({{"number":{number}}})' for number in (5, 9, 13)),
     ]
-    assert "fault99 of <token>" in found[0]["text"]
+    assert "fault99 of hunter2-secret" in found[0]["text"]
 
 
 @pytest.mark.parametrize("stray", NO_SUMMARIES.values(), ids=NO_SUMMARIES)

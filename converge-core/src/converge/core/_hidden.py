@@ -1,5 +1,6 @@
 """The values of a task's hidden inputs, and how a text is cleared of them."""
 
+import json
 import re
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -75,6 +76,8 @@ def _texts_in(value: object) -> Iterator[str]:
     elif isinstance(value, str) and value.strip():
         yield value
         yield repr(value)[1:-1]
+        yield json.dumps(value)[1:-1]
+        yield json.dumps(value, ensure_ascii=False)[1:-1]
     elif isinstance(value, bytes) and value:
         yield repr(value)[2:-1]
     elif type(value) in (int, float):

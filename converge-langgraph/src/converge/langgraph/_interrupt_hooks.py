@@ -74,8 +74,8 @@ def watch_interrupts() -> None:
 def _hook_loop(kind: Any) -> None:  # noqa: ANN401  # a private class
     """Wrap the start and the end of `kind`, LangGraph's `PregelLoop`, which runs one graph or subgraph.
 
-    The start notes the graph's tools in `Answers.tools`. The end raises `GiveUp` for an interrupt that nobody could
-    resume.
+    The start notes the graph's tools in `Answers.tools`, or else in `CalledTools.in_nodes`. The end raises `GiveUp` for
+    an interrupt that nobody could resume.
     """
     original_start = kind.__init__
     original_end = kind._suppress_interrupt
@@ -88,6 +88,9 @@ def _hook_loop(kind: Any) -> None:  # noqa: ANN401  # a private class
             tools = answers.tools[loop.config["configurable"].get("checkpoint_ns", "")] = {}
             for node in loop.nodes.values():
                 tools.update(getattr(node.bound, "tools_by_name", {}))
+        elif InnerCall.is_needed():
+            for node in loop.nodes.values():
+                called_tools().in_nodes.update(getattr(node.bound, "tools_by_name", ()))
 
     @wraps(original_end)
     def end(loop: Any, kind: object, error: BaseException | None, traceback: object) -> object:  # noqa: ANN401

@@ -16,7 +16,6 @@ from converge.extensions.llm._providers.unchecked import (
     USE_OWN_TOOLS,
     OfferedTool,
     hosted_names_in,
-    is_under_may,
     refuse_unchecked,
     tools_in,
 )
@@ -31,6 +30,7 @@ class OfferedTools:
 
     Under `may`, `Guard.call` raises `GiveUp` for tools that nothing would check: `functions` outside of `ask_model`,
     `hosted` tools that are not listed without limits, and `settings` that add a function or such a hosted tool.
+    Once a grant has expired or is revoked, it raises for any hosted tool.
     """
 
     functions: Sequence[str] = ()
@@ -68,19 +68,17 @@ def has_extras(offered: OfferedTools) -> bool:
 def declare_request(offered: OfferedTools, digest: str | None) -> bool:
     """Tell the journal of a model request with this `digest`, and return whether the request is made in a step.
 
-    Raises as `AgentSteps.note_request` does. If the task has the grant `may`, this raises `GiveUp` for an `offered`
-    tool whose calls nothing would check against that grant.
+    Raises as `AgentSteps.note_request` does, and raises `GiveUp` for an `offered` tool whose calls would escape the
+    task's grants.
     """
-    has_may = is_under_may()
-    if has_may:
-        refuse_unchecked((OfferedTool(name, is_hosted=True) for name in offered.hosted), USE_OWN_TOOLS)
-        for body in offered.settings:
-            refuse_unchecked(tools_in(body), USE_OWN_TOOLS)
+    refuse_unchecked((OfferedTool(name, is_hosted=True) for name in offered.hosted), USE_OWN_TOOLS)
+    for body in offered.settings:
+        refuse_unchecked(tools_in(body), USE_OWN_TOOLS)
 
     hosted = [*offered.hosted]
     for body in offered.settings:
         hosted += hosted_names_in(body)
     has_steps = AgentSteps.note_request(digest, offered.functions, hosted)
-    if has_may and not has_steps:
+    if not has_steps:
         refuse_unchecked((OfferedTool(name, is_hosted=False) for name in offered.functions), ADD_THE_AGENT)
     return has_steps

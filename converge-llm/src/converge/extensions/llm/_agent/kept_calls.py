@@ -2,9 +2,8 @@
 
 import json
 import re
-from functools import partial
 from typing import Any, Final
-lazy from collections.abc import Callable, Collection
+lazy from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -20,10 +19,8 @@ SHORTEST_RESULT_BYTES: Final = 256
 _FILE_REFERENCE: Final = re.compile(r'"\(attachment \d+: ([\w/]+)\)"')
 
 
-def rounds_to_keep(talk: Talk, hidden: Collection[str], unkept_tools: Collection[str]) -> list[KeptRound]:
-    """Return the native calls that `talk` has made, without `hidden` inputs, files and reasoning."""
-    # Only whole values: other ids often have a piece of one, such as its prefix. Errors have lost the pieces already.
-    mask = partial(talk.mask_values, hidden=hidden) if hidden else None
+def rounds_to_keep(talk: Talk, unkept_tools: Collection[str]) -> list[KeptRound]:
+    """Return the native calls that `talk` has made, as its model has read them, but without files and reasoning."""
     rounds = []
     for each_round in talk.transcript.rounds:
         calls = []
@@ -34,12 +31,9 @@ def rounds_to_keep(talk: Talk, hidden: Collection[str], unkept_tools: Collection
             tool = None if call.as_written is None else call.as_written.tool_name
             if tool == READER or tool in unkept_tools:  # the ids of the reader hold only within one task
                 continue
-            arguments = _mask_json(written.raw, mask)
-            result = _mask_json(_result_without_files(call), mask)
-            calls.append(KeptCall(written.id, written.name, tool, arguments, result))
+            calls.append(KeptCall(written.id, written.name, tool, written.raw, _result_without_files(call)))
         if calls:
-            text = each_round.reply.content
-            rounds.append(KeptRound(text if mask is None else mask(text), calls))
+            rounds.append(KeptRound(each_round.reply.content, calls))
     return rounds
 
 
@@ -68,26 +62,6 @@ def _result_without_files(call: CalledFunction) -> str:
     files: list[Attachment] = []
     result = to_json(call.value, files)
     return _FILE_REFERENCE.sub(r'"(\1, not kept)"', result) if files else result
-
-
-def _mask_json(encoded: str, mask: Callable[[str], str] | None) -> str:
-    """Return the JSON `encoded` with `mask` applied to each text and number. An escape could hide a value from it."""
-    if mask is None:
-        return encoded
-    value = json.loads(encoded)
-    masked = _mask_value(value, mask)
-    return encoded if masked == value else to_json(masked)
-
-
-def _mask_value(value: object, mask: Callable[[str], str]) -> object:
-    if isinstance(value, dict):
-        return {mask(key): _mask_value(item, mask) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_mask_value(item, mask) for item in value]
-    if value is None or isinstance(value, bool):
-        return value
-    masked = mask(str(value))
-    return value if masked == str(value) else masked
 
 
 def _shorten_results(kept: KeptRound, max_bytes: int) -> KeptRound:

@@ -69,7 +69,7 @@ def leave_out_files(talk: Talk, reason: str) -> bool:
     names = sorted({call.name for call in transcript.unseen_calls() if call.files})
     if not names:
         return False
-    masked_reason = mask_url_secrets(transcript.mask(reason))
+    masked_reason = mask_url_secrets(talk.redact(reason))
     text = "%s: the vendor has rejected a request with files from %s, so it is sent again without them: %s"
     about = "a message" if talk.task is None else f"task {talk.subject_id}"
     _log.warning(text, about, ", ".join(names), masked_reason)

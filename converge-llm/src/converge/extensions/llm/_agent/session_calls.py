@@ -51,7 +51,7 @@ class SessionCalls:
         if not has_made_calls or not self._window._ceiling.exchanges or not self._keeps_calls():
             return [*history, turn]
 
-        rounds = rounds_to_keep(talk, self._agent.hidden, self._names_of_recall())
+        rounds = rounds_to_keep(talk, self._names_of_recall())
         in_prompt = self._requests.room_in_context() // _SHARE_OF_TURN
         in_history = min(self._window.bytes, _MAX_HISTORY_BYTES) - turn.size
         extras, is_whole = extras_within(rounds, self._user(), min(in_prompt, in_history))

@@ -12,15 +12,16 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
-from converge.app import GiveUp, current_journal
+from converge.app import GiveUp, current_call, current_journal
 from converge.extensions.llm._budgets.reservation import RelayTraffic, relay_traffic
 from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
 from converge.extensions.llm._providers.addresses import new_relay_path
 from converge.extensions.llm._providers.blocking_chat import blocking_loop
+from converge.extensions.llm._relay.server import serving
 from converge.extensions.llm._relay.tools import called_tools
 lazy from converge.extensions.llm._agent.budget import Budget
 lazy from converge.extensions.llm._relay.calls import RelayedCalls
-lazy from converge.extensions.llm._relay.server import serving
+lazy from converge.extensions.llm._relay.inner_call import relay_owner
 
 _TIMESTAMP: Final = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z-]*"
 
@@ -73,6 +74,7 @@ class Relay:
         if self._serving is not None:
             raise RuntimeError("a relay serves one block; call relay() again for the next")
         self._token = called_tools.set(called_tools.get(set()))
+        self._owner_token = relay_owner.set(current_call()._once_key)
         self._traffic_token = relay_traffic.set(relay_traffic.get(RelayTraffic()))
         self._left: Future[BaseException | None] = Future()  # has the error of the block
         listener = socket.create_server(("127.0.0.1", 0))
@@ -100,6 +102,7 @@ class Relay:
         self._left.set_result(error)
         with suppress(ValueError):  # an async generator is closed in another context
             called_tools.reset(self._token)
+            relay_owner.reset(self._owner_token)
             relay_traffic.reset(self._traffic_token)
 
     async def _serve(self, listener: socket.socket, secret_path: str) -> None:

@@ -35,7 +35,7 @@ class MarkedCall:
     def __init__(self, tool: Callable[..., object], key: str, args: tuple[object, ...], kwargs: dict[str, Any]) -> None:
         call = signature_of(tool).bind(*args, **kwargs)
         arguments = {name: value for name, value in call.arguments.items() if name != "self"}
-        identity, self._counted_arguments = identify(tool, key, call)
+        identity, self.counted_arguments = identify(tool, key, call)
         self.name = tool.__name__
         self._result_key = Memo("once", [self.name, key, key_text(arguments)])
         self._claim = Memo("once-claim", self._result_key.key)  # holds the key of the owner's `_location`
@@ -87,7 +87,7 @@ class MarkedCall:
         # An earlier release has stored results without a claim. Such a result counts as this call's only if its key has
         # all of the arguments.
         has_unclaimed_result = self._result_key.get() is not None
-        if has_unclaimed_result and omits_data(self._counted_arguments):
+        if has_unclaimed_result and omits_data(self.counted_arguments):
             _log.warning(
                 "%s runs again: the key of the stored result lacks a part of its arguments, so that result may be "
                 "that of another call; check whether its effect has happened twice",

@@ -5,7 +5,7 @@ The lines may take a sixth of the prompt, and long values lose their middle.
 
 from collections import Counter, defaultdict, deque
 from typing import Final, NamedTuple
-lazy from collections.abc import Callable, Sequence
+lazy from collections.abc import Sequence
 
 from converge.extensions.llm._agent.long.cut_results import text_of
 from converge.extensions.llm._agent.prompt import to_json
@@ -27,9 +27,9 @@ class Effect(NamedTuple):
     line: str
 
 
-def effect_of(call: CalledFunction, mask: Callable[[str], str]) -> Effect:
-    """Return the line for `call`. `mask` removes hidden inputs from a text, before shortening could disguise them."""
-    fields = [call.result_id, call.name, _shorten_fields(call.arguments, str), _shorten_fields(call.value, mask)]
+def effect_of(call: CalledFunction) -> Effect:
+    """Return the line for `call`."""
+    fields = [call.result_id, call.name, _shorten_fields(call.arguments), _shorten_fields(call.value)]
     return Effect(call.name, to_json(fields))
 
 
@@ -59,16 +59,15 @@ def list_effects(effects: Sequence[Effect], room: int, *, can_search: bool) -> s
     return "\n".join(lines)
 
 
-def _shorten_fields(value: object, mask: Callable[[str], str]) -> object:
+def _shorten_fields(value: object) -> object:
     """Shorten each field of a dict by itself, so that one long field does not hide the others."""
     if isinstance(value, dict) and len(value) <= _MAX_FIELDS:
-        return {_shorten(name, mask): _shorten(item, mask) for name, item in value.items()}
-    return _shorten(value, mask)
+        return {_shorten(name): _shorten(item) for name, item in value.items()}
+    return _shorten(value)
 
 
-def _shorten(value: object, mask: Callable[[str], str]) -> object:
+def _shorten(value: object) -> object:
     text = text_of(value)
-    masked = mask(text)
-    if len(masked) > _MAX_CHARS:
-        return f"{masked[:_START_CHARS]}…{masked[-_END_CHARS:]}"
-    return value if masked == text else masked
+    if len(text) > _MAX_CHARS:
+        return f"{text[:_START_CHARS]}…{text[-_END_CHARS:]}"
+    return value

@@ -4,7 +4,7 @@ A result with files is not kept.
 """
 
 from typing import Final
-lazy from collections.abc import Callable, Iterable
+lazy from collections.abc import Iterable
 
 from converge.core.tools import FunctionTool
 from converge.extensions.llm._agent.long.cut_results import start_of, text_of
@@ -28,13 +28,13 @@ def mark_instructions(calls: Iterable[CalledFunction], outcome: Outcome, tool: o
                 call.is_instruction = True
 
 
-def show_instructions(calls: Iterable[CalledFunction], room: int, mask: Callable[[str], str]) -> str:
+def show_instructions(calls: Iterable[CalledFunction], room: int) -> str:
     """Return the whole texts that `calls` have read, as far as they fit into `room` bytes, and name the other calls.
 
     The first read go first, so that a skill stays when the files that it names do not fit.
     """
     # After a deploy, the same call may have read a newer text.
-    texts = {_label(call): _text(call, mask) for call in calls}
+    texts = {_label(call): printable(text_of(call.value)) for call in calls}
     labels: dict[str, str] = {}  # by text, since different arguments may read the same one
     for label, text in texts.items():
         labels.setdefault(text, label)
@@ -54,12 +54,6 @@ def show_instructions(calls: Iterable[CalledFunction], room: int, mask: Callable
 
 def _label(call: CalledFunction) -> str:
     return f"{call.name}({to_json(call.arguments)[:_MAX_ARGUMENT_CHARS]})"
-
-
-def _text(call: CalledFunction, mask: Callable[[str], str]) -> str:
-    """Return the result of `call`. The model has seen a whole result as it is, and a cut one without hidden inputs."""
-    text = text_of(call.value)
-    return printable(text if call.cut_to is None else mask(text))
 
 
 def _list_of(labels: list[str], room: int) -> str:

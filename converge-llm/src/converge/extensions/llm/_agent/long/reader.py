@@ -1,8 +1,8 @@
 """The built-in tool by which a model reads or searches a result that its prompt shows only in part.
 
-Besides the id of one result, it takes `all` for all results, and `effects` for the list of effects. It reads only text,
-and masks hidden inputs. Its calls need no approval, and are not streamed. If the agent has a tool named `read_result`,
-this one becomes `read_result_2`.
+Besides the id of one result, it takes `all` for all results, and `effects` for the list of effects. It reads only text.
+Its calls need no approval, and are not streamed. If the agent has a tool named `read_result`, this one becomes
+`read_result_2`.
 """
 
 import re

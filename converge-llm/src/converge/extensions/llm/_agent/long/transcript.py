@@ -2,7 +2,7 @@
 
 from contextlib import contextmanager
 from typing import Final
-lazy from collections.abc import Callable, Iterable, Iterator, Mapping
+lazy from collections.abc import Iterable, Iterator, Mapping
 
 from attrs import evolve
 
@@ -40,8 +40,6 @@ class Transcript:
         """Whether results may be cut. Only a job answers the reader."""
         self.asks_for_summary = False
         """Whether the last of the `rounds` is the question for a summary."""
-        self.mask: Callable[[str], str] = str
-        """Removes the values of hidden inputs from a text."""
         self.reply_count = 0
         """The number of the latest round."""
         self._keeps_rounds = False
@@ -129,7 +127,7 @@ class Transcript:
         return None if call is None else Readable(self._whole_text(call))
 
     def _whole_text(self, call: CalledFunction) -> str:
-        return self.mask(text_of(call.value))
+        return text_of(call.value)
 
     # -- summarizing
 
@@ -224,7 +222,7 @@ class Transcript:
 
     def _instructions(self, dropped: list[Round], room: int) -> str:
         gone = [*self._summarized_calls, *_calls_of(dropped)]
-        return show_instructions([call for call in gone if call.is_instruction], room, self.mask)
+        return show_instructions([call for call in gone if call.is_instruction], room)
 
     def _least_size_of_latest(self) -> int:
         """Return the bytes that the latest round takes if its results are cut as far as they can be."""
@@ -254,7 +252,7 @@ class Transcript:
         for call in calls:
             if call.is_effect:
                 if call.result_id not in self._effects:
-                    self._effects[call.result_id] = effect_of(call, self.mask)
+                    self._effects[call.result_id] = effect_of(call)
                 effects.append(self._effects[call.result_id])
         return effects
 
