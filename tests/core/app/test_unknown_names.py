@@ -5,6 +5,8 @@ import pytest
 from converge.app import App, Worker, tool
 from converge.extensions.llm import AgentTool, LLMAgent, ScriptedProvider
 from converge.extensions.mcp import MCPTools
+from converge.inspection._submitter import TaskSubmitter
+from tests.mcp.conftest import eventually
 
 MODEL = ScriptedProvider(lambda messages: "Hello.")
 
@@ -80,6 +82,25 @@ def test_limits_under_a_mistyped_name_are_refused_each_time(app, call, typo):
     for _ in range(2):
         with pytest.raises(ValueError, match=f"no '{typo}', so its limits would not hold for 'pay_back'"):
             call(app.agents, {"search": {}, typo: {"euros": {"max": 50}}})
+
+
+@pytest.mark.parametrize("name", ["refund", "settle", "desk", "filing"])
+async def test_the_worker_refuses_limits_under_a_mistyped_name_from_a_submitter_without_the_app(app, name):
+    @app.task
+    async def settle() -> None: ...
+
+    app.add("desk", LLMAgent, MODEL)
+    app.add("clerk", Clerk)
+    async with app:
+        task_id = TaskSubmitter(app.tasks).submit(name, {}, may={"payback": {"euros": {"max": 50}}})
+        await eventually(lambda: app.tasks.get_task(task_id).state.is_final)
+        assert "no 'payback', so its limits would not hold for 'pay_back'" in app.tasks.get_task(task_id).error
+
+
+async def test_a_grant_may_limit_both_names_of_a_renamed_step(app):
+    limits = {"euros": {"max": 50}}
+    async with app:
+        assert await app.agents["refund"].options(may={"payback": limits, "pay_back": limits}).submit() is None
 
 
 def test_a_tool_that_cannot_be_listed_may_resemble_another_tool_but_no_step(app):
