@@ -19,7 +19,6 @@ from converge.app import App, TaskFailed
 from converge.core.plain import pack
 from converge.inspection import unreadable_records
 from converge.langgraph import StoreCheckpointer
-from converge.langgraph._store import _warn_of_query
 from converge.runtime.errors import ConfigError
 from tests.integrations.langgraph.graphs import Scripted, chain, in_turns
 
@@ -109,7 +108,7 @@ def fill(memory):
 
 
 def questions(memory):
-    searches = [{}, {"filter": {"number": {"$gt": 1}}}, {"offset": 1, "limit": 1}]
+    searches = [{}, {"filter": {"number": {"$gt": 1}}}]
     found = [[(each.namespace, each.value) for each in memory.search(("ann",), **options)] for options in searches]
     item = memory.get(("ann", "notes"), "x" * 2000)
     return str([found, item.value, memory.get(("bob",), ""), memory.list_namespaces(suffix=("notes",))])
@@ -126,9 +125,7 @@ async def test_the_long_term_store_outlives_its_app_and_answers_like_langgraphs_
     assert [*unreadable_records(store), *StoreCheckpointer(store).list(None)] == []
 
 
-async def test_a_search_with_a_query_is_unranked_as_in_langgraphs_own_store_and_warns_once(app, caplog):
-    _warn_of_query.cache_clear()
-
+async def test_a_search_with_a_query_is_unranked_as_in_langgraphs_own_store(app):
     async def search(query):
         for key in ("tea", "toast"):
             await get_store().aput(("notes",), key, {"text": key}, index=["text"])
@@ -137,7 +134,20 @@ async def test_a_search_with_a_query_is_unranked_as_in_langgraphs_own_store_and_
     ours, own = app.add("ours", entrypoint()(search)), app.add("own", entrypoint(store=InMemoryStore())(search))
     async with app:
         assert await ours.ask("bread") == await ours.ask("drinks") == await own.ask("bread") == ["tea", "toast"]
-    assert caplog.text.count("unranked") == 1
+
+
+@pytest.mark.quick
+async def test_a_search_leaves_out_what_was_written_longest_ago_and_its_pages_have_each_item_once(app):
+    def pages(_given):
+        memory = get_store()
+        for key in "abcdefgha":
+            memory.put(("notes",), key, {"is_kept": key != "g"})
+        found = [memory.search(("notes",), filter={"is_kept": True}, limit=3, offset=at) for at in (0, 3, 6, 9)]
+        return ["".join(item.key for item in page) for page in found]
+
+    agent = app.add("graph", entrypoint()(pages))
+    async with app:
+        assert await agent.ask("Hi") == ["afh", "cde", "b", ""]
 
 
 async def test_what_a_subgraph_writes_reaches_the_stream(app):

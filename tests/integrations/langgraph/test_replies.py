@@ -240,7 +240,7 @@ async def test_a_response_that_a_node_only_writes_back_is_not_of_this_turn(app):
         assert [await agent.ask("Refund."), await agent.ask("Again.")] == [{"euros": 40}, "No."]
 
 
-async def test_a_dict_needs_returning_if_the_output_has_other_fields(app):
+async def test_a_dict_gets_the_state_back_if_the_output_has_other_fields(app):
     prompts = []
 
     def decide(state):
@@ -251,13 +251,11 @@ async def test_a_dict_needs_returning_if_the_output_has_other_fields(app):
     plain = app.add("plain", create_agent(in_turns("Hello")))
     given = {"messages": [("human", "NVDA")]}
     async with app:
-        with pytest.raises(TaskFailed, match=r"has decision beside.*returning\(dict\)"):
-            await agent.ask(given)
-        assert prompts == []
+        assert (await agent.ask(given))["decision"] == "SELL"
         assert (await agent.returning(dict).ask(given))["decision"] == "SELL"
         assert "BUY" in await agent.returning(str).ask(given)
         assert await plain.ask(given) == "Hello"
-    assert prompts == [1, 1]
+    assert prompts == [1, 1, 1]
 
 
 @middleware.wrap_tool_call

@@ -17,10 +17,28 @@ lazy from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from converge.langgraph._serde import serde_of
 from converge.langgraph._thread import GraphThread, Record, config_at
+from converge.langgraph._turn import RESPONSE
 lazy from converge.langgraph._values import Graph
 
 
-def present_state(graph: Graph, records: Iterable[Record]) -> list[Record]:
+def session_state(graph: Graph, records: Iterable[Record], earlier: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return what a finished run leaves to its session, given all its `records` and the `earlier` state.
+
+    `has_fields` says that messages alone cannot restore this state or an earlier one; see `Conversation.state`.
+    """
+    present = _present_records(graph, records)
+    had_fields = earlier is not None and earlier.get("has_fields", False)
+    has_fields = any(_is_field(*channel) for channel in GraphThread(present).filled_channels())
+    return {"langgraph": present, "has_fields": had_fields or has_fields}
+
+
+def _is_field(namespace: str, channel: str) -> bool:
+    """Return whether `channel` is neither LangGraph's own, nor one whose content a chat has too."""
+    is_in_chat = not namespace and channel in ("messages", RESPONSE)
+    return not is_in_chat and not channel.startswith(("__", "branch:", "join:"))
+
+
+def _present_records(graph: Graph, records: Iterable[Record]) -> list[Record]:
     """Return the records from which the next task of a session starts, given all `records` of a finished run."""
     thread = GraphThread(records)
     serde = serde_of(graph)

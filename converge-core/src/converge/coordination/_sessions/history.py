@@ -10,6 +10,7 @@ from converge.coordination._sessions.kept_turns import with_whole_turns
 from converge.coordination._sessions.note_layout import note_key, value_in
 from converge.coordination._sessions.notes import Notes
 from converge.coordination._sessions.replacements import REPLACEMENT, Replacement, note_if_replacing, replacement_for
+from converge.coordination._sessions.rewinds import BEFORE_TURN, REMEMBERED_TURNS, point_in, states_by_turn
 from converge.coordination._sessions.unfinished_turns import (
     UNFINISHED,
     UnfinishedTurn,
@@ -36,7 +37,6 @@ lazy from converge.core.plain import Plain
 lazy from converge.core.task import Task
 
 _PLACES_TOGETHER = 4  # of completed turns, deleted in one commit, which a turn waits for (benchmarks/chat_race.py)
-_REMEMBERED_TURNS = 1_000  # their ids lead `forget_session` to the subtasks and approvals that have outlived them
 _SNAPSHOTS = "snapshots"  # the field with the `SnapshotLedger`
 _log = logging.getLogger(__name__)
 
@@ -61,6 +61,11 @@ class Session(NamedTuple):
     """In a backtest, what the turn has marked of itself when it ran; see `SessionTurn.mark`."""
     notes: Mapping[str, Plain] = {}
     """The notes that were read together with `state`, by name."""
+    rewound_to: str | None = None
+    """The turn to which the `replacement` goes back. `state` is then that turn's, and the replacement follows it.
+
+    If that state is no longer stored, `state` is None, and the replacement has all messages.
+    """
 
 
 class TurnWait(NamedTuple):
@@ -178,21 +183,30 @@ def load_session(
         pending = None
     replaced = []
     replacement = replacement_for(task, pending) if can_replace else None
+    state = _state_before(record, task)
+    rewound_to = None
     if replacement is not None:
-        given, lost_ids = with_whole_turns(replacement.given, notes_of(tasks, task), tasks._tasks)
+        given: Any = replacement.given
+        if (point := point_in(given)) is not None:
+            rewound_to = point["turn"]
+            state = states_by_turn(record).get(rewound_to)
+            if state is not None:
+                given = given | {"turns": given["turns"][point["count"] :]}
+        given, lost_ids = with_whole_turns(given, notes_of(tasks, task), tasks._tasks)
         if lost_ids:  # an error would fail each later turn too
             _log.warning("task %s lacks the texts or files of these earlier turns: %s", task.id, ", ".join(lost_ids))
         replacement = replacement._replace(given=given)
         replaced = [turn for turn in others if turn.get("replacement") is None]
         others = [turn for turn in others if turn.get("replacement") == replacement.task]
-    state = _state_before(record, task)
     ledger: Any = record.get(_SNAPSHOTS) if isinstance(record, dict) else None
     notes = {}
     for name, key_of_note in note_keys.items():
         stored_note, _ = found.get(key_of_note, (None, 0))
         notes[name] = value_in(stored_note)
     first = _first_session(tasks, task)
-    return Session(first, state, others, saved_by, has_own_turn, replacement, replaced, ledger, notes=notes)
+    return Session(
+        first, state, others, saved_by, has_own_turn, replacement, replaced, ledger, notes=notes, rewound_to=rewound_to
+    )
 
 
 def stored_states(tasks: TaskManager, task: Task) -> list[Plain]:
@@ -207,12 +221,18 @@ def notes_of(tasks: TaskManager, task: Task) -> Notes:
 
 
 def save_state(
-    tasks: TaskManager, task: Task, state: Plain, ledger: SnapshotLedger | None = None, *, of_function: bool = False
+    tasks: TaskManager,
+    task: Task,
+    state: Plain,
+    ledger: SnapshotLedger | None = None,
+    *,
+    of_function: bool = False,
+    rewound_to: str | None = None,
 ) -> None:
     """Store `state` for the next task of the session. Raises `ClaimLost` if this attempt is over.
 
     `of_function` says that it is a function's state, which retention keeps for `session_states_sec`. Otherwise it is an
-    agent's history, which is kept for `sessions_sec`.
+    agent's history, which is kept for `sessions_sec`. `rewound_to` is that of the task's `Session`.
     """
 
     def noted(record: Plain) -> Plain:
@@ -224,9 +244,11 @@ def save_state(
         stored = record if isinstance(record, dict) else {}
         earlier = stored.get("turns", [])
         now = time.time()
-        turns = [*dict.fromkeys([*earlier, task.id])][-_REMEMBERED_TURNS:]
+        turns = [*dict.fromkeys([*earlier, task.id])][-REMEMBERED_TURNS:]
         for_erasure: Any = {"turns": turns, LANE: [lane, milliseconds(now)]}
-        own = {"by": by, "before": _state_before(record, task), "state": state, "used_at": now, **for_erasure}
+        # After an edit, the state that the turn began with stays, so that the next edit can go back to it too.
+        before = _state_before(record, task) if rewound_to is None else states_by_turn(record).get(rewound_to)
+        own = {"by": by, "before": before, BEFORE_TURN: rewound_to, "state": state, "used_at": now, **for_erasure}
         own["of_function"] = of_function
         if ledger is not None:
             own[_SNAPSHOTS] = ledger

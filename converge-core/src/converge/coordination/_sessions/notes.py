@@ -9,6 +9,7 @@ from typing import Final, Self
 lazy from collections.abc import Callable, Sequence
 
 from converge.coordination._sessions.note_layout import group_prefix, note_key, note_record, value_in
+from converge.coordination._sessions.rewinds import RewindPlan, plan_rewind
 from converge.coordination._sessions.user_sessions import user_session_key, with_turn
 from converge.coordination._tasks.companions import beside_next_task
 from converge.core._store.task_layout import TASK, session_name
@@ -75,6 +76,10 @@ class Notes:
         keys = [self._key(name) for name in names]
         found = self._store.get_many(keys)
         return [value_in(found[key][0]) if key in found else None for key in keys]
+
+    def _plan_rewind(self, kept_ids: list[str]) -> RewindPlan:
+        """Return how the history would go back to the messages whose tasks have these first ids."""
+        return plan_rewind(self._store.get(self._history), kept_ids)
 
     def _group(self, name: str) -> Self:
         """Return further notes, which `_names` can list. Their names are part of their keys, so use only ids."""

@@ -50,6 +50,22 @@ def present_retention_times(stored: Any) -> Any:  # noqa: ANN401  # as stored
     return stored
 
 
+def present_graph_state(state: Any) -> Any:  # noqa: ANN401  # as stored
+    """Return the state of a session, with `has_fields` if it is a graph's. Up to 0.10, that field was missing."""
+    if not isinstance(state, dict) or state.keys() != {"langgraph"} or not isinstance(state["langgraph"], list):
+        return state
+    channels = [(record["ns"], *item) for record in state["langgraph"] for item in record.get("values", {}).items()]
+    return state | {"has_fields": any(_is_field_with_value(*channel) for channel in channels)}
+
+
+def _is_field_with_value(subgraph: str, name: str, difference: list[Any]) -> bool:
+    """Return whether a channel in a checkpoint of 0.10 holds something that its chat's messages do not."""
+    _kind, first_bytes, *_ = difference
+    is_empty = first_bytes in (b"", b"\xc0", b"\x90", b"\x80", b"\xa0")  # None, [], {} and "" in msgpack
+    is_reply = not subgraph and name in ("messages", "structured_response")
+    return not (is_empty or is_reply or name.startswith(("__", "branch:", "join:")))
+
+
 def is_state_of_function(session: dict[str, Any]) -> bool:
     """Return whether the record of a session has a function's state, rather than an agent's history.
 

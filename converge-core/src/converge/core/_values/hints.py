@@ -72,6 +72,11 @@ def is_check_of_pydantic(kind: object) -> bool:
     return is_of_pydantic and _CHECKS_OF_PYDANTIC.get(getattr(kind, "__name__", ""), object) is not object
 
 
+def is_numpy_array(kind: type) -> bool:
+    """Return whether this is an array class of numpy, which need not be installed."""
+    return issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ()))
+
+
 def is_numpy_scalar(kind: type) -> bool:
     """Return whether this is a scalar class of numpy, which need not be installed."""
     return issubclass(kind, getattr(sys.modules.get("numpy"), "generic", ()))

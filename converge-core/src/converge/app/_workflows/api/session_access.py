@@ -55,11 +55,13 @@ class StoredSession:
         self._writer = writer
         self._task = writer.attempt.task
         self._taker: SnapshotTaker | None = None
+        self._rewound_to: str | None = None
         self._notes_read_ahead: dict[str, Plain] = {}
 
     async def load(self, *, takes_snapshots: bool, note_names: Collection[str]) -> Session:
         session = await self._writer.on_store(self._load, takes_snapshots, note_names)
         self._notes_read_ahead = {**session.notes}
+        self._rewound_to = session.rewound_to
         return session
 
     def _load(self, takes_snapshots: bool, note_names: Collection[str]) -> Session:
@@ -94,7 +96,7 @@ class StoredSession:
     async def save(self, state: Plain) -> None:
         ledger = None if self._taker is None else self._taker.ledger_after(state)
         of_function = getattr(self._writer.attempt.agent, "journal_kind", None) == "function"
-        save = partial(save_state, of_function=of_function)
+        save = partial(save_state, of_function=of_function, rewound_to=self._rewound_to)
         await self._writer.on_store(save, self._writer.tasks, self._task, state, ledger)
 
     async def save_note(self, name: str, value: Plain) -> None:

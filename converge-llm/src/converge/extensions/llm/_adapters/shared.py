@@ -5,18 +5,24 @@ Copying the object for each task would hide its changes from everybody, and a sh
 
 import inspect
 import os
+import re
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 lazy from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 lazy from contextlib import AsyncExitStack
+lazy from pathlib import Path
 
 from converge.app import GiveUp, current_call
+from converge.application import import_object
 from converge.extensions.llm._adapters.changes import StateChanges
 from converge.extensions.llm._adapters.snapshots import Snapshot, changed_fields, snapshot_of
+from converge.runtime.errors import ConfigError
 lazy from converge.core.task import Task
 
 _Party = tuple[str, str]  # ("user", her name), or else ("session", its key)
+_REFERENCE: Final = re.compile(r"(?!\d)[\w.-]+:(?!\d)\w+")  # module:name
+_DOTTED_NAME: Final = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
 
 # By the id of the object. Any agent of any app in this process may have been given it, and it outlasts their runs.
 _watches: dict[int, _Watch] = {}
@@ -36,6 +42,27 @@ class SharedState:
         self._option = option
         self._latest = given  # the state of the latest task
         self._latest_owner = _new_owner()
+
+    @staticmethod
+    def load_option(given: object, option: str, folder: Path, *, takes_text: bool | None = None) -> object:
+        """Return the object that `given` names as `module:name`, or else `given` itself. Raises `ConfigError`.
+
+        `folder` is that of the config file. `takes_text` says whether the agent's state can be a text, if it is known.
+        """
+        if not isinstance(given, str):
+            return given
+        if takes_text is False:
+            return import_object(given, folder)
+        may_be_typo = takes_text is None and _DOTTED_NAME.fullmatch(given)
+        if not _REFERENCE.fullmatch(given) and not may_be_typo:
+            return given
+        try:
+            return import_object(given, folder)
+        except ConfigError as error:
+            advice = (
+                f'for an object, write {option}="module:name"; for this text, write {option}=lambda task: {given!r}'
+            )
+            raise ConfigError(option, f"{error}; {advice}") from error
 
     @property
     def is_function(self) -> bool:

@@ -40,6 +40,8 @@ class History:
     """
 
     def __init__(self, task: Task, window: MemoryWindow, hidden: Collection[str]) -> None:
+        self.is_rewound = False
+        """Whether `load` has returned an earlier state, which the replacement follows."""
         self._window = window
         self._hidden = (*hidden, HISTORY_INPUT)
         self._has_session = task.session is not None
@@ -63,6 +65,7 @@ class History:
         session = await self._turn.load_session(for_backtests=for_backtests, note_names=note_names)
         self._unfinished = msgspec.convert(session.unfinished, list[Unfinished])
         self._past_said = session.past_said
+        self.is_rewound = session.rewound_to is not None
         if session.replacement is not None:
             self._replacement = session.replacement
             self._replaced = msgspec.convert(session.replaced, list[Unfinished])
