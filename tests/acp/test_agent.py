@@ -14,6 +14,7 @@ import pytest
 from acp.schema import StopReason
 
 from converge.acp import ACPAgent
+from converge.app import App
 from converge.coordination.approvals import ApprovalRecord, Approvals
 from converge.coordination.errors import ApprovalRefused
 from converge.coordination.task_manager import TaskManager
@@ -69,6 +70,42 @@ async def test_two_agents_do_ten_tasks_once_each(team: Team) -> None:
     done = await asyncio.gather(*(team.ended(team.submit(f"note {number}")) for number in range(10)))
     assert [task.result for task in done] == [f"noted {number}" for number in range(10)]
     assert sorted((team.folder / "notes").read_text().split()) == [*"0123456789"]
+
+
+async def test_tasks_on_the_same_paths_take_turns_and_use_up_no_attempt(tmp_path: Path) -> None:
+    log: list[str] = []
+
+    class Preparing(ACPAgent):
+        async def work(self, task: Task) -> Any:
+            log.append("begins")
+            await super().work(task)
+            log.append("ends")
+
+    app = App("memory")
+    coders = [app.add(name, Preparing, command=sys.executable, args=STUB, cwd=tmp_path) for name in ("one", "two")]
+
+    @app.task
+    async def fix(number: int, paths: list[str]) -> None:  # it is held with the same paths meanwhile
+        await coders[number % 2].options(retries=0).ask("note it", paths=paths)
+
+    async with app:
+        await asyncio.gather(*(fix.submit(number, ["src/"]) for number in range(6)))
+    assert log == ["begins", "ends"] * 6
+
+
+@pytest.mark.quick
+async def test_a_task_waits_for_the_paths_of_another_coding_agent_and_lets_others_pass(team: Team) -> None:
+    team.tasks.submit(Task("held", inputs={"paths": ["src"]}))
+    team.tasks.claim("codex", "held")
+    await team.add()
+    for name, path in {"same": "src/a.py", "other": "docs", "invalid": "/etc"}.items():
+        team.tasks.submit(Task(name, objective=f"note {name}", inputs={"paths": [path]}))
+    assert "must be relative to the repository" in str((await team.ended("invalid")).error)
+    await team.ended("other")
+    await eventually(lambda: "paths that task held is using" in [each.reason for each in team.tasks.history("same")])
+    assert (team.folder / "notes").read_text().split() == ["other"]
+    team.tasks.report("codex", "held", None)
+    assert (await team.ended("same")).result == "noted same"
 
 
 async def test_the_result_is_the_last_message_alone_and_whole(team: Team) -> None:

@@ -439,7 +439,9 @@ async def test_it_works_with_converge_a2a_serve(tmp_path, monkeypatch):
     monkeypatch.setenv("SHOP_TOKEN", "t" * 32)
     serve = "a2a serve shop.py:add shop.py:order --store sqlite:state.db --http 127.0.0.1:0 --token-env SHOP_TOKEN"
     worker = await converge("run", "shop.py")
-    server = await converge(*serve.split(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    server = await converge(
+        *serve.split(), "--answers", "Which size?", stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
     try:
         url = (await server.stdout.readline()).decode().split()[-1]
         options = {"url": url, "token": {"env": "SHOP_TOKEN"}}

@@ -18,12 +18,16 @@ from a2a.client import A2AClientError, ClientConfig, create_client
 from a2a.utils import errors
 from click.testing import CliRunner
 from google.protobuf.json_format import MessageToDict, ParseDict
+lazy import pydantic_ai
+lazy from langgraph.graph import START, MessagesState, StateGraph
+lazy from langgraph.types import interrupt
 
 from converge.a2a import _handler, _server
 from converge.a2a._command import a2a
 from converge.a2a._parts import from_parts, to_parts
 from converge.a2a._skills import Skill, call_of
 from converge.a2a._tasks import Service
+from converge.adapters import receive_from_caller
 from converge.app import App, Worker, current_journal, emit, receive
 from converge.coordination._streams import notes as _notes
 from converge.coordination.task_manager import TaskManager
@@ -113,12 +117,19 @@ def http_client(token="ann"):
 
 
 @asynccontextmanager
-async def serving(*, skills=SKILLS, workers=True, max_open=100, deduplicate=True):
+async def serving(*, skills=SKILLS, workers=True, max_open=100, deduplicate=True, answers=("*?",)):
     async with AsyncExitStack() as stack, asyncio.timeout(60):
         store, stop, ready = MemoryStore(), asyncio.Event(), asyncio.Future()
         if workers:
             await stack.enter_async_context(shop(store))
-        service = Service(TaskManager(store), map(Skill, skills), pool=None, max_open=max_open, deduplicate=deduplicate)
+        service = Service(
+            TaskManager(store),
+            map(Skill, skills),
+            pool=None,
+            max_open=max_open,
+            deduplicate=deduplicate,
+            answers=answers,
+        )
         tokens = {"ann": "ann", "bob": "bob"}
         job = asyncio.create_task(
             _server.serve(service, Address("127.0.0.1", 0), stop, ready.set_result, tokens=tokens)
@@ -236,6 +247,49 @@ async def test_a_task_asks_for_input_and_each_answer_counts_once():
         assert len((await served.rpc("GetTask", id=task["id"], historyLength=1))["history"]) == 1
         assert served.tasks.forget(task["id"])
         assert served.tasks.store.list("event:") == []
+
+
+@pytest.mark.parametrize("answers", [(), ("Which te??", "Which [t]ea?", "Which", "which*")])
+async def test_a_caller_cannot_send_an_event_that_is_not_listed(answers):
+    async with serving(answers=answers) as served:
+        task = await served.send("order")
+        assert (state(task), said(task)) == ("INPUT_REQUIRED", "Which tea?")
+        assert "--answers 'Which tea?'" in (await served.send("order", "green", taskId=task["id"]))["message"]
+        assert await served.rpc("GetTask", id=task["id"]) == task
+
+
+@pytest.mark.quick
+async def test_a_caller_answers_an_adapter_but_no_later_wait_that_looks_the_same():
+    class Claim(Worker):
+        durable = True
+
+        async def work(self, task):
+            await receive_from_caller("ok")
+            await emit({"type": "interrupt", "event": "ok"})
+            return await receive("ok")
+
+    async with serving(skills=["claim"], workers=False, answers=()) as served:
+        app = App(served.tasks.store)
+        app.add("claim", Claim)
+        async with app:
+            answer = partial(served.send, "claim", "yes", taskId=(await served.send("claim"))["id"])
+            assert state(await answer()) == "INPUT_REQUIRED"
+            assert "event 'ok', which its caller may not send" in (await answer())["message"]
+
+
+async def test_a_caller_answers_a_graph_and_a_deferred_call_without_the_option():
+    def defer() -> str:
+        raise pydantic_ai.CallDeferred
+
+    graph = StateGraph(MessagesState).add_node("ask", lambda _: {"messages": [("ai", interrupt("Which city?"))]})
+    async with serving(skills=["graph", "deferring"], workers=False, answers=()) as served:
+        app = App(served.tasks.store)
+        app.add("graph", graph.add_edge(START, "ask").compile())
+        app.add("deferring", pydantic_ai.Agent("test", tools=[defer]))
+        async with app:
+            for skill in ("graph", "deferring"):
+                task = await served.send(skill, "Book.")
+                assert "Ghent" in result(await served.send(skill, "Ghent", taskId=task["id"]))
 
 
 async def test_an_answer_wakes_its_task_once(monkeypatch):

@@ -8,11 +8,13 @@
 - `key_of` gives the key of a call without counting that as a payment.
 - `dump_value` and `load_value` store a user's value, and `TaskInputs` reads those that a task was given.
 - `is_changed_by_validation` finds the values that must not be validated twice. `dump_result` keeps a result from that.
+- `receive_from_caller` waits for the answer to an agent's question.
 - `doubt_within` says whether a call with a key of the adapter's making may repeat a payment.
 
 `converge.extensions.llm.adapters` adds the history and the kept fields of a session, and the tools of a request.
 """
 
+from converge.adapters._caller import receive_from_caller
 from converge.adapters._keys import doubt_within, key_of
 from converge.adapters._state import adapter_state
 from converge.adapters._steps import AgentSteps, ReplyReused
@@ -37,4 +39,5 @@ __all__ = [
     "is_changed_by_validation",
     "key_of",
     "load_value",
+    "receive_from_caller",
 ]

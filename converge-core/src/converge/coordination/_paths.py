@@ -1,4 +1,9 @@
-"""The files and folders that a task changes, and which tasks overlap."""
+"""The files and folders that a task changes, and which tasks overlap.
+
+Paths have no lock of their own: they are taken while the task that names them is held. A worker claims first, then
+reads what is held, and releases its task if it overlaps. Of two workers that claim at the same time, at least one sees
+the other, so they never both start. This depends on no clock, and a crash leaves nothing behind but a lease.
+"""
 
 import posixpath
 import unicodedata
@@ -7,6 +12,7 @@ from itertools import takewhile
 lazy from collections.abc import Iterable
 
 lazy from converge.coordination._tasks.record import TaskRecord
+lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.task import Task
 
 _WILDCARDS = frozenset("*?[{")
@@ -37,3 +43,19 @@ def find_overlap(task: Task | TaskRecord, held: Iterable[Task | TaskRecord]) -> 
                 if any(one[: len(two)] == two[: len(one)] for one in paths for two in other_paths):
                     return other.id
     return None
+
+
+def held_with_paths(tasks: TaskManager) -> list[Task]:
+    """Return the tasks whose paths are taken. Blocks.
+
+    Call it after your claim, and begin only if `find_overlap` finds none among them.
+    """
+    held = [task for holder in [*tasks.holders()] for task in tasks.list_held_tasks(holder)]
+    return [task for task in held if "paths" in task.inputs and not _has_passed_paths_on(tasks, task.id)]
+
+
+def _has_passed_paths_on(tasks: TaskManager, task_id: str) -> bool:
+    """Return whether an open task below this one names paths. If its ancestors kept theirs, it could never begin."""
+    records = tasks._tasks
+    below = [found for record, _ in records.read_each([task_id]) for found in tasks._task_tree.descendants(record)]
+    return any(subtask.is_open and "paths" in subtask.inputs for subtask, _ in records.read_each(below))

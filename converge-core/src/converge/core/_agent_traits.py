@@ -42,6 +42,11 @@ class AgentTraits:
     """Returns what `App.add` has returned for each agent that the model can ask, by name. `"*": None` is any agent."""
     list_warnings: Callable[[], Iterable[str]] = tuple
     """Returns warnings about the configuration. A run logs each once, however many replicas the agent has."""
+    list_shared_servers: Callable[[], Iterable[str]] = tuple
+    """Returns the names of the local MCP servers whose state its tasks would share, unless the program has allowed it.
+
+    It is called before each attempt. If there is any, a task with a user or a session fails. See `LocalServers`.
+    """
     list_tools_of: Callable[[Any], Iterable[ToolTraits]] = lambda _agent: ()
     """Takes an agent of the framework, and returns its tools. `App.add` checks the workflows among them."""
     replace_model: Callable[[Any, Any], Callable[[], None]] | None = None
@@ -65,7 +70,7 @@ class AgentTraits:
             self._reject("hidden", "a list of the names of inputs")
         if type(self.hidden_advice) is not str:
             self._reject("hidden_advice", "a text")
-        for name in ("list_tools", "list_agents", "list_warnings"):
+        for name in ("list_tools", "list_agents", "list_warnings", "list_shared_servers"):
             if not callable(getattr(self, name)):
                 self._reject(name, "a function without parameters")
         if not callable(self.list_tools_of):

@@ -46,12 +46,17 @@ class TaskNotes:
         return is_stored
 
 
-def awaited_events(tasks: TaskManager, task_id: str) -> list[str]:
-    """Return the names of the events for which a task has given up its worker. Raises `UnknownTask`."""
+def awaited_events(tasks: TaskManager, task_id: str, *, from_caller: bool = False) -> list[str]:
+    """Return the names of the events for which a task has given up its worker. Raises `UnknownTask`.
+
+    With `from_caller`, return only those that an adapter awaits with `receive_from_caller`.
+    """
     record, _ = tasks._tasks.read_existing(task_id)
     if not record.is_open or record.waits_for is None:
         return []
     calls = read_calls(tasks.store, record.journal_id).values()
     open_calls = (call for call in calls if "ended_at" not in call and not call.get("cancelled"))
+    if from_caller:
+        open_calls = (call for call in open_calls if call.get("asks_caller"))
     names = dict.fromkeys(call["name"] for call in open_calls if call.get("kind") == "event")
     return [name for name in names if question_in(name) is None and page_tool_in(name) is None]

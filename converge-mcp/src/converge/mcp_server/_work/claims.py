@@ -1,9 +1,4 @@
-"""Claims as text, such as `t3#1`, and claiming tasks whose paths nobody else works on.
-
-Paths have no lock of their own: they are taken while the task that names them is held. A worker claims first, then
-reads what is held, and releases its task if it overlaps. Of two workers that claim at the same time, at least one sees
-the other, so they never both start. This depends on no clock, and a crash leaves nothing behind but a lease.
-"""
+"""Claims as text, such as `t3#1`, and claiming tasks whose paths nobody else works on; see `coordination.paths`."""
 
 import random
 from contextlib import suppress
@@ -11,7 +6,7 @@ from typing import NamedTuple, Self
 lazy from collections.abc import Callable, Collection, Iterable
 
 from converge.coordination.errors import ClaimLost
-from converge.coordination.paths import find_overlap, paths_of
+from converge.coordination.paths import find_overlap, held_with_paths, paths_of
 from converge.core.store import as_of_now
 from converge.core.task import Task, TaskState
 lazy from converge.coordination.task_manager import Claim, TaskManager
@@ -54,7 +49,7 @@ def first_free(
     tasks: TaskManager, agent_id: str, candidates: Callable[[], Iterable[Task]], tried: Collection[str] = ()
 ) -> Task | None:
     """Return the first of `candidates()` that overlaps with no held task, except those `tried`."""
-    held = _held_tasks_with_paths(tasks)
+    held = held_with_paths(tasks)
     untried = (each for each in candidates() if each.id not in tried)
     # A task that the agent already holds, by an award for example, has to be either started or released.
     return next((each for each in untried if each.assigned_to == agent_id or not find_overlap(each, held)), None)
@@ -74,7 +69,7 @@ def keep_if_free(tasks: TaskManager, task: Task, claim: Claim, ignores_budgets: 
         except ValueError as error:
             tasks.fail_task(task.id, str(error), agent_id=claim.agent_id, claim=claim, retry=False)
             return False
-        if not paths or not find_overlap(task, as_of_now(_held_tasks_with_paths)(tasks)):
+        if not paths or not find_overlap(task, as_of_now(held_with_paths)(tasks)):
             return True
         pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off; avoid a second collision
         tasks.release_task(claim.agent_id, task.id, after_sec=pause, claim=claim)
@@ -101,7 +96,3 @@ def _has_budget(task: Task) -> bool:
         return bool(task.budgets())
     except ValueError:  # an invalid budget is a written limit too
         return True
-
-
-def _held_tasks_with_paths(tasks: TaskManager) -> list[Task]:
-    return [task for holder in [*tasks.holders()] for task in tasks.list_held_tasks(holder) if "paths" in task.inputs]

@@ -562,11 +562,13 @@ class Journal:
         """What gives each event of the task to one call of `receive`. It is made for the first such call."""
         return EventReceiver(self._replay)
 
-    async def _receive(self, call: Call, kind: ValueType, timeout: float | None) -> object:
+    async def _receive(
+        self, call: Call, kind: ValueType, timeout: float | None, *, asks_caller: bool = False
+    ) -> object:
         """Wait for the event of the `receive` that `call` is, or replay it, and return its value as a `kind`."""
         replay = self._replay
         values = replay.values
-        take = partial(self._events.take, call, kind, timeout)
+        take = partial(self._events.take, call, kind, timeout, asks_caller=asks_caller)
         # Only the first read of an event may store the validated value, which later replays then get as it is.
         # `SEEN` is recorded once the body has got the event, so this has to be read before the wait.
         is_first_read = not replay.entries.get(call.entry_key, {}).get(SEEN)

@@ -67,12 +67,15 @@ class EventReceiver:
         # By name and index: why the events since the last one that was taken do not fit.
         self._skipped: defaultdict[str, dict[int, str]] = defaultdict(dict)
 
-    async def take(self, call: Call, kind: ValueType, timeout: float | None) -> Entry:
+    async def take(self, call: Call, kind: ValueType, timeout: float | None, *, asks_caller: bool) -> Entry:
         """Wait for the next event that is of this `kind`. One that was sent in time counts, however late it is read."""
         replay = self._replay
         name = call.name
         writer = self._replay.writer
         until = await _begin(replay, call, timeout)
+        if replay.entries[call.entry_key].get("asks_caller", False) != asks_caller:
+            replay.record(call, asks_caller=asks_caller)
+            await writer.flush()
         skipped = self._skipped[name]
         special = _describe_special_event(name)
         awaited = special or f"event {name!r}"
