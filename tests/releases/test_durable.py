@@ -1148,6 +1148,16 @@ async def test_a_thread_of_a_graph_keeps_its_state_and_the_change_of_its_interru
 
 
 @since(0, 10)
+async def test_an_edit_takes_a_graph_back_to_the_state_before_its_latest_finished_turn(upgrade):
+    shop = upgrade(programs_0_10.GraphCarts)
+    [interrupted] = [task for task in shop.app.tasks.list_tasks() if task.objective == "Add figs"]
+    shop.app.tasks.cancel_task(interrupted.id)
+    async with shop.app.workers():
+        answers = [await shop.say("m2", "Add rice"), await shop.say("m2", "Add oats")]
+    assert [*map(programs_0_5.text_of, answers)] == ["tea rice", "tea oats"]
+
+
+@since(0, 10)
 async def test_a_graph_finds_all_its_memories_in_their_order(upgrade):
     clinic = upgrade(programs_0_10.GraphMemories)
     before = clinic.effects

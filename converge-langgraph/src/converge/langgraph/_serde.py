@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from copy import copy
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.types import Send
@@ -62,9 +62,13 @@ def _dump_refused_parts(value: object) -> object:
         return _with_argument(value, _dump_refused_parts(value.arg))
     if type(value) is list:
         return [*map(_dump_refused_parts, value)]
-    if type(value) is dict and all(type(key) is str for key in value):
+    if _is_dict_of_names(value):
         return {key: _dump_refused_parts(item) for key, item in value.items()}
     return {_PART: pack(dump_value(value))}
+
+
+def _is_dict_of_names(value: object) -> TypeGuard[dict[str, object]]:
+    return type(value) is dict and {*map(type, value)} <= {str}
 
 
 def _load_parts(value: object) -> object:
