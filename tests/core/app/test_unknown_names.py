@@ -89,9 +89,8 @@ async def test_the_worker_refuses_limits_under_a_mistyped_name_from_a_submitter_
     @app.task
     async def settle() -> None: ...
 
-    app.add("desk", LLMAgent, MODEL)
-    app.add("clerk", Clerk)
-    async with app:
+    app.add("desk", LLMAgent, MODEL, capabilities=["filing"])
+    async with app.workers():
         task_id = TaskSubmitter(app.tasks).submit(name, {}, may={"payback": {"euros": {"max": 50}}})
         await eventually(lambda: app.tasks.get_task(task_id).state.is_final)
         assert "no 'payback', so its limits would not hold for 'pay_back'" in app.tasks.get_task(task_id).error
@@ -99,7 +98,7 @@ async def test_the_worker_refuses_limits_under_a_mistyped_name_from_a_submitter_
 
 async def test_a_grant_may_limit_both_names_of_a_renamed_step(app):
     limits = {"euros": {"max": 50}}
-    async with app:
+    async with app.workers():
         assert await app.agents["refund"].options(may={"payback": limits, "pay_back": limits}).submit() is None
 
 

@@ -8,7 +8,6 @@ from converge.core.tools import current_call
 from converge.extensions.llm._guard.guard import Guard
 from converge.extensions.llm._guard.inner_calls import InnerCall
 from converge.runtime.errors import Refused
-lazy from converge.core._running_task import InnerRequest
 lazy from converge.core.tools import ToolCall
 lazy from converge.extensions.llm._relay.tool_call import MarkedCall
 
@@ -25,11 +24,8 @@ class MarkedInnerCall(InnerCall):
     def __init__(self, call: MarkedCall) -> None:
         arguments = {name: _as_shown(value) for name, value in call.counted_arguments.items()}
         super().__init__(call.name, arguments, check_grants=relay_owner.get() is not None, is_inferred=True)
-        self._key = call.memo.key
-
-    def _request(self, outer: ToolCall) -> InnerRequest:
         # With another key, a task that an earlier release has begun would pay twice.
-        return super()._request(outer)._replace(key=self._key)
+        self._given_key = call.memo.key
 
     def _admit(self, outer: ToolCall) -> ToolCall:
         try:
@@ -43,7 +39,7 @@ def is_checked_already(tool: str) -> bool:
     call = current_call()
     if relay_owner.get() == call._once_key:  # that tool runs a further agent behind a relay
         return False
-    if call.tool == tool or call._inner is not None:
+    if call.tool == tool or call._inner_calls.may_record(call):
         return True
     guard = Guard.current()
     return InnerCall.is_enclosed() or (guard is not None and not guard.only_charges)
