@@ -472,7 +472,11 @@ class TestOpenAIAgents:
         server = agents.mcp.MCPServerStdio(command, client_session_timeout_seconds=60)
         model.calls = [("get_current_time", {"timezone": zone}) for zone in ("UTC", "Asia/Tokyo")]
         desk = SDK.build(model.url, "Help.", [], ()).clone(mcp_servers=[server])
-        first, second = (await ask(app, desk, may={"get_current_time": {"timezone": "Asia/Tokyo"}})).split(" | ")
+        ann = app.add("clerk", desk, per="app").options(
+            user="ann", may={"get_current_time": {"timezone": "Asia/Tokyo"}}
+        )
+        async with app:
+            first, second = (await ann.ask("Go.")).split(" | ")
         assert "it must be 'Asia/Tokyo'" in first
         assert "+09:00" in second
         assert model.offered() == {"get_current_time"}
