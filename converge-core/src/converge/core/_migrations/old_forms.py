@@ -52,10 +52,15 @@ def present_retention_times(stored: Any) -> Any:  # noqa: ANN401  # as stored
 
 def present_graph_state(state: Any) -> Any:  # noqa: ANN401  # as stored
     """Return the state of a session, with `has_fields` if it is a graph's. Up to 0.10, that field was missing."""
-    if not isinstance(state, dict) or state.keys() != {"langgraph"} or not isinstance(state["langgraph"], list):
-        return state
-    channels = [(record["ns"], *item) for record in state["langgraph"] for item in record.get("values", {}).items()]
-    return state | {"has_fields": any(_is_field_with_value(*channel) for channel in channels)}
+    match state:
+        case {"langgraph": list(records), **others} if not others:
+            return state | {"has_fields": any(map(_has_field_with_value, records))}
+    return state
+
+
+def _has_field_with_value(record: dict[str, Any]) -> bool:
+    channels = record.get("values", {})
+    return any(_is_field_with_value(record["ns"], *channel) for channel in channels.items())
 
 
 def _is_field_with_value(subgraph: str, name: str, difference: list[Any]) -> bool:

@@ -1,4 +1,4 @@
-"""Whether the texts of a tool's result only repeat its structured data, as many servers write them for older clients."""
+"""Whether the texts of a result only repeat its structured data, as many servers write them for older clients."""
 
 import json
 lazy from collections.abc import Hashable, Iterable

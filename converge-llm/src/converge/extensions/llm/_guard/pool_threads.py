@@ -24,7 +24,7 @@ def find_submitter() -> Context | None:
 @cache  # once
 def follow_submitters() -> None:
     """Hook `ThreadPoolExecutor.submit`."""
-    original = ThreadPoolExecutor.submit
+    original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(original)
     def submit(pool: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
