@@ -90,7 +90,7 @@ async def test_a_no_counts_after_a_deploy_has_dropped_the_rule(till, later):
         request = await till.request()
     till.approvals.deny(request.id, by="carol")
     async with till.deploy(till.refund(), later):
-        assert "carol denied" in str(await till.cashier.handle(handle.id))
+        assert f"{'carol' if till.caller == 'step' else 'a person'} denied" in str(await till.cashier.handle(handle.id))
     assert till.paid == []
 
 
@@ -135,7 +135,19 @@ async def test_a_no_to_a_call_that_had_begun_under_a_higher_limit_says_that_it_m
         await eventually(lambda: till.paid)
     async with till.deploy(refund, lambda euros: euros > 50):
         till.approvals.deny((await till.request()).id, by="carol")
-        assert "carol denied it. An earlier try may have taken effect" in str(await till.cashier.handle(handle.id))
+        said = str(await till.cashier.handle(handle.id))
+    reviewer = "carol" if till.caller == "step" else "a person"
+    assert f"{reviewer} denied it. An earlier try may have taken effect" in said
+
+
+@pytest.mark.parametrize("caller", AGENTS)
+async def test_a_model_learns_why_a_call_was_denied_but_not_who_of_the_staff_has_denied_it(till):
+    async with till.deploy(till.refund()):
+        handle = await till.submit(40)
+        till.approvals.deny((await till.request()).id, by="staff:carol", reason="too much")
+        said = str(await till.cashier.handle(handle.id))
+    assert "a person denied it: too much" in said
+    assert "carol" not in said
 
 
 def times(factor):

@@ -10,14 +10,17 @@ import agents
 import numpy as np
 import pydantic_ai
 import pytest
-from agents.testing import ScriptedModel, function_call
+from agents.testing import ScriptedModel, assistant_message, function_call
 from langchain_core.messages import HumanMessage
 from langgraph.graph import START, StateGraph
 from langgraph.types import Send
 
 from converge.app import App, TaskFailed, current_call
+from converge.coordination.approvals import Approvals
+from converge.extensions.llm import Blocked
 from converge.runtime.errors import ConfigError
 from tests.agent_contract.desk import FRAMEWORKS, Desk
+from tests.mcp.conftest import eventually
 
 URL = "https://shop.example/a.png"
 BLOCKS = [{"type": "text", "text": "What is it?"}, {"type": "image_url", "image_url": {"url": URL}}]
@@ -187,3 +190,106 @@ load_value(dump_value({1: (decimal.Decimal(2),)}))
 assert "numpy" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("kind", ["input", "output"])
+def test_a_tripwire_names_its_guardrail_and_its_class_but_not_what_it_has_found(kind):
+    def no_homework(_context, _agent, _text):
+        return agents.GuardrailFunctionOutput(output_info="card 4111", tripwire_triggered=True)
+
+    guardrails = {f"{kind}_guardrails": [getattr(agents, f"{kind}_guardrail")(no_homework)]}
+    app = App()
+    desk = app.add("desk", agents.Agent("desk", model=ScriptedModel([[assistant_message("4")]]), **guardrails))
+    with pytest.raises(TaskFailed, match=r"no_homework") as failed:
+        app.run(desk.ask("2 + 2?"))
+    assert failed.value.raised(Blocked)
+    assert failed.value.raised(getattr(agents, f"{kind.title()}GuardrailTripwireTriggered"))
+    assert "4111" not in failed.value.reason
+
+
+def test_a_guardrail_of_the_agents_sdk_can_block_with_words_for_the_user():
+    @agents.input_guardrail
+    def no_homework(_context, _agent, _text):
+        raise Blocked("No homework, please.")
+
+    app = App()
+    model = ScriptedModel([[assistant_message("4")]])
+    desk = app.add("desk", agents.Agent("desk", model=model, input_guardrails=[no_homework]))
+    with pytest.raises(TaskFailed) as failed:
+        app.run(desk.ask("2 + 2?"))
+    assert (failed.value.reason, failed.value.raised(Blocked)) == ("No homework, please.", True)
+
+
+def test_the_caller_recognises_the_limit_of_a_framework():
+    def look() -> str:
+        """Look."""
+        return "nothing"
+
+    model = ScriptedModel([[function_call("look", {}, call_id="1")]])
+    limits = {"usage_limits": pydantic_ai.UsageLimits(request_limit=1)}
+    app = App()
+    first = app.add("first", agents.Agent("first", model=model, tools=[agents.function_tool(look)]), max_turns=1)
+    second = app.add("second", pydantic_ai.Agent("test", tools=[look]), run=limits)
+    for desk, kind in [(first, agents.MaxTurnsExceeded), (second, pydantic_ai.UsageLimitExceeded)]:
+        with pytest.raises(TaskFailed) as failed:
+            app.run(desk.ask("Look."))
+        assert failed.value.raised(kind)
+
+
+async def test_the_formatter_of_the_agents_sdk_words_a_denial():
+    @agents.function_tool(needs_approval=True)
+    def mail() -> str:
+        return "sent"
+
+    model = ScriptedModel([[function_call("mail", {}, call_id="1")]])
+    agent = agents.Agent("desk", model=model, tools=[mail], tool_use_behavior="stop_on_first_tool")
+    config = agents.RunConfig(tool_error_formatter=lambda error: f"{error.kind}: no {error.tool_name}")
+    app = App()
+    desk = app.add("desk", agent, run_config=config)
+    async with app.workers():
+        handle = desk.submit("Write to her.")
+        approvals = Approvals(app.tasks.store)
+        await eventually(approvals.waiting)
+        approvals.deny(approvals.waiting()[0].id, by="carol")
+        assert await handle == "approval_rejected: no mail"
+
+
+STRICT_GRAPH = """
+from typing import TypedDict
+from langgraph.graph import START, StateGraph
+from langgraph.types import interrupt
+from pydantic import BaseModel
+from converge.app import App
+
+class Part(BaseModel):
+    title: str
+
+class Outer(TypedDict):
+    topic: str
+
+class Inner(Outer):
+    part: Part
+
+def plan(state):
+    return {"part": Part(title=state["topic"])}
+
+def write(state):
+    return {"topic": interrupt("Which word?") + state["part"].title}
+
+inner = StateGraph(Inner).add_sequence([plan, write]).add_edge(START, "plan").compile()
+app = App()
+writer = app.add("writer", StateGraph(Outer).add_node("draft", inner).add_edge(START, "draft").compile())
+
+async def main():
+    handle = await writer.submit("tea").stored()
+    await handle.send("draft", "green ")
+    print(await handle)
+
+app.run(main())
+"""
+
+
+def test_a_graph_gets_the_classes_of_its_state_back_under_strict_msgpack(monkeypatch):
+    monkeypatch.setenv("LANGGRAPH_STRICT_MSGPACK", "true")
+    ran = subprocess.run([sys.executable, "-c", STRICT_GRAPH], capture_output=True, text=True, check=False)
+    assert (ran.stdout, ran.stderr) == ("{'topic': 'green tea'}\n", "")

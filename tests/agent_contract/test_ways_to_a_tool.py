@@ -425,7 +425,7 @@ async def test_each_way_enforces_each_rule_or_refuses_with_the_cure(way, rule, c
     payments = {"none": [40] * 3, "approval": [40], "approval by a rule": [400, 40], "grant": [], "total": [40] * 2}
     if WAYS[way].hides_rule:
         payments["approval by a rule"] = [400]
-    reasons = {"approval": "staff denied", "grant": "does not allow refund", "total": "20 is left"}
+    reasons = {"approval": "denied it", "grant": "does not allow refund", "total": "20 is left"}
     reasons["approval by a rule"] = reasons["approval"]
     assert paid == payments[rule], said
     if rule in reasons:

@@ -139,7 +139,7 @@ async def test_a_rule_asks_only_about_its_calls_and_each_call_runs_once(build):
     assert sorted(shown, key=str) == [{"euros": 200, "fee": 1}, {"euros": 300, "fee": 1}]
     assert sorted(ran, key=str) == [(200, 1), (5, 1), "mail"]
     assert told(model)[:3] == ["sent", "wired 5", "wired 200"]
-    assert "ann denied it" in told(model)[3]
+    assert "a person denied it" in told(model)[3]
     assert "valid integer" in told(model)[4]
 
 

@@ -55,7 +55,7 @@ async def test_a_denied_action_does_not_run_and_the_model_is_told(app, store, mo
         Approvals(store).deny(asked["wipe"].id, by="ann", reason="too much")
         assert await handle == "Done."
     assert (done, len(model.calls), len(Approvals(store).all())) == ([5], 2, 2)
-    assert any("ann denied it: too much" in message.text for message in model.calls[1])
+    assert any("a person denied it: too much" in message.text for message in model.calls[1])
 
 
 async def test_a_review_that_is_no_yes_or_no_waits_for_an_event(app):

@@ -121,7 +121,7 @@ def test_the_names_of_files_are_checked():
     [
         ("ann", "my password", 'ann denied it"'),
         ("ann", "card 4111", "ann denied it: card [card]"),
-        ("staff", "ask for the password", "staff denied it: ask for the password"),
+        ("staff", "ask for the password", "a person denied it: ask for the password"),
     ],
 )
 def test_the_reason_for_which_the_user_denies_a_call_is_checked(by, reason, told):

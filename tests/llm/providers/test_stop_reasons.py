@@ -83,7 +83,7 @@ async def reply_of(provider, stream):
     [
         ("chat", {"stop", "tool_calls", "function_call"}),
         ("responses", {"completed", "call completed"}),
-        ("anthropic", {"end_turn", "stop_sequence", "tool_use"}),
+        ("anthropic", {"end_turn", "stop_sequence", "tool_use", "pause_turn"}),  # it pauses between whole blocks
         ("mistral", {"stop", "tool_calls"}),
     ],
 )

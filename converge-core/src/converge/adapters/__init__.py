@@ -9,12 +9,14 @@
 - `dump_value` and `load_value` store a user's value, and `TaskInputs` reads those that a task was given.
 - `is_changed_by_validation` finds the values that must not be validated twice. `dump_result` keeps a result from that.
 - `receive_from_caller` waits for the answer to an agent's question.
+- `in_place_of` lets the caller recognise a framework's error that has ended the task.
 - `doubt_within` says whether a call with a key of the adapter's making may repeat a payment.
 
 `converge.extensions.llm.adapters` adds the history and the kept fields of a session, and the tools of a request.
 """
 
 from converge.adapters._caller import receive_from_caller
+from converge.adapters._errors import in_place_of
 from converge.adapters._keys import doubt_within, key_of
 from converge.adapters._state import adapter_state
 from converge.adapters._steps import AgentSteps, ReplyReused
@@ -36,6 +38,7 @@ __all__ = [
     "doubt_within",
     "dump_result",
     "dump_value",
+    "in_place_of",
     "is_changed_by_validation",
     "key_of",
     "load_value",

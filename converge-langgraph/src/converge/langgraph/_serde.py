@@ -5,6 +5,7 @@ from copy import copy
 from typing import Any, Final, TypeGuard
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Send
 lazy from langgraph.checkpoint.serde.base import SerializerProtocol
 
@@ -22,10 +23,17 @@ _KNOWN_PACKAGES: Final = ("builtins", "langchain_core", "langgraph")
 def serde_of(graph: Graph) -> SerializerProtocol:
     """Return the serializer that the graph's own checkpointer was given, or the default."""
     own = getattr(graph.checkpointer, "serde", BaseCheckpointSaver.serde)
-    return DefaultSerializer() if own is BaseCheckpointSaver.serde else own
+    if own is not BaseCheckpointSaver.serde:
+        return own
+    # Under `LANGGRAPH_STRICT_MSGPACK`, each graph lists the classes of its state, and no others may be loaded.
+    if not graph._serde_allowlist:
+        return DefaultSerializer()
+    graphs: list[Any] = [graph, *(subgraph for _, subgraph in graph.get_subgraphs(recurse=True))]
+    classes = [name for part in graphs for name in getattr(part, "_serde_allowlist", None) or ()]
+    return DefaultSerializer().with_msgpack_allowlist(classes)
 
 
-class DefaultSerializer:
+class DefaultSerializer(JsonPlusSerializer):
     """LangGraph's serializer, except for values that a second validation would change, and those that it refuses."""
 
     def dumps_typed(self, obj: object) -> tuple[str, bytes]:
@@ -33,8 +41,8 @@ class DefaultSerializer:
         if is_changed_by_validation(_own_objects(obj)):
             return _EXACT, pack(dump_value(obj))
         with suppress(TypeError):  # it refuses a number of numpy, for one
-            return BaseCheckpointSaver.serde.dumps_typed(obj)
-        kind, packed = BaseCheckpointSaver.serde.dumps_typed(_dump_refused_parts(obj))
+            return super().dumps_typed(obj)
+        kind, packed = super().dumps_typed(_dump_refused_parts(obj))
         return _MIXED + kind, packed
 
     def loads_typed(self, data: tuple[str, bytes]) -> Any:  # noqa: ANN401  # any value of a state
@@ -42,7 +50,7 @@ class DefaultSerializer:
         kind, packed = data
         if kind == _EXACT:
             return _load_exact(packed)
-        value = BaseCheckpointSaver.serde.loads_typed((kind.removeprefix(_MIXED), packed))
+        value = super().loads_typed((kind.removeprefix(_MIXED), packed))
         return _load_parts(value) if kind.startswith(_MIXED) else value
 
 
