@@ -5,10 +5,11 @@ lazy from collections.abc import Callable
 import pytest
 
 from converge.coordination.task_manager import TaskManager
+from converge.core.store import VersionedStore
 from converge.core.task import Task, TaskState
 from tests.core.coordination.conftest import ManualClock
+lazy from converge.core._jitter import with_jitter
 lazy from converge.core.plain import Plain
-lazy from converge.core.store import VersionedStore
 
 pytestmark = pytest.mark.quick
 
@@ -90,9 +91,9 @@ def test_a_pause_is_as_long_on_a_host_with_a_wrong_clock(
     assert hosts.here.claim("a", "t")
     hosts.here.fail_task("t", "no", agent_id="a")
     assert not hosts.there.claim("b", "t")
-    hosts.advance(59)
+    hosts.advance(with_jitter(60, "t#1") - 1)
     assert hosts.there.list_pending_tasks() == []
-    hosts.advance(1)
+    hosts.advance(1.01)
     assert hosts.there.claim("b", "t")
 
 

@@ -1,5 +1,6 @@
 """Tasks that wait: for other tasks, and for the end of a pause."""
 
+from itertools import pairwise
 lazy from collections.abc import Callable
 
 import pytest
@@ -157,7 +158,7 @@ def test_a_failed_attempt_is_tried_again_after_a_pause_that_doubles(manager: Tas
         assert listed(manager) == []
         assert manager.claim("b", "t") is False
         assert not manager.sync()
-        clock.advance(1)
+        clock.advance(1 + pause / 2)  # the most that jitter adds
         assert manager.sync()
         assert listed(manager) == ["t"]
     assert manager.claim("a", "t")
@@ -177,7 +178,7 @@ def test_a_pause_is_kept_by_a_manager_that_opens_later_and_told_when_it_is_over(
     later.poll()
     told.clear()
     assert later.poll() is False
-    clock.advance(5)
+    clock.advance(7.5)
     assert later.poll() is True
     assert told == [1]
     assert listed(later) == ["t"]
@@ -190,8 +191,22 @@ def test_a_paused_task_that_is_cancelled_does_not_come_back(manager: TaskManager
     manager.fail_task("t", "broken", agent_id="a")
     assert listed(manager) == []
     assert manager.cancel_task("t")
-    clock.advance(6)
+    clock.advance(8)
     assert listed(manager) == []
+
+
+def test_tasks_that_fail_together_do_not_return_together(manager: TaskManager, clock: ManualClock) -> None:
+    for number in range(100):
+        manager.submit(Task(id=f"t{number}", constraints={"max_retries": 1, "retry_backoff_sec": 10}))
+        manager.claim("a", f"t{number}")
+        manager.fail_task(f"t{number}", "broken", agent_id="a")
+    clock.advance(9.99)
+    counts = [len(listed(manager))]
+    for _ in range(5):
+        clock.advance(1.01)
+        counts.append(len(listed(manager)))
+    assert (counts[0], counts[-1]) == (0, 100)
+    assert max(later - earlier for earlier, later in pairwise(counts)) < 35
 
 
 @pytest.mark.parametrize("pause", [-1, float("nan"), float("inf"), "1", True])
@@ -200,12 +215,12 @@ def test_a_pause_that_makes_no_sense_is_refused(pause: object, manager: TaskMana
         manager.submit(Task(id="t", constraints={"retry_backoff_sec": pause}))  # type: ignore[dict-item]  # the point
 
 
-def test_the_longest_pause_is_an_hour(manager: TaskManager, clock: ManualClock) -> None:
+def test_the_longest_pause_is_an_hour_and_its_jitter(manager: TaskManager, clock: ManualClock) -> None:
     manager.submit(Task(id="t", constraints={"max_retries": 100, "max_attempts": 200, "retry_backoff_sec": 3000}))
     for _ in range(80):
         assert manager.claim("a", "t")
         manager.fail_task("t", "broken", agent_id="a")
-        clock.advance(3600)
+        clock.advance(5400)
     assert manager.claim("a", "t")
 
 

@@ -116,9 +116,10 @@ def test_a_release_is_no_attempt_and_pauses_longer_each_time() -> None:
     current, pauses = record(max_attempts=1), []
     for attempt in range(1, 14):
         current = current.claim("a", NOW).release("a", attempt, 0.0, NOW)
-        pauses.append(round((current.not_before or NOW) - NOW, 1))
+        pauses.append(round((current.not_before or NOW) - NOW, 3))
     assert (current.state, current.failures) == ("pending", 0)
-    assert pauses == [0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30, 30, 30]
+    for pause, least in zip(pauses, [0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30, 30, 30], strict=True):
+        assert least <= pause <= 1.5 * least
     assert current.claim("a", NOW).release("a", 14, 5.0, NOW).not_before == NOW + 5
     assert current.claim("a", NOW).expire(NOW).error == "lease expired at attempt 1 of 1"
 
@@ -130,7 +131,7 @@ def test_a_record_without_a_count_of_releases_begins_with_no_pause() -> None:
 
 def test_a_long_pause_is_logged_in_whole_seconds() -> None:
     failed = record(max_retries=1, retry_backoff_sec=86_400).claim("a", NOW).fail("a", 1, "quota", NOW)
-    assert str(failed.failed_attempt()).endswith("quota; again in 86400 s")
+    assert str(failed.failed_attempt()).endswith(f"quota; again in {failed.not_before - NOW:.0f} s")
 
 
 @pytest.mark.parametrize(

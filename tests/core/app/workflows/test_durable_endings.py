@@ -33,8 +33,8 @@ async def test_the_tries_of_a_step_share_a_key_and_a_long_backoff_parks_the_task
         assert (shop.state, shop.world.effects) == ("pending", "book")
     assert await shop.finish() == 3
     first, second = (later - earlier for earlier, later in itertools.pairwise(shop.world.times))
-    assert 50 <= first <= 101
-    assert 100 <= second <= 201
+    assert 100 <= first <= 151
+    assert 200 <= second <= 301
     assert len(shop.world.keys_of("book")) == 1
 
 

@@ -7,8 +7,9 @@ lazy from datetime import timedelta
 
 from converge.app._endings import GiveUp, Retry
 from converge.app._options import seconds_of
+from converge.core._jitter import with_jitter
 from converge.core._user_code import call_user_code
-from converge.core.clock import backoff, with_jitter
+from converge.core.clock import backoff
 from converge.runtime._work.plain_waits import PlainWaits, enclosing_waits
 
 _MAX_PAUSE_SEC = 3_600.0  # as for tasks
