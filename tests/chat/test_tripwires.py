@@ -74,7 +74,7 @@ def test_each_tripwire_declines_its_task_and_the_chat_shows_a_neutral_sentence(d
     with pytest.raises(TaskFailed) as failed:
         added[name].handle(answer["id"]).result()
     assert failed.value.raised(Blocked)
-    assert failed.value.reason == REASONS[name]
+    assert failed.value.reason == f"{REASONS[name]} ({'trip_at_tool' if name.startswith('tool') else 'trip'})"
     view = StoreView(desk.app.tasks.store)
     assert view.status(view.task(answer["id"])) == "declined"
 

@@ -139,7 +139,7 @@ class Scenarios:
         assert (await way.run(jobs.plain, user="ann")).result[0] == "ann"
 
     async def tenant(self, way):
-        assert (await way.run(jobs.plain, tenant="acme"))._chain.tenant == "acme"
+        assert (await way.run(jobs.plain, tenant="acme"))._chain.named_tenant == "acme"
 
     async def may(self, way):
         task = await way.run(jobs.order, may={"charge": {"tag": "another"}})

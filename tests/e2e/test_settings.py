@@ -105,6 +105,15 @@ def ends_with_the_probe(run):
     return run.process.returncode == 0
 
 
+def serves_one_user_for_two_tenants(run):
+    tasks = TaskManager(run.store)
+    for tenant in ("acme", "bolt"):
+        if tasks.get_task(tenant) is None:
+            grants = [{"to": "elsewhere", "at": 1, "user": "ann", "tenant": tenant}]
+            tasks.submit(Task(tenant, required_capabilities=["elsewhere"], constraints={"grants": grants}))
+    return all(f"task {tenant} waits for a person to approve 'ReportTask'" in run.log for tenant in ("acme", "bolt"))
+
+
 def waits_at_the_stop(run):
     if (task := TaskManager(run.store).get_task("long")) is None:
         TaskManager(run.store).submit(Task("long", required_capabilities=["helper"]))
@@ -154,6 +163,7 @@ TABLE = {
         Row("run.task_processes.count", 7, "concurrency 7", (WORK,), "[run.task_processes]"),
         of_agent("1.function", "jobs:helper", "started .*helper"),
         Row("run.app", "jobs", "started elsewhere", (WORK,)),
+        Row("run.global_user_ids", True, serves_one_user_for_two_tenants, (WORK,)),
         Row("run.grace_sec", 0.1, waits_at_the_stop, (WORK,)),  # last, because it ends the run
     ],
     "processes": [

@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 
 from converge.app import App, Limit, Retry, TaskFailed, Worker, emit, receive, sleep
+from converge.core._jitter import with_jitter
 from converge.core.agent import Agent
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
@@ -101,12 +102,14 @@ class Echo(Worker):
 
 
 async def backoff(app, seconds):
-    await assert_ends_after(app, raising_once(app, OSError(), retries=1, backoff=seconds).submit(), seconds)
+    handle = raising_once(app, OSError(), retries=1, backoff=seconds).submit()
+    await assert_ends_after(app, handle, with_jitter(seconds, f"{handle.id}#1"))
 
 
 async def backoff_with_the_retries_of_a_submitter(app, seconds):
     flaky = raising_once(app, OSError(), backoff=seconds)
-    await assert_ends_after(app, flaky.handle(TaskSubmitter(app.tasks).submit("flaky", {}, retries=1)), seconds)
+    handle = flaky.handle(TaskSubmitter(app.tasks).submit("flaky", {}, retries=1))
+    await assert_ends_after(app, handle, with_jitter(seconds, f"{handle.id}#1"))
 
 
 async def retry_after(app, seconds):
@@ -443,7 +446,7 @@ async def run_through(app, endings, first):
 
     handle = job.submit()
     while not handle.status().is_final:
-        await work(app, 0.25)
+        await work(app, 0.09)  # shorter than any pause, so that no attempt begins just as the workers stop
         await asyncio.sleep(app.tasks.due_in() or 0)
     view = StoreView(app.tasks.store)
     return pauses, view.sentence(view.task(handle.id))
@@ -455,7 +458,9 @@ def test_any_mix_of_waits_stops_retries_and_failures_has_the_pauses_of_the_oracl
     endings = chance.choices(["fail", "retry", "retry later", "sleep", "stop"], [3, 5, 1, 2, 2], k=chance.randrange(28))
     first = chance.choice([0, 1, 1_000, HOUR, DAY])
     pauses, why = simulate(run_through, endings, first)
-    assert pauses == pytest.approx([*expected_pauses(endings, first)], abs=0.09)
+    for ending, pause, least in zip(endings, pauses, expected_pauses(endings, first), strict=True):
+        most = 1.5 * least if ending in ("fail", "retry") else least  # only these have jitter
+        assert least - 0.09 <= pause <= most + 0.09
     attempts = endings.count("fail") + 1
     assert why == f"Failed{f' on attempt {attempts}' if attempts > 1 else ''}: OSError: down."
 
@@ -464,5 +469,6 @@ def test_any_mix_of_waits_stops_retries_and_failures_has_the_pauses_of_the_oracl
 def test_waits_that_have_left_the_history_count_no_more_than_others():
     endings = ["retry", "retry", *["sleep", "stop"] * 30, "retry", "fail"]
     pauses, why = simulate(run_through, endings, 5)
-    assert pauses[-2:] == pytest.approx([0.2, 5], abs=0.09)
+    assert 0.2 <= pauses[-2] < 0.39
+    assert 5 <= pauses[-1] < 7.59
     assert why == "Failed on attempt 2: OSError: down."

@@ -397,7 +397,8 @@ def test_the_pauses_grow_from_a_tenth_of_a_second_to_some_ten_seconds() -> None:
         _, attempt = waiting.next()
         assert attempt is not None
         assert attempt.failures == failures
-    assert pauses == pytest.approx([0.1, 0.5, 2.5, 12.5, 12.5, 12.5, 12.5])
+    for pause, least in zip(pauses, [0.1, 0.5, 2.5, 12.5, 12.5, 12.5, 12.5], strict=True):
+        assert least < pause < 1.5 * least
     assert waiting.due_in() is None
     assert not waiting.has_due
 

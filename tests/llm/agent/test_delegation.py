@@ -467,7 +467,7 @@ def test_the_error_of_a_tool_does_not_show_a_hidden_input(inputs):
     app, model = App("memory"), delegating("orders")
     lead = app.add("lead", LLMAgent, model, tools=[orders], hidden=["user"])
     told = run(app, lambda: lead.ask("List them.", **inputs))
-    assert ("KeyError: '<user>'" if inputs == {"user": "secret-77"} else "'user' is missing or invalid") in told
+    assert ("KeyError: '<hidden>'" if inputs == {"user": "secret-77"} else "'user' is missing or invalid") in told
     assert not any(str(value) in shown(model) for value in inputs.values())
 
 

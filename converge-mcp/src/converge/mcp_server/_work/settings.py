@@ -55,6 +55,7 @@ def describe_unused(config: Config, pool_id: str) -> str:
         "[run] processes": run.processes > 1,
         "[run] until": run.until,
         "[run] only": run.only,
+        "[run] global_user_ids": run.global_user_ids,
         "[run] dashboard": run.dashboard,
         "[run] grace_sec": run.grace_sec is not None,
         "[run.task_processes]": run.task_processes != RunConfig().task_processes,
