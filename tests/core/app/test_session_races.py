@@ -91,6 +91,17 @@ def test_of_racing_replacements_the_last_stays(race):
     assert len(race.effects()) == 2 * ROUNDS
 
 
+@pytest.mark.soak_except("postgres")
+def test_of_racing_stops_one_stays_and_runs_after_the_cleanup(race):
+    for number in range(3):
+        session = f"chat {number}"
+        first = race.occupy(session)
+        task_ids = race.submit("hold", f"edit {number}", session=session, if_busy="stop", delay=0.5)
+        tasks = race.ended([first, *task_ids])
+        (last,) = [task.result for task in tasks if task.state is not TaskState.CANCELLED]
+        assert race.effects()[-3:] == [f"hold {session} 0", f"undo hold {session} 0", last]
+
+
 @pytest.mark.soak_cases("sqlite-in_thread-wait", "postgres-in_thread-wait")
 @pytest.mark.parametrize("if_busy", ["wait", "join", "replace"])
 @pytest.mark.parametrize("name", ["in_thread", "in_process"])

@@ -1,4 +1,4 @@
-"""Tasks of a session wait for each other, join each other or replace each other."""
+"""Tasks of a session wait for, join, replace or stop each other."""
 
 import asyncio
 from contextlib import closing
@@ -41,6 +41,7 @@ class Jobs:
         self.wait = job.options(session="s")
         self.join = self.wait.options(if_busy="join")
         self.replace = self.wait.options(if_busy="replace")
+        self.stop = self.wait.options(if_busy="stop")
 
 
 @pytest.fixture
@@ -75,7 +76,7 @@ async def test_a_cleanup_comes_before_the_next_task(jobs, text):
     assert jobs.log == [text, f"undo {text}", "c"]
 
 
-@pytest.mark.parametrize("if_busy", ["join", pytest.param("replace", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("if_busy", ["join", pytest.param("replace", marks=pytest.mark.soak), "stop"])
 async def test_a_cleanup_is_neither_joined_nor_replaced(jobs, if_busy):
     async with jobs.app:
         first = jobs.wait.submit("a")
@@ -153,6 +154,42 @@ def test_replace_leaves_a_task_that_was_only_just_claimed_and_keeps_the_queue_sh
     assert len(jobs.app.tasks.store.list("task-turn:")) == 2
 
 
+@pytest.mark.parametrize("is_subtask", [False, True])
+async def test_stop_cancels_begun_and_waiting_tasks_and_runs_after_their_cleanup(jobs, is_subtask):
+    @jobs.app.workflow
+    async def parent(text: str) -> str:
+        return await jobs.stop.submit(text)
+
+    async with jobs.app:
+        earlier = jobs.wait.submit_many(["a", "b"])
+        await asyncio.sleep(5)
+        assert await (parent if is_subtask else jobs.stop).submit("c") == "c"
+        for handle in earlier:
+            with pytest.raises(TaskFailed, match="replaced by task"):
+                await handle
+    assert jobs.log == ["a", "undo a", "c"]
+
+
+def test_stop_keeps_the_queue_short(jobs):
+    for text in "abc":
+        jobs.stop.submit(text)
+    assert len(jobs.app.tasks.store.list(TURN)) == 1
+
+
+async def test_a_task_does_not_stop_its_parent(jobs):
+    @jobs.app.workflow
+    async def count(number: int) -> None:
+        if number:
+            await count.options(session="s", if_busy="stop", detached=True).submit(number - 1).stored()
+        await sleep("work", 5)
+        jobs.log.append(number)
+
+    async with jobs.app:
+        count.options(session="s").submit(1)
+        await asyncio.sleep(60)
+    assert jobs.log == [1, 0]
+
+
 async def test_a_repeated_key_and_a_retry_replace_nothing(jobs):
     async with jobs.app:
         first = jobs.replace.options(key="k").submit("a")
@@ -197,7 +234,7 @@ def test_a_join_that_sees_only_the_later_of_two_racing_tasks_takes_the_earlier(j
     assert jobs.app.tasks.get_task(joined.id).inputs == {"text": "earlier"}
 
 
-@pytest.mark.parametrize("if_busy", ["join", pytest.param("replace", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("if_busy", ["join", pytest.param("replace", marks=pytest.mark.soak), "stop"])
 async def test_no_call_reaches_the_task_of_another_user(jobs, if_busy):
     call = jobs.wait.options(if_busy=if_busy)
     async with jobs.app:
@@ -277,10 +314,11 @@ async def test_a_replay_finds_the_joined_task_after_retention(jobs):
         assert jobs.app.tasks.store.list("task-wanted:") == []
 
 
-async def test_neither_a_replay_nor_a_retry_brings_back_a_replaced_subtask(jobs):
+@pytest.mark.parametrize("if_busy", ["replace", "stop"])
+async def test_neither_a_replay_nor_a_retry_brings_back_a_replaced_subtask(jobs, if_busy):
     @jobs.app.workflow
     async def parent() -> None:
-        jobs.replace.options(delay=500).submit("old")
+        jobs.wait.options(if_busy=if_busy, delay=500).submit("old")
         await sleep("one", 100)
         await sleep("two", 100)
 

@@ -100,7 +100,7 @@ class Constraints(TypedDict, total=False, closed=True):
     # -- its session, and the chat that shows it
     session: str
     """The session in which it is a turn. From the option `session`. The handoff of a turn has a session of its own."""
-    if_busy: Literal["join", "replace"]
+    if_busy: Literal["join", "replace", "stop"]
     """What it does with the open tasks of its session, in place of waiting. From the option `if_busy`.
 
     A retry and a cleanup drop it.

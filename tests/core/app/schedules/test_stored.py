@@ -170,7 +170,7 @@ async def test_a_deploy_changes_the_retries_and_limits_of_later_runs():
 
 async def test_what_cannot_be_applied_is_refused_and_stores_nothing():
     office = Office()
-    for option, value in {"key": "k", "deadline": datetime.now(UTC), "detached": False}.items():
+    for option, value in {"key": "k", "deadline": datetime.now(UTC), "detached": False, "if_busy": "stop"}.items():
         with pytest.raises(TypeError, match=option):
             office.report.options(**{option: value}).schedule("ann")
     for name in ("", "a\nb", "a" * 201):

@@ -84,6 +84,7 @@ def wait_for_turn(tasks: TaskManager, task: Task, waits_for_code: bool) -> TurnW
     """
     store = tasks._tasks
     own, version = store.last_known(task.id) or store.read_existing(task.id)
+    tasks._if_busy.finish_stopping(own)
     settled: set[str] = set()
     while True:
         before, after = entries_around(store, own)

@@ -273,7 +273,7 @@ class Subtask(Handle[R_co]):
                 replay.note(self._call, unsent=True)
             raise
         # Retention may delete the task of a key, which may be another's. A replacement must not be repeated.
-        if self._task.idempotency_key is not None or self._if_busy == "replace":
+        if self._task.idempotency_key is not None or self._if_busy in ("replace", "stop"):
             replay.record(self._call, stored=True)
         elif self._if_busy == "join":
             replay.record(self._call, stored=True, task=self._task.id, joined=self._task.id)
