@@ -27,7 +27,7 @@ def erase_name(store: VersionedStore, user: str, now: float) -> dict[str, str]:
     visited: set[str] = set()
     left = {}
     # A fold may have copied the name to a new record meanwhile.
-    while keys := {*_keys_of_user(store, user)} - visited:
+    while keys := {*keys_of_user(store, user)} - visited:
         for key in sorted(keys):
             if not erase_record(store, key):
                 left[key] = _IS_DAMAGED
@@ -35,7 +35,7 @@ def erase_name(store: VersionedStore, user: str, now: float) -> dict[str, str]:
     return left
 
 
-def _keys_of_user(store: VersionedStore, user: str) -> list[str]:
+def keys_of_user(store: VersionedStore, user: str) -> list[str]:
     """Return the keys of the records of `user` in all months. The first key of each month tells which there are."""
     owner = f"{digest(user)}:"
     keys = []

@@ -1,4 +1,4 @@
-"""Erasing a user from the records of converge-langgraph, which need not be installed where the erasure runs.
+"""Finding and erasing a user in the records of converge-langgraph, which need not be installed where this runs.
 
 An item of the long-term store is `langgraph-item:<digest of each label>.<digest of its key>`, with the value
 `[kind, data, writers]`. `writers` has the digest of each user whose tasks have written it, and "" for a task without
@@ -6,12 +6,13 @@ a user; the field may be missing. A thread of a `StoreCheckpointer` is the recor
 """
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 lazy from collections.abc import Iterator
 
 import msgpack
 
-from converge.coordination._tasks.ends.noted_records import how_to_delete, read_all
+from converge.coordination._tasks.ends.noted_records import how_to_delete
+from converge.coordination._tasks.ends.user_search import read_all
 from converge.core._user_notes import USERS, digest_of_user, user_digests_in
 lazy from converge.core.store import VersionedStore
 
@@ -24,11 +25,27 @@ _MAY_BE_OWN: Final = "{} has the user's id, and nothing says for whom it was wri
 _IS_THREAD: Final = "the user's tasks have written checkpoints to this thread of a graph"
 
 
-def erase_from_graphs(store: VersionedStore, user: str) -> dict[str, str]:
-    """Delete each item that only tasks of `user` have written, if a label of its namespace is the user's id.
+class GraphRecords(NamedTuple):
+    """What `find_in_graphs` has found."""
 
-    The namespace alone proves nothing: order 42 is not user 42. Returns by key why other records may be the user's.
+    own: dict[str, int]
+    """The version of each item that only tasks of the user have written, if a label of its namespace is the user's id.
+
+    The namespace alone proves nothing: order 42 is not user 42.
     """
+    doubtful: dict[str, str]
+    """By key, why other records may be the user's, and how to delete them."""
+
+
+def erase_from_graphs(store: VersionedStore, user: str) -> dict[str, str]:
+    """Delete the items that are the `own` ones of `user`. Returns by key why other records may be the user's."""
+    own, left = find_in_graphs(store, user)
+    deleted = store.delete_unchanged(own) if own else []
+    return left | dict.fromkeys(own.keys() - {*deleted}, "it has changed meanwhile; repeat this")
+
+
+def find_in_graphs(store: VersionedStore, user: str) -> GraphRecords:
+    """Return the items and threads of graphs that are, or may be, those of `user`."""
     user_digest = digest_of_user(user)
     own: dict[str, int] = {}
     left: dict[str, str] = {}
@@ -47,18 +64,15 @@ def erase_from_graphs(store: VersionedStore, user: str) -> dict[str, str]:
         elif _NOBODY in writers and _mentions(data, user):
             left[key] = how_to_delete(_MAY_BE_OWN.format(_name_of(data)), key)
 
-    deleted = store.delete_unchanged(own) if own else []
-    left |= dict.fromkeys(own.keys() - {*deleted}, "it has changed meanwhile; repeat this")
-
     for key, record, _ in read_all(store, THREAD):
         if isinstance(record, dict) and user_digest in user_digests_in(record.get(USERS)):
             thread = key.rpartition(":")[0] + ":"
             left[thread] = how_to_delete(_IS_THREAD, thread)
-    return left
+    return GraphRecords(own, left)
 
 
 def _name_of(data: object) -> str:
-    match _unpack(data):
+    match unpack_graph_data(data):
         case {"namespace": [*labels], "key": key}:
             return f"the item {key!r} in {tuple(labels)!r} of a graph's store"
     return "this item of a graph's store"
@@ -66,7 +80,7 @@ def _name_of(data: object) -> str:
 
 def _mentions(data: object, user: str) -> bool:
     """Return whether the namespace, key or value of an item has the id as a word: `user_42` does, and `421` not."""
-    item = _unpack(data)
+    item = unpack_graph_data(data)
     if not isinstance(item, dict):
         return isinstance(data, bytes) and user.encode(errors="surrogatepass") in data
     word = re.compile(rf"(?<![^\W_]){re.escape(user)}(?![^\W_])")
@@ -84,9 +98,9 @@ def _texts_in(value: object) -> Iterator[str]:
         yield str(value)
 
 
-def _unpack(data: object) -> object:
+def unpack_graph_data(data: object) -> object:
     """Return LangGraph's MessagePack as plain data, or None. An object becomes its class name and its fields."""
     try:
-        return msgpack.unpackb(data, ext_hook=lambda _code, fields: _unpack(fields), strict_map_key=False)
+        return msgpack.unpackb(data, ext_hook=lambda _code, fields: unpack_graph_data(fields), strict_map_key=False)
     except ValueError, TypeError:
         return None

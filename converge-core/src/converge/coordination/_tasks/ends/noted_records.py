@@ -1,32 +1,22 @@
 """Erasing the records beside tasks whose note has a user: polls, approvals, events, messages and schedules.
 
-An index would cost each of them a write, so an erasure reads all records of these kinds. It reads them as plain
-data, because the features that own them are in a higher layer. `core/_user_notes` describes the note.
+`UserSearch` finds them. What is still needed, or may serve others, is reported with the way to delete it.
 """
 
 from typing import Any, Final
-lazy from collections.abc import Callable, Collection, Iterator
+lazy from collections.abc import Callable, Collection
 
-from converge.core._grants.chain import user_of
+from converge.coordination._tasks.ends.user_search import MESSAGE_LOG
 from converge.core._lineage import first_id
-from converge.core._store.schedule_layout import SCHEDULE
-from converge.core._store.task_layout import EVENTS, TASK
-from converge.core._store.updates import batches_by_size, read_some
-from converge.core._user_notes import USERS, digest_of_user, user_digests_in
+from converge.core._store.task_layout import TASK
 from converge.core.store import update
 from converge.core.text import command_text, shell_quoted
+lazy from converge.coordination._tasks.ends.user_search import UserSearch
 lazy from converge.coordination._tasks.record import TaskRecord
 lazy from converge.core.plain import Plain
 lazy from converge.core.store import VersionedStore
 
-MAIL: Final = "mail:"
-_POOL_CALL: Final = "pool-call:"
-_BALLOT: Final = "ballot:"
 _OPEN_BALLOT: Final = "ballot-open:"
-_AUCTION: Final = "auction:"
-_APPROVAL: Final = "approval:"
-_DEAD_LETTER: Final = "dead-letter:"
-_MESSAGE_LOG: Final = "replay:messages"  # of the dashboard's listener "replay"
 _POLL_IS_OPEN: Final = "this record of an open vote or auction names the user; repeat this when that has ended"
 _POLL_IS_NEEDED: Final = "the open task {} may still need the result of this vote or auction"
 _APPROVAL_IS_OPEN: Final = "this request for approval is open; answer it, and repeat"
@@ -36,12 +26,11 @@ _IS_SCHEDULED: Final = "it was set for an event of the user; to delete it, run `
 
 
 class NotedRecords:
-    """One erasure of the records of `user`. `left` says by id or key why records stay. `now` is the Unix time."""
+    """One erasure of what `search` finds. `left` says by id or key why records stay. `now` is the Unix time."""
 
-    def __init__(self, user: str, store: VersionedStore, now: float) -> None:
+    def __init__(self, search: UserSearch, store: VersionedStore, now: float) -> None:
         self.left: dict[str, str] = {}
-        self._user = user
-        self._user_digest = digest_of_user(user)
+        self._search = search
         self._store = store
         self._now = now
 
@@ -53,9 +42,7 @@ class NotedRecords:
         """
         over: dict[str, str] = {}  # the id of the poll, by the key of a poll request
         open_polls: set[str] = set()
-        for key, call in self._dicts(_POOL_CALL):
-            if user_of(call.get("grants")) != self._user and not self._has_user(call):
-                continue
+        for key, call in self._search.poll_requests():
             caller = first_id(call["parent"][0]) if call.get("parent") else None
             is_abandoned = call["deadline"] <= self._now and caller not in staying
             if caller in ended or is_abandoned:
@@ -66,10 +53,8 @@ class NotedRecords:
 
         abandoned = {*over.values()}
         going: list[str] = []
-        for key, poll in [*self._dicts(_BALLOT), *self._dicts(_AUCTION)]:
+        for key, poll in self._search.polls(abandoned):
             poll_id = key.partition(":")[2]
-            if not self._has_user(poll) and poll_id not in abandoned:
-                continue
             is_running = poll_id not in abandoned and self._is_running(poll)
             if is_running or poll_id in open_polls:
                 self.left[key] = _POLL_IS_OPEN
@@ -81,7 +66,7 @@ class NotedRecords:
 
     def erase_approvals(self) -> None:
         """Delete the approvals that have outlived their tasks, and those of answers in polls."""
-        noted = {key: approval for key, approval in self._dicts(_APPROVAL) if self._has_user(approval)}
+        noted = dict(self._search.approvals())
         task_keys = {key: f"{TASK}{approval['task_id']}" for key, approval in noted.items() if approval.get("task_id")}
         stored_tasks = self._store.versions_of({*task_keys.values()}) if task_keys else {}
         going = []
@@ -96,24 +81,21 @@ class NotedRecords:
 
     def erase_messages(self) -> None:
         """Delete the dead letters, the expired mail, and the lines in the dashboard's log of messages."""
-        user_digest = self._user_digest.encode()
-        going = [key for key, letter in self._dicts(_DEAD_LETTER) if user_digest in letter.get("frame", b"")]
-        for key, item, _ in read_all(self._store, MAIL):
-            match item:
-                case [int() | float() as expires_at, bytes(frame)] if user_digest in frame:
-                    if expires_at <= self._now:
-                        going.append(key)
-                    else:
-                        self.left[key] = how_to_delete(_IS_UNREAD, key)
+        going = [key for key, _frame in self._search.dead_letters()]
+        for key, _frame, expires_at in self._search.mail():
+            if expires_at <= self._now:
+                going.append(key)
+            else:
+                self.left[key] = how_to_delete(_IS_UNREAD, key)
         self._store.delete_many(going)
-        update(self._store, _MESSAGE_LOG, self._without_user)
+        update(self._store, MESSAGE_LOG, self._without_user)
 
     def list_receivers(self, members_of: Callable[[set[str]], dict[str, list[tuple[TaskRecord, int]]]]) -> None:
         """Report the tasks of others to which the user's tasks have sent events. Their journals have copies.
 
         `members_of` returns the stored tasks under each first id, with their versions.
         """
-        events = {key: first_id(event["task"]) for key, event in self._dicts(EVENTS) if self._has_user(event)}
+        events = {key: first_id(event["task"]) for key, event in self._search.sent_events()}
         members = members_of({*events.values()})
         for executions in members.values():
             for task, _ in executions:
@@ -122,14 +104,9 @@ class NotedRecords:
 
     def list_schedules(self) -> None:
         """Report the schedules that a subscriber has set. They may serve others too."""
-        for key, schedule in self._dicts(SCHEDULE):
-            match schedule:
-                case {"function": str(function), "name": str(name), "template": {"constraints": dict(constraints)}}:
-                    if self._user_digest in user_digests_in(constraints.get("noted_users")):
-                        self.left[key] = _IS_SCHEDULED.format(command_text("schedules delete", function, name))
-
-    def _has_user(self, record: dict[str, Any]) -> bool:
-        return self._user_digest in user_digests_in(record.get(USERS))
+        for key, schedule in self._search.shared_schedules():
+            command = command_text("schedules delete", schedule["function"], schedule["name"])
+            self.left[key] = _IS_SCHEDULED.format(command)
 
     def _is_running(self, record: dict[str, Any]) -> bool:
         """Return whether a ballot, an auction or an approval has neither ended nor passed its deadline."""
@@ -141,17 +118,8 @@ class NotedRecords:
         """Return the dashboard's `log` of messages without the lines that have the user's digest."""
         if not isinstance(log, list):
             return log
-        others = [line for line in log if self._user_digest not in str(line)]
+        others = [line for line in log if not self._search.is_in_line(line)]
         return log if len(others) == len(log) else others
-
-    def _dicts(self, prefix: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        return ((key, value) for key, value, _ in read_all(self._store, prefix) if isinstance(value, dict))
-
-
-def read_all(store: VersionedStore, prefix: str) -> Iterator[tuple[str, object, int]]:
-    """Yield the key, the value and the version of each record under `prefix`, a few at a time."""
-    for batch in batches_by_size(store, store.list(prefix)):
-        yield from read_some(store, batch)
 
 
 def how_to_delete(why: str, key: str) -> str:

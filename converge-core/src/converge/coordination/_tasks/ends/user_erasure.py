@@ -1,8 +1,8 @@
 """Erasing what the store has of one user: schedules, tasks, histories, facts, totals, and all with the user's note.
 
-Stored links list a user's tasks and schedules. The totals say how much of the user's grants has been used. A *holder*
-is a task that keeps other tasks from being erased, mostly because it is open. `deletion` deletes the tasks and the
-histories of their sessions, `noted_records` the records beside them, and `graph_erasure` the items of graphs.
+`UserSearch` finds the records. The totals say how much of the user's grants has been used. A *holder* is a task that
+keeps other tasks from being erased, mostly because it is open. `deletion` deletes the tasks and the histories of their
+sessions, `noted_records` the records beside them, and `graph_erasure` the items of graphs.
 
 What may hold the user's words, but cannot be erased or may be another user's, is reported with the way to delete it.
 """
@@ -13,15 +13,13 @@ from typing import Any, Final
 lazy from collections.abc import Mapping
 
 from converge.coordination._sessions.note_layout import facts_key
-from converge.coordination._sessions.user_sessions import noted_sessions_prefix, sessions_prefix
+from converge.coordination._sessions.user_sessions import sessions_prefix
 from converge.coordination._tasks.ends.graph_erasure import ITEM, THREAD, erase_from_graphs
-from converge.coordination._tasks.ends.noted_records import MAIL, NotedRecords
+from converge.coordination._tasks.ends.noted_records import NotedRecords
+from converge.coordination._tasks.ends.user_search import MAIL, UserSearch
 from converge.coordination._user_tenants import tenant_key
 from converge.core._lineage import first_id
-from converge.core._store.schedule_layout import by_user, schedule_of
-from converge.core._store.task_layout import FIND, SESSION, history_lane, noted_lane, user_lane
-from converge.core._store.updates import read_some
-from converge.core._user_notes import digest_of_user, users_of_task
+from converge.core._store.task_layout import SESSION, history_lane
 from converge.core.errors import StoreError
 from converge.core.text import command_text, shell_quoted
 lazy from converge.coordination._grants import GrantLedger
@@ -32,7 +30,6 @@ lazy from converge.core.store import VersionedStore
 
 LEFT: Final = "erasure-left:"
 """Begins the record with the tasks that an erasure has left. It has the time of submission and the reason, by id."""
-_SCHEDULES_AT_ONCE: Final = 100
 _IS_OPEN: Final = "it is open, so the user's totals stay too; wait for its end or cancel it, and repeat"
 _IS_NEEDED: Final = "it belongs to the work of {}, which stays"
 _TURN_IS_OPEN: Final = "this turn is open, so the history of the session {!r} stays; repeat this when it has ended"
@@ -49,7 +46,7 @@ class UserErasure:
 
     def __init__(self, user: str, tasks: TaskStore, forgetting: Forgetting, ledger: GrantLedger) -> None:
         self._user = user
-        self._user_digest = digest_of_user(user)
+        self._search = UserSearch(user, tasks, forgetting)
         self._tasks = tasks
         self._forgetting = forgetting
         self._ledger = ledger
@@ -59,9 +56,9 @@ class UserErasure:
         """Return how many tasks and histories were erased, and by id or key why others stay. `now` is the Unix time."""
         self._tasks.format.migrate()
         store = self._tasks.store
-        records = NotedRecords(self._user, store, now)
+        records = NotedRecords(self._search, store, now)
         self._erase_schedules()  # first, so that no further task comes of them
-        own = self._own_tasks()
+        own = self._search.tasks()
         open_workflow = next((task.id for task in own if task.is_open and task.journal_kind is not None), None)
         holders = self._work_that_stays(own, open_workflow)
         self._remember_left(self._left)
@@ -80,7 +77,7 @@ class UserErasure:
         self._list_shared_histories()
         of_graphs = erase_from_graphs(store, self._user)
 
-        staying = self._own_tasks()  # read again, because some may have been submitted meanwhile
+        staying = self._search.tasks()  # read again, because some may have been submitted meanwhile
         # An open task must not find its total unused.
         if not any(task.is_open and task.user == self._user for task in staying):
             self._ledger.forget_totals(self._user)
@@ -115,25 +112,13 @@ class UserErasure:
     def _erase_schedules(self) -> None:
         """Delete each schedule of the user, and then all links to it."""
         store = self._tasks.store
-        lanes = self._tasks.lanes
-        while names := lanes.names(by_user(user_lane(self._user)), limit=_SCHEDULES_AT_ONCE):
-            for link in lanes.read(names, 1):
-                for key, record, _ in read_some(store, [schedule_of(link.key)]):
-                    # A link that a crash has left may have the name of a schedule that is now another user's.
-                    if not isinstance(record, dict) or record.get("user", self._user) == self._user:
-                        store.delete(key)
+        while link_keys := [*self._search.schedule_links()]:  # again, since an open task may set another
+            for link_key in link_keys:
+                for key, _record in self._search.schedule(link_key):
+                    store.delete(key)
                 # The links of a schedule differ only in their last part. The first is the user's, so it goes last.
-                same_token = link.key.rpartition(":")[0]
+                same_token = link_key.rpartition(":")[0]
                 store.delete_many(reversed(store.list(f"{same_token}:")))
-
-    def _own_tasks(self) -> list[TaskRecord]:
-        """Return the stored tasks that work for the user, and those with the user in their note."""
-        keys = self._forgetting.listed(FIND, user_lane(self._user))
-        keys += self._forgetting.listed(FIND, noted_lane(self._user_digest))
-        links = self._forgetting.values(keys)
-        found = self._forgetting.read([*dict.fromkeys(link["task"] for _, link in links)])
-        # The link of a submission that was not stored may have the id of another user's task.
-        return [task for task, _ in found if self._user_digest in users_of_task(task.constraints)]
 
     def _work_that_stays(self, own: list[TaskRecord], open_workflow: str | None) -> dict[str, str]:
         """Return the work that has to stay, by its first id, each with the task that keeps it.
@@ -180,7 +165,7 @@ class UserErasure:
     def _erase_histories(self) -> int:
         """Erase the histories that have turns of the user, and return their number."""
         count = 0
-        for key, record in self._forgetting.values(self._tasks.store.list(sessions_prefix(self._user))):
+        for key, record in self._search.sessions():
             session = record.get("session")
             if not isinstance(session, str):
                 self._left[key] = "this record is damaged; run `converge store check`"
@@ -193,7 +178,7 @@ class UserErasure:
 
     def _list_shared_histories(self) -> None:
         """Report the sessions to which a task with the user's note has added. Their histories may serve others too."""
-        for key, record in self._forgetting.values(self._tasks.store.list(noted_sessions_prefix(self._user_digest))):
+        for key, record in self._search.shared_sessions():
             session = str(record.get("session"))
             if self._forgetting.listed(SESSION, history_lane(session)):
                 command = command_text(f"forget --session={shell_quoted(session)}")
@@ -208,7 +193,7 @@ class UserErasure:
         repeat would report that nothing is left.
         """
         store = self._tasks.store
-        key = LEFT + self._user_digest
+        key = LEFT + self._search.user_digest
         earlier: dict[str, Any] = next((record for _, record in self._forgetting.values([key])), {})
         staying: dict[str, Any] = {}
         for task, _ in self._forgetting.read([*dict.fromkeys([*earlier, *reasons])]):
