@@ -85,7 +85,7 @@ function addDecision(node, part, chat) {
 }
 
 /** Return "Cancel order" for `cancel_order` and for `cancelOrder`. */
-function inWords(name) {
+export function inWords(name) {
   const spaced = name.replace(/(?<=[a-z])[A-Z](?=[a-z])/g, capital => ` ${capital.toLowerCase()}`);
   const words = spaced.replaceAll("_", " ").trim() || name;
   return words.charAt(0).toUpperCase() + words.slice(1);

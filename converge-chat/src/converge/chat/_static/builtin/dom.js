@@ -29,6 +29,20 @@ export function updateChildren(parent, wanted) {
   for (const node of present.slice(wanted.length)) node.remove();
 }
 
+/** Make these very elements the children of `parent`. The one with the focus is never moved, as it would lose it. */
+export function arrangeChildren(parent, wanted) {
+  const kept = new Set(wanted);
+  for (const node of [...parent.children]) {
+    if (!kept.has(node)) node.remove();
+  }
+  for (const [index, node] of wanted.entries()) {
+    while (parent.children[index] !== node) {
+      if (node.contains(document.activeElement)) parent.append(parent.children[index]);
+      else parent.insertBefore(node, parent.children[index] ?? null);
+    }
+  }
+}
+
 function update(present, wanted) {
   if (present.isEqualNode(wanted)) return;
   const areTexts = present instanceof Text && wanted instanceof Text;

@@ -1,6 +1,10 @@
-// The files of a message: reading them, and telling the user which one is in the way.
+// The files of a message: reading, drawing and saving them, and telling the user which one is in the way.
+
+import {button, element} from "./dom.js";
 
 const TOO_LARGE = 413;
+const IMAGE = /^data:image\/(gif|jpeg|png|webp);base64,/;
+const SAVING_MS = 60_000;  // for which a browser may still need the address of a file that it saves
 
 export const isFile = part => part.type === "file";
 
@@ -12,6 +16,30 @@ export function filePart(file) {
     reader.onerror = () => resolve(null);
     reader.readAsDataURL(file);
   });
+}
+
+/** Return the nodes of a file part: its picture if it has one, and its name, which saves the file. */
+export function drawFile(part) {
+  const name = part.filename || "A file";
+  const label = element("p", "file", drawName(part.url, name));
+  if (!IMAGE.test(part.url)) return [label];
+  return [Object.assign(element("img", "picture"), {src: part.url, alt: name}), label];
+}
+
+function drawName(url, name) {
+  const title = `Save “${name}”`;
+  if (url.startsWith("data:")) return Object.assign(button("", name, () => save(url, name)), {title});
+  const isOurs = URL.canParse(url, document.baseURI) && new URL(url, document.baseURI).origin === location.origin;
+  // With `download`, the chat stays open even if the server refuses.
+  return isOurs ? Object.assign(element("a", "", name), {href: url, download: name, title}) : name;
+}
+
+function save(dataUrl, name) {
+  const bytes = Uint8Array.from(atob(dataUrl.slice(dataUrl.indexOf(",") + 1)), char => char.charCodeAt(0));
+  // A blob has the origin of this page. With its own type, an HTML or SVG file could run scripts there.
+  const href = URL.createObjectURL(new Blob([bytes], {type: "application/octet-stream"}));
+  Object.assign(element("a", ""), {href, download: name}).click();
+  setTimeout(() => URL.revokeObjectURL(href), SAVING_MS);
 }
 
 /** Return `files` without the refused one. If several have its name, all stay, and the user removes the right one. */
