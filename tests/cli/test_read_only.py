@@ -49,6 +49,7 @@ OTHERS = {
     *("a2a", "cancel", "completion", "event", "forget", "hub", "init", "mcp", "plugins", "release", "retry", "run"),
     *("ask", "backtest", "pause", "resume", "revoke"),
     "check",  # it only reads too, but needs a program; see test_check.py
+    "export",  # it only reads too, but needs a user; see test_export.py
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
     *(
