@@ -6,7 +6,7 @@ from typing import Any, Final
 lazy from collections.abc import Iterator, Sequence
 
 from converge.coordination._grants import ending_of, refusals_in
-from converge.core._grants.chain import Grants, check_grants
+from converge.core._grants.chain import THREAD, Grants, check_grants
 from converge.core._store.task_layout import refusals_key
 from converge.core._store.updates import UNREADABLE, read_some
 lazy from converge.coordination._tasks.record import TaskRecord
@@ -50,6 +50,7 @@ def _describe_chain(task: TaskRecord) -> list[dict[str, Any]]:
     return [
         {"to": grant.to, "user": grant.user, "may": grant.may, "until": grant.until, "text": str(grant)}
         for grant in Grants.of(stored).chain
+        if grant.to != THREAD
     ]
 
 

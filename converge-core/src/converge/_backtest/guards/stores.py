@@ -79,6 +79,8 @@ class Stores:
         raise StoreError(problem)
 
     def _skip_at_recall(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Skip each trial in which code that really runs calls `recall`, which would find no facts."""
+        """Skip each trial in which code that really runs calls `recall`, or uses a chat's thread."""
+        if event == "converge.use_store" and (trial := self._scratch.trial_of(arguments[0])) is not None:
+            trial.skip("code that really runs has used a ChatThread, and a backtest has no threads")
         if event == "converge.recall" and (trial := self._scratch.trial_of(arguments[0])) is not None:
             trial.skip("code that really runs has called recall, and the facts of that time are not known")

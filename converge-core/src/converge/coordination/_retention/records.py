@@ -8,7 +8,7 @@ lazy from collections.abc import Mapping
 
 from converge.coordination._retention.allowance import STEP_ALLOWANCE
 from converge.coordination._retention.notes import NoteFilter, delete_older_notes
-from converge.coordination._sessions.note_layout import BESIDE, FACTS_USED_AT, history_of
+from converge.coordination._sessions.note_layout import BESIDE, FACTS_USED_AT, KEPT_BY, history_of
 from converge.coordination._usage.records import ERASED
 from converge.core._migrations.old_forms import is_state_of_function
 from converge.core._store.key_search import KeyPages
@@ -160,6 +160,8 @@ class ExpiredRecords:
             own_kind = exact_kind(kind, record)
             ended_at = self._note_end(own_kind, key, record)
             is_old = self._kept_until < ended_at <= self._clock.time() - self._kept_sec[own_kind.retention]
+            if is_old and KEPT_BY in record:
+                is_old = self._check_keepers(key, record[KEPT_BY], own_kind)
             if is_old and not self._is_needed(kind, record):
                 expired.append((key, version, own_kind.retention))
         return expired
@@ -178,6 +180,16 @@ class ExpiredRecords:
         elif has_ended or ended_at <= self._clock.time():  # else it may still end before its deadline
             due_at[key] = ended_at + self._kept_sec[kind.retention]
         return ended_at
+
+    def _check_keepers(self, key: str, keepers: list[str], kind: RecordKind) -> bool:
+        """Return whether the notes that keep the note `key` are old or gone. Remember when they will be."""
+        last_used = 0.0
+        for _, record, _ in read_some(self._store, [keeper for keeper in keepers if keeper != key]):
+            if isinstance(record, dict):
+                last_used = max(last_used, record["used_at"])
+        due_at = last_used + self._kept_sec[kind.retention]
+        self._due_at[kind.prefix][key] = due_at
+        return due_at <= self._clock.time()
 
     def _is_needed(self, kind: RecordKind, record: dict[Any, Any]) -> bool:
         """Return whether something else keeps an old record of grants, or an old note."""

@@ -9,6 +9,8 @@ lazy from converge.core.plain import Plain
 
 BESIDE: Final = "beside"
 """The field of a note that has the key of its history. Retention keeps the note for as long as that exists."""
+KEPT_BY: Final = "kept_by"
+"""The field of a note that has the keys of other notes. Retention keeps it until those have expired too."""
 FACTS_USED_AT: Final = "facts_used_at"
 """The field from which retention counts for the note with a user's facts, in place of `used_at`."""
 _INFIX: Final = "+"

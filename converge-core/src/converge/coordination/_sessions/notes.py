@@ -5,10 +5,10 @@ A note has the prefix, the lane and the `used_at` of a history. So it is erased 
 
 import time
 from copy import copy
-from typing import Final, Self
+from typing import Any, Final, Self, cast
 lazy from collections.abc import Callable, Sequence
 
-from converge.coordination._sessions.note_layout import group_prefix, note_key, note_record, value_in
+from converge.coordination._sessions.note_layout import KEPT_BY, group_prefix, note_key, note_record, value_in
 from converge.coordination._sessions.rewinds import RewindPlan, plan_rewind
 from converge.coordination._sessions.user_sessions import user_session_key, with_turn
 from converge.coordination._tasks.companions import beside_next_task
@@ -42,6 +42,7 @@ class Notes:
         self._session = session
         self._user = user
         self._group_prefix: str | None = None  # see `_group`
+        self._kept_by: list[str] = []  # see `_kept_with`
 
     def get(self, name: str) -> Plain:
         """Return the note `name`, or None."""
@@ -80,6 +81,17 @@ class Notes:
     def _plan_rewind(self, kept_ids: list[str]) -> RewindPlan:
         """Return how the history would go back to the messages whose tasks have these first ids."""
         return plan_rewind(self._store.get(self._history), kept_ids)
+
+    def _version(self, name: str) -> int:
+        """Return a number that changes with each write of the note `name`; 0 if there is none."""
+        key = self._key(name)
+        return self._store.versions_of([key]).get(key, 0)
+
+    def _kept_with(self, *names: str) -> Self:
+        """Return the same notes, of which retention keeps each until those with these `names` have expired too."""
+        kept = copy(self)
+        kept._kept_by = [*map(self._key, names)]
+        return kept
 
     def _group(self, name: str) -> Self:
         """Return further notes, which `_names` can list. Their names are part of their keys, so use only ids."""
@@ -131,7 +143,10 @@ class Notes:
         return note_key(self._history, self._user, name)
 
     def _record_of(self, value: Plain) -> Plain:
-        return note_record(value, self._history, self._session, self._user, self._used_at or time.time())
+        record: Any = note_record(value, self._history, self._session, self._user, self._used_at or time.time())
+        if self._kept_by:
+            record[KEPT_BY] = self._kept_by
+        return cast("Plain", record)
 
     def _list_session(self) -> None:
         if self._user is not None:

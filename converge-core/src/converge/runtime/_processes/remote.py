@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, Literal
 lazy import mmap
 lazy import socket
+lazy from pkgutil import resolve_name
 
 from converge.core._running_task import InnerRequest, InnerUse, KeyUse
 from converge.runtime._budget_records import access
@@ -32,6 +33,7 @@ REQUESTS: Final = (
     "inner wait",
     "recall",
     "remember",
+    "with tasks",
     "wait",
     "report",
     "key",
@@ -131,6 +133,8 @@ async def serve_request(request: RemoteRequest) -> bytes:
         if request[0] == "recall" or request[0] == "remember":
             serve = partial(access_facts, writer.tasks._tasks.store, request)
             return encode(["ok", await writer.run(serve)])
+        if request[0] == "with tasks":
+            return encode(["ok", await writer.run(resolve_name(request[1]), writer.tasks, request[2])])
         if request[0] == "wait":
             _, task_id, is_waiting, _may_abandon = request
             job.follow_wait(task_id, is_waiting)

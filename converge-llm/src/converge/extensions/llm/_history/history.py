@@ -20,6 +20,7 @@ from converge.extensions.llm._history.files import (
     with_noted_files,
 )
 from converge.extensions.llm._history.given import exchanges_of, given_messages
+from converge.extensions.llm._history.posts import exchanges_for_posts
 from converge.extensions.llm._history.unfinished import Objection, Said, Unfinished, is_stuck, read_exchanges
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.plain import Plain
@@ -50,6 +51,7 @@ class History:
         self._replacement: Any = None  # as core has found it
         self._replaced: list[Unfinished] = []  # the unfinished turns before that
         self._given: list[Exchange] = []
+        self._posts: list[Exchange] = []
         self._files_note: list[Any] = []
         self._said: Said | None = None
         self._past_said: Any = None  # in a backtest, what this turn has marked when it ran
@@ -88,6 +90,7 @@ class History:
         """
         request = request or task_message(task, hidden=self._hidden)
         self._given = exchanges_of(given_messages(task))
+        self._posts = exchanges_for_posts(task)
         if self._has_session and self._window._room.exchanges and self._window.bytes:
             text = without_middle(request.content, self._window.bytes)
             self._said = Said(text, len(request.attachments), keeps_text=keeps_text)
@@ -133,7 +136,7 @@ class History:
             _log.warning(_STUCK)
         elif self._files_note:
             saved = with_noted_files(saved, self._files_note)
-        return with_latest_files(saved + await self._unfinished_exchanges(), self._window.files)
+        return with_latest_files(saved + await self._unfinished_exchanges() + self._posts, self._window.files)
 
     async def replaced(self, saved: list[Exchange], rebuilder: Rebuilder) -> list[Exchange]:
         """Return the exchanges that take the place of the `saved` ones, and the unfinished turns since."""
@@ -144,7 +147,8 @@ class History:
         if is_stuck(self._unfinished):
             _log.warning(_STUCK)
             history = [exchange._replace(files=()) for exchange in history]
-        return with_latest_files(history + await self._exchanges_of(self._unfinished), rebuilder.window.files)
+        history = history + await self._exchanges_of(self._unfinished) + self._posts
+        return with_latest_files(history, rebuilder.window.files)
 
     async def _exchanges_of(self, turns: list[Unfinished]) -> list[Exchange]:
         if not turns:

@@ -21,6 +21,7 @@ from converge.core.task import Task
 from converge.extensions.llm._agent.prompt import printable, task_message, to_json, with_calls
 from converge.extensions.llm._history.exchanges import GAP, SUMMARY_QUESTION, Exchange, without_gap
 from converge.extensions.llm._history.given import FILES_INPUT, SILENCE
+from converge.extensions.llm._history.posts import tells_of_posts
 from converge.extensions.llm._history.unfinished import FAILED, STOPPED, WITHHELD, shown_call
 lazy from converge.core.plain import Plain
 lazy from converge.extensions.llm.chat import ChatMessage
@@ -116,7 +117,7 @@ class Saved:
         history = without_gap(history)
         has_summary = bool(history) and history[0].question == SUMMARY_QUESTION
         after_summary = history[1:] if has_summary else history
-        self._exchanges = [exchange for exchange in after_summary if not is_reminder(exchange.question)]
+        self._exchanges = [exchange for exchange in after_summary if not is_own_message(exchange.question)]
         self._turns = turns[: counts.kept]
         # The first `_safe_count` exchanges are surely of turns that stay, since a dropped message has left at most one.
         self._safe_count = max(len(self._exchanges) - counts.dropped, 0)
@@ -177,6 +178,11 @@ class Saved:
 def is_reminder(question: object) -> bool:
     """Return whether this is the question of a reminder, which passes no check."""
     return isinstance(question, str) and question.startswith(_TAKEN_BACK)
+
+
+def is_own_message(question: object) -> bool:
+    """Return whether Converge has written this question, and no user: it is a reminder, or tells of posts."""
+    return is_reminder(question) or tells_of_posts(question)
 
 
 def has_calls(exchange: Exchange, turn: KeptTurn) -> bool:

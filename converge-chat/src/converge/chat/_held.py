@@ -1,0 +1,183 @@
+"""A thread as code holds it. This checks the arguments; `_held_requests` reads and writes the store."""
+
+import json
+import re
+from typing import Any, Final, Self
+from uuid import uuid4
+
+from converge.app import App, current_call
+from converge.chat._held_requests import ThreadAddress, carry_out
+from converge.chat._posts import as_title
+from converge.chat._question import MAX_FILE_BYTES, MAX_NAME_CHARS, digest
+from converge.chat._refusal import size_text
+from converge.core.plain import check_text, to_json
+from converge.core.tools import as_plain
+lazy from converge.chat._settings import ChatAgent
+lazy from converge.chat._team import Workflow
+lazy from converge.core.plain import Plain
+lazy from converge.core.tools import ToolCall
+
+_MAX_POST_BYTES: Final = 64 * 2**10
+_KIND: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_OWN_KINDS: Final = ("file", "waiting")  # AG-UI's activity for a file, and the AI SDK's part for a wait
+
+
+class ChatThread:
+    """The thread `id` that `user` has with `agent`, for code that reads its files and writes into it.
+
+    `agent` is the agent or the workflow that `chat_api` has got. In a tool, a step or a job, use `current` instead.
+    Raises `ValueError` in a task that works for another user.
+
+    What code writes is a *post*: a text, a file or a card. A post stops no answer, and costs nothing. A method that
+    writes returns False if the thread is gone. In a task, it posts once however often the task is tried. Elsewhere,
+    give it a `key`: a post takes the place of the earlier one with that key.
+
+    In a workflow, each call is a step. A plain function calls the methods with `asyncio.run`.
+    """
+
+    def __init__(self, agent: ChatAgent | Workflow, user: str, id: str) -> None:  # noqa: A002  # as the routes name it
+        if not hasattr(agent, "_client"):
+            raise TypeError(f"ChatThread: the agent must be a workflow, or what app.add returns, not {agent!r:.80}")
+        check_text(user, "ChatThread: the user")
+        check_text(id, "ChatThread: the id")
+        call = _running_call()
+        if call is not None and call.user not in (None, user):
+            raise ValueError(f"this task works for {call.user!r}, so it cannot hold a thread of {user!r}")
+        self._address = ThreadAddress(agent.name, user, id, turn=None)
+        self._client: Any = agent._client
+
+    @property
+    def user(self) -> str:
+        """The id of the user whose thread this is."""
+        return self._address.user
+
+    @property
+    def id(self) -> str:
+        """The id of the thread, as its client has chosen it."""
+        return self._address.id
+
+    def __repr__(self) -> str:
+        return f"<ChatThread {self.id!r} of {self.user!r} with {self._address.agent}>"
+
+    @classmethod
+    def current(cls) -> Self:
+        """Return the thread whose message has led to the calling code, through any subtasks, jobs and schedules.
+
+        Raises `LookupError` if no message has.
+        """
+        call = _running_call()
+        origin = None if call is None else call._thread
+        if call is None or call.user is None or origin is None:
+            raise LookupError("no message in a thread has led to this code; write ChatThread(agent, user, id)")
+        agent, thread_id, turn = origin
+        thread = cls.__new__(cls)
+        thread._address = ThreadAddress(agent, call.user, thread_id, turn)
+        thread._client = None
+        return thread
+
+    @classmethod
+    async def create(cls, agent: ChatAgent | Workflow, user: str, *, title: str) -> Self:
+        """Begin a thread for `user`, and return it. No other method does, so no job brings a deleted thread back."""
+        thread_id = await cls(agent, user, "new")._request("create", _checked_title(title))
+        return cls(agent, user, thread_id)
+
+    @classmethod
+    async def all(cls, agent: ChatAgent | Workflow, user: str) -> list[Self]:
+        """Return the threads in the list of `user`, the latest first."""
+        thread_ids = await cls(agent, user, "all")._request("all")
+        return [cls(agent, user, thread_id) for thread_id in thread_ids]
+
+    async def say(self, text: str, *, key: str | None = None) -> bool:
+        """Add a message of the assistant, of up to 64 KiB. The model learns of it with the user's next message."""
+        if not isinstance(text, str):
+            raise TypeError(f"say takes a text, not {text!r:.80}; show data with card")
+        if not text.strip():
+            raise ValueError("say has got an empty text; give it the words for the user")
+        _check_size(len(text.encode()), _MAX_POST_BYTES, "the text", "attach it as a file")
+        return bool(await self._request("say", text, key=key))
+
+    async def attach(self, name: str, data: bytes | str, *, key: str | None = None) -> bool:
+        """Give the user a file of up to 30 MiB. A text is stored in UTF-8.
+
+        While the answer is open whose tool calls this, the file is a part of that answer. Raises `ValueError` if the
+        thread would have over 128 MiB of files.
+        """
+        check_text(name, "attach: the name")
+        if len(name) > MAX_NAME_CHARS:
+            raise ValueError(f"attach: the name has over {MAX_NAME_CHARS} characters; shorten it")
+        if not isinstance(data, bytes | bytearray | memoryview | str):
+            raise TypeError(f"attach takes bytes, not {data!r:.80}; write path.read_bytes() or buffer.getvalue()")
+        content = data.encode() if isinstance(data, str) else bytes(data)
+        _check_size(len(content), MAX_FILE_BYTES, f"the file {name}", "store it elsewhere, and say its link")
+        return bool(await self._request("attach", name, key=key, content=content))
+
+    async def card(self, kind: str, data: object, *, key: str | None = None) -> bool:
+        """Give the user's page up to 64 KiB of `data` to draw, as JSON. It belongs to an answer as a file does."""
+        if not isinstance(kind, str) or not _KIND.fullmatch(kind) or kind in _OWN_KINDS:
+            advice = 'write up to 64 letters, digits, - and _, other than "file" and "waiting"'
+            raise ValueError(f"card: the kind {kind!r:.80} is not valid; {advice}")
+        encoded = json.dumps(to_json(as_plain(data, "the data of the card")), ensure_ascii=False)
+        _check_size(len(encoded.encode()), _MAX_POST_BYTES, f"the card {kind}", "attach its data as a file")
+        return bool(await self._request("card", kind, encoded, key=key))
+
+    async def rename(self, title: str) -> bool:
+        """Set the title in the user's list, which shows its first 80 characters."""
+        return bool(await self._request("rename", _checked_title(title)))
+
+    async def files(self) -> dict[str, int]:
+        """Return the bytes of each uploaded or attached file, by its name."""
+        return dict(await self._request("files"))
+
+    async def read(self, name: str) -> bytes:
+        """Return the latest file that has this name. Raises `FileNotFoundError`.
+
+        A workflow calls it inside a step, since its journal would otherwise keep the whole file.
+        """
+        check_text(name, "read: the name")
+        if App._is_in_workflow():
+            raise RuntimeError("a workflow's journal would keep the whole file; call read inside an @app.step")
+        found = await self._request("read", name)
+        if not isinstance(found, bytes):
+            raise FileNotFoundError(f"this chat has no file {name!r}; it has {', '.join(found) or 'none'}")
+        return found
+
+    async def history(self) -> list[dict[str, str]]:
+        """Return the latest messages and posts as the user has seen them, in the form of `options(history=…)`."""
+        return list(await self._request("history"))
+
+    async def _request(self, verb: str, *arguments: str, key: str | None = None, content: bytes | None = None) -> Any:  # noqa: ANN401  # plain data
+        """Return what the method `verb` of `HeldThread` does."""
+        if key is not None:
+            check_text(key, f"{verb}: the key")
+        # A repeat of a file may have other bytes, such as a time. So only its name tells it from another file.
+        identity: Plain = [*self._address[:3], *arguments, key]
+
+        async def send() -> Plain:
+            call = _running_call()
+            post_id = uuid4().hex if call is None else call._next_key(f"thread.{verb}", identity)
+            if key is not None:
+                post_id = digest(key)
+            request: Plain = [[*self._address], post_id, verb, [*arguments], content]
+            return await App._with_tasks(carry_out, request, self._client)
+
+        return await App._as_step_if_in_workflow(f"thread.{verb}", identity, send)
+
+
+def _running_call() -> ToolCall | None:
+    try:
+        return current_call()
+    except RuntimeError:
+        return None
+
+
+def _checked_title(title: str) -> str:
+    if not isinstance(title, str):
+        raise TypeError(f"the title must be a text, not {title!r:.80}")
+    if not title.strip():
+        raise ValueError("the title is empty; give the thread a name")
+    return as_title(title)
+
+
+def _check_size(size: int, limit: int, what: str, advice: str) -> None:
+    if size > limit:
+        raise ValueError(f"{what} has {size_text(size, round_up=True)}, and the limit is {size_text(limit)}; {advice}")
