@@ -17,8 +17,9 @@ import pytest
 
 from converge.app import App, tool
 from converge.application._store_names import named_store
-from converge.chat import chat_api
+from converge.chat import ChatThread, chat_api
 from converge.coordination._export.archive import new_archive
+from converge.coordination._sessions.note_layout import note_key
 from converge.coordination.task_io import SessionNotes
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from tests.cli import test_erasure as erasure
@@ -81,8 +82,11 @@ def is_represented(key, value, text):
         return f'"id": "{value["task"]}"' in text
     if key.startswith("task:"):
         return f'"id": "{value["id"]}"' in text
-    is_in_thread_json = "MULBERRY-chat" in repr(value) or "MULBERRY-file" in repr(value)
-    return f'"record": "{key}"' in text or (is_in_thread_json and "threads/t1/thread.json" in text)
+    if key.startswith("agent-session:") and f'"record": "{key}"' not in text:
+        history = key.partition("+")[0]
+        is_in_thread_json = key in (note_key(history, "ann", "chat"), note_key(history, "ann", "chat posts"))
+        return "threads/t1/thread.json" in text and (is_in_thread_json or "MULBERRY-file.txt" in repr(value["note"]))
+    return f'"record": "{key}"' in text
 
 
 @pytest.mark.quick_cases("sqlite-False")
@@ -156,6 +160,56 @@ def test_a_thread_is_json_beside_its_files(app, export):
     question, answer = thread["messages"]
     assert (question["role"], answer["role"], answer["text"]) == ("user", "assistant", "Read.")
     assert [found[f"threads/t1/{file['path']}"] for file in question["files"]] == [b"one", b"two", b"three"]
+
+
+def test_a_thread_has_its_title_its_posts_and_the_uploads_that_only_tools_read(app, export):
+    desk = app.add("desk", LLMAgent, ScriptedProvider(lambda said: "Read."))
+    workbook = b"PK\x03\x04\x00\xff"
+
+    async def main():
+        await send(app, desk, "Look.", [("sales.xlsx", workbook)])
+        thread = ChatThread(desk, "ann", "t1")
+        await thread.say("Sam here.")
+        await thread.attach("chart.bin", b"\x00chart")
+        await thread.card("totals", {"north": 12})
+        await thread.rename("Sales")
+        for user, word in WORDS.items():
+            only_posts = await ChatThread.create(desk, user, title="News")
+            await only_posts.say(word)
+
+    app.run(main())
+    assert export().out == "Wrote 2 threads, 1 session, 1 task, 1 other record to ann.zip.\n"
+    found = members()
+    thread = json.loads(found.pop("threads/t1/thread.json"))
+    said, attached, card = thread["posts"]
+    assert (thread["title"], said["text"], card["card"], card["data"]) == (
+        "Sales",
+        "Sam here.",
+        "totals",
+        {"north": 12},
+    )
+    assert found["threads/t1/" + attached["file"]["path"]] == b"\x00chart"
+    (upload,) = thread["messages"][0]["files"]
+    assert (upload["path"], found["threads/t1/files/sales.xlsx"]) == ("files/sales.xlsx", workbook)
+
+    (news,) = [json.loads(data) for name, data in found.items() if name.endswith("thread.json")]
+    assert (news["title"], news["messages"], news["posts"][0]["text"]) == ("News", [], "MULBERRY")
+    assert news["id"] is not None
+    assert "QUINCE" not in all_text()
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_an_answer_that_she_has_not_waited_for_is_in_its_thread(app, export, monkeypatch, has_expired):
+    monkeypatch.setattr("converge.chat._transcript.Transcript.save", lambda *arguments, **options: None)
+    desk = app.add("desk", LLMAgent, ScriptedProvider(lambda said: "Read."))
+    app.run(send(app, desk, "Look."))
+    if has_expired:
+        with closing(named_store(STORE).open(create=False)) as store:
+            expire_tasks(store)
+    assert export().code == 0
+    thread = json.loads(members()["threads/t1/thread.json"])
+    _question, answer = thread["messages"]
+    assert (thread["id"], answer["status"], answer["text"]) == ("t1", "done", "Read.")
 
 
 def test_hidden_inputs_and_secrets_are_masked_wherever_they_have_got_to(app, export, monkeypatch):

@@ -16,7 +16,7 @@ lazy from pathlib import Path
 from converge.coordination._export.archive import new_archive
 from converge.coordination._export.masks import Masks
 from converge.coordination._export.threads import THREAD_SESSION, ThreadExport, is_thread, listed_threads
-from converge.coordination._sessions.note_layout import BESIDE, facts_key, facts_session, history_of
+from converge.coordination._sessions.note_layout import BESIDE, KEPT_BY, facts_key, facts_session, history_of
 from converge.coordination._sessions.user_sessions import USER_SESSION, user_session_key, users_lane
 from converge.coordination._tasks.ends.graph_erasure import find_in_graphs, unpack_graph_data
 from converge.coordination._tasks.ends.user_search import MESSAGE_LOG, UserSearch
@@ -45,7 +45,7 @@ _FILES_OF_TASK: Final = {
     layout.MEMO: "notes",
     layout.REFUSALS: "refusals",
 }
-_INTERNAL_FIELDS: Final = frozenset({LANE, USERS, BESIDE, "grants", "stamp", "salt"})
+_INTERNAL_FIELDS: Final = frozenset({LANE, USERS, BESIDE, KEPT_BY, "grants", "stamp", "salt"})
 """The fields of any record that say how it is found, where it was written, or what the operator permits."""
 _POLL_INPUTS: Final = frozenset({"question", "options", "item"})
 _IS_SHARED: Final = "it may also hold the words of another user"
@@ -217,7 +217,7 @@ class UserExport:
         if with_thread and THREAD_SESSION.fullmatch(session):
             agent, thread_id = threads.get(session, (None, None))
             folder = archive.new_path("threads", thread_id or session)
-            thread = ThreadExport(self._store, with_thread[0], self._user, archive, folder)
+            thread = ThreadExport(self._tasks, with_thread[0], self._user, archive, folder)
             thread.write(thread_id, agent, self.masks)
             thread.write_unlisted_files(keys)
             keys = [key for key in keys if key not in thread.read_keys]

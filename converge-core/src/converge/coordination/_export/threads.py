@@ -14,6 +14,7 @@ from converge.core._lineage import digest, first_id
 from converge.core._store.task_layout import session_name
 lazy from converge.coordination._export.archive import Archive
 lazy from converge.coordination._export.masks import Masks
+lazy from converge.coordination._tasks.store import TaskStore
 lazy from converge.core.store import VersionedStore
 
 THREAD_SESSION: Final = re.compile("chat-[0-9a-f]{32}")
@@ -21,8 +22,10 @@ _TRANSCRIPT: Final = "chat"
 _POSTS: Final = "chat posts"
 _CONTENTS: Final = "chat contents"  # a group, with the bytes of each file under its digest
 _FILES: Final = "chat files {}"  # with the first id of an answer: the files of its message that the model has seen
+_UNREAD: Final = "chat unread"  # a group, with the outcome of each expired task that no request has read
 _LIST: Final = "threads"
 _MAX_TITLE_CHARS: Final = 80
+_STATUS_OF_STATE: Final = {"completed": "done", "failed": "failed", "cancelled": "stopped"}
 
 type _Json = dict[str, Any]
 
@@ -49,10 +52,11 @@ def is_thread(history: str, user: str, keys: Collection[str]) -> bool:
 class ThreadExport:
     """Writes the thread of `user` that is beside the record `history` to `folder`."""
 
-    def __init__(self, store: VersionedStore, history: str, user: str, archive: Archive, folder: str) -> None:
+    def __init__(self, tasks: TaskStore, history: str, user: str, archive: Archive, folder: str) -> None:
         self.read_keys: set[str] = set()
         """The notes that the folder now has."""
-        self._store = store
+        self._tasks = tasks
+        self._store = tasks.store
         self._history = history
         self._user = user
         self._archive = archive
@@ -100,7 +104,22 @@ class ThreadExport:
             "calls": masks.readable(calls),
             "sources": answer.get("sources", []),
         }
+        if reply["status"] == "open":
+            reply |= self._unsaved_answer(answer["id"], masks)
         return question | {"after_post": entry.get("told", 0)}, reply
+
+    def _unsaved_answer(self, task_id: str, masks: Masks) -> _Json:
+        """Return the status and the text of an answer whose user has left before its end. The thread lacks those."""
+        if found := self._tasks.read(task_id):
+            task, _version = found
+            outcome = {"state": task.state, "result": task.result}
+        else:
+            key = group_prefix(self._history, self._user, _UNREAD) + first_id(task_id)
+            unread = value_in(self._store.get(key)) or {}
+            outcome = unread.get("outcome", {})
+        result = masks.readable(outcome.get("result"))
+        text = result if isinstance(result, str | None) else json.dumps(result, ensure_ascii=False)
+        return {"status": _STATUS_OF_STATE.get(str(outcome.get("state")), "open"), "text": text or ""}
 
     def _post(self, post: _Json) -> _Json:
         return post | {"file": self._kept_file(post["file"])} if post.get("file") else post
