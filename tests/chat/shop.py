@@ -1,6 +1,7 @@
 """A shop whose model obeys the words in the user's message. Other processes load it, so it imports no pytest."""
 
 import asyncio
+import base64
 import os
 import re
 
@@ -9,6 +10,11 @@ from converge.chat import ChatUser
 from converge.extensions.llm import Blocked, LLMAgent, Reply, ScriptedProvider, ToolCall
 
 SECRET = "hunter2"
+WORKBOOK = b"PK\3\4\0\xff no model reads this"
+CHART = base64.b64decode(  # a PNG of 480 by 240 pixels
+    "iVBORw0KGgoAAAANSUhEUgAAAeAAAADwAQAAAADwDooXAAAAJUlEQVR42u3BAQ0A"
+    "AADCoPdPbQ43oAAAAAAAAAAAAAAAAAAAvg05MAAB30EJiAAAAABJRU5ErkJggg=="
+)
 
 
 def obey(messages):

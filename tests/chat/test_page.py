@@ -19,6 +19,8 @@ from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.examples.test_support_page import LAST, ask, attach, reload, say, visit
 
 SHIFT = 8
+# A tab stays stale until its test calls `poll`.
+MANUAL_POLLING = "window.setInterval = (poll, intervalMs) => Object.assign(window, {poll, intervalMs})"
 MARKDOWN = """\
 # Returns
 
@@ -103,6 +105,8 @@ def browser():
     if not CHROMIUM:
         pytest.skip("chromium is not installed")
     with chromium() as browser:
+        browser.call("Page.enable")
+        browser.call("Page.addScriptToEvaluateOnNewDocument", source=MANUAL_POLLING)
         yield browser
 
 
@@ -695,10 +699,10 @@ def test_files_are_added_and_removed_one_by_one(browser, open_page, tmp_path):
 @pytest.mark.parametrize(
     ("name", "content", "problem"),
     [
-        ("{1b4e28ba-2fa1-11d2} ü.zip", b"PK\0\0", "“{1b4e28ba-2fa1-11d2} ü.zip” is a type of file that is not"),
+        ("{1b4e28ba-2fa1-11d2} ü.zip", b"PK".ljust(6_000_000, b"\0"), "“{1b4e28ba-2fa1-11d2} ü.zip” has 6 MB"),
         ("scan.pdf", PDF.ljust(6_000_000), "“scan.pdf” has 6 MB, and the limit is 5.2 MB"),
     ],
-    ids=["type", "size"],
+    ids=["for a tool", "for the model"],
 )
 def test_a_refused_message_names_the_bad_file_and_keeps_the_others(
     browser, open_page, tmp_path, name, content, problem
@@ -838,7 +842,7 @@ def test_the_open_drawer_keeps_the_focus(browser, open_page, shop):
     wait_until(lambda: has_focus(browser, "nav a"))
     shop.go_on()
     settle(browser)
-    for modifiers, control in ((0, ".delete"), (0, "a"), (SHIFT, ".delete"), (SHIFT, "a")):
+    for modifiers, control in ((0, ".rename"), (0, ".delete"), (0, "a"), (SHIFT, ".delete"), (SHIFT, ".rename")):
         press_tab(browser, modifiers=modifiers)
         assert has_focus(browser, f"nav {control}")
     browser.press("\x1b")
@@ -952,7 +956,7 @@ def test_without_may_delete_no_chat_has_a_delete_button(browser, open_page):
     open_page()
     ask(browser, "First")
     browser.see("First", "nav")
-    assert not browser.count("nav button")
+    assert not browser.count("nav .delete")
 
 
 def test_a_chat_is_deleted_by_keyboard_after_a_confirmation(browser, open_page):

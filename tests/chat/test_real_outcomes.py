@@ -7,7 +7,7 @@ import pytest
 
 from tests.chat.clients.deployment import MARKS, deployed
 from tests.chat.clients.tabs import AssistantUi, CopilotKit, UseChat
-from tests.chat.pages import assemble, data_url, events_in, file_part, question, waiting_request
+from tests.chat.pages import PDF, assemble, data_url, events_in, file_part, question, waiting_request
 from tests.dashboard.browser import chromium, wait_until
 
 pytestmark = MARKS
@@ -180,10 +180,10 @@ def test_a_text_that_is_too_long_is_refused_in_the_words_of_the_server(tab, page
     tab.see_refusal("")
 
 
-def test_a_file_of_another_type_is_refused_in_the_words_of_the_server(tab, page):
-    program = b"\x7fELF\xff\x00"
-    tab.send_file(data_url(program))
-    tab.see_refusal(refusal_of(page.post(question("", file_part(program, None))), 415))
+def test_a_file_that_is_too_large_is_refused_in_the_words_of_the_server(tab, page):
+    scan = PDF.ljust(5_500_000)
+    tab.send_file(data_url(scan))
+    tab.see_refusal(refusal_of(page.post(question("", file_part(scan, None))), 413))
     tab.see()
 
 

@@ -295,10 +295,10 @@ def test_a_double_click_sends_one_receipt(page):
 
 
 def test_a_refused_file_says_why_and_gives_the_text_back(page, tmp_path):
-    (tmp_path / "a.zip").write_bytes(b"PK\0\0")
+    (tmp_path / "a.zip").write_bytes(b"PK".ljust(6_000_000, b"\0"))
     attach(page, tmp_path / "a.zip")
     say(page, "Look.")
-    page.see("not supported", "#problem")
+    page.see("“a.zip” has 6 MB", "#problem")
     wait_until(lambda: page.evaluate("document.querySelector('#text').value") == "Look.")
     assert not page.count("article")
 

@@ -10,9 +10,9 @@ from fastapi.staticfiles import StaticFiles
 
 from converge.app import emit, tool
 from converge.app._workflows.api import waits
-from converge.chat import ChatUser, chat_api
+from converge.chat import ChatThread, ChatUser, chat_api
 from converge.extensions.llm import Reply, ToolCall, page_tool
-from tests.chat.shop import Shop, asking_late, login, obey_or_hand_over
+from tests.chat.shop import CHART, WORKBOOK, Shop, asking_late, login, obey_or_hand_over
 
 ARGUMENTS = {
     "pick_size": {"sizes": ["S", "M", "XL"]},  # the last is no valid answer
@@ -50,7 +50,15 @@ class PayingShop(Shop):
             """Close an order, if the customer agrees."""
             return self.record(f"close {order}")
 
-        return [*super()._tools(), close, pay, wire, pick_size, set_color]
+        @tool
+        async def plot(order: str) -> None:
+            """Add a card, a picture and a workbook to the answer."""
+            thread = ChatThread.current()
+            await thread.card("totals", {"north": 12})
+            await thread.attach("chart.png", CHART)
+            await thread.attach("sales.xlsx", WORKBOOK)
+
+        return [*super()._tools(), plot, close, pay, wire, pick_size, set_color]
 
 
 def use_tools(question, later):

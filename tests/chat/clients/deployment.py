@@ -23,6 +23,12 @@ CLIENTS = Path(__file__).parent
 DEPLOYED = "tests.chat.clients.deployed"
 GUIDES = ("chat-clients.md", "assistant-ui.md", "copilotkit.md")
 MARKS = [pytest.mark.soak, pytest.mark.skipif("CHAT_CLIENTS" not in os.environ, reason="run `make chat-clients`")]
+# Many tests need a tab that stays stale, so a page polls only once a test has set `getsNews`.
+HOLD_NEWS = """<script>
+const fetchNow = fetch;
+const isHeld = (url) => !window.getsNews && String(url).includes("?since=");
+window.fetch = async (url, options) => (isHeld(url) ? new Response(null, { status: 204 }) : fetchNow(url, options));
+</script>"""
 
 
 class Deployment:
@@ -84,7 +90,9 @@ class Deployment:
         assert self.start("bundler", MODULES / ".bin/esbuild", *sources, *options).wait() == 0
         for name in pages:
             html = f'<link rel="stylesheet" href="{name}.css"><main></main><script type="module" src="{name}.js">'
-            (folder / f"static/{name}.html").write_text(f'<!doctype html><meta charset="utf-8">{html}</script>')
+            (folder / f"static/{name}.html").write_text(
+                f'<!doctype html><meta charset="utf-8">{HOLD_NEWS}{html}</script>'
+            )
 
 
 @contextmanager

@@ -30,7 +30,7 @@ class Tab:
         """Return the words of each message that has any, without its buttons and calls."""
         texts = self.browser.evaluate(f"""[...document.querySelectorAll({self.messages!r})].map((message) => {{
             const copy = message.cloneNode(true);
-            const extras = copy.querySelectorAll("button, code, small, .call");
+            const extras = copy.querySelectorAll("button, code, samp, small, .call");
             extras.forEach((node) => node.remove());
             return copy.textContent.replace("●", "").trim();  // without the cursor
         }})""")

@@ -2,6 +2,7 @@
 import { validateUIMessages } from "ai";
 import { createRoot } from "react-dom/client";
 import { listThreads, loadThread, useDesk } from "./desk.js";
+import { Card, File } from "./news.jsx";
 import { paint } from "./paint.js";
 
 const id = location.search.slice(1);
@@ -15,9 +16,11 @@ function PickSize({ part, chat }) {
   ));
 }
 
-function Part({ part, chat }) {
+function Part({ part, chat, role }) {
   const { decide } = chat;
   if (part.type === "step-start") return null;
+  if (part.type === "file" && role === "assistant") return <File {...part} />;
+  if (part.type.startsWith("data-")) return <Card name={part.type.slice(5)} data={part.data} />;
   const label = part.text ?? part.filename ?? part.url ?? `${part.type} ${part.state}`;
   return (
     <>
@@ -47,7 +50,7 @@ function Chat({ messages }) {
   Object.assign(window, { chat, listThreads });
   const thread = chat.messages.map((message) => (
     <p key={message.id}>
-      {message.parts.map((part, index) => <Part key={index} part={part} chat={chat} />)}
+      {message.parts.map((part, index) => <Part key={index} part={part} chat={chat} role={message.role} />)}
     </p>
   ));
   return <>{thread}<div role="alert">{chat.refusal}</div></>;
