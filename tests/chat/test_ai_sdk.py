@@ -1,13 +1,11 @@
 """Threads, through the routes of the AI SDK."""
 
-import asyncio
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from converge.app._workflows.api.session_access import StoredSession
-from converge.chat import ChatUser, _archiver, _turn
+from converge.chat import ChatUser, _turn
 from converge.coordination.task_io import SessionNotes, TaskStream
 from converge.core.errors import StoreUnavailable
 from converge.core.task import TaskState
@@ -242,33 +240,12 @@ def notes_of(shop, task_id, user="ann"):
     return SessionNotes(shop.app.tasks, "desk", session, user)
 
 
-def test_an_answer_that_nobody_has_read_outlasts_its_task(page, shop, monkeypatch):
-    monkeypatch.setattr(_archiver, "_FIRST_PAUSE_SEC", 0.02)
+def test_an_answer_that_nobody_has_read_outlasts_its_task(page, shop):
     task_id = page.leave_in_mid_answer()
     shop.go_on()
-    wait_until(lambda: b"for it" in notes_of(shop, task_id).get("chat"))
+    wait_until(lambda: shop.app.tasks.get_task(task_id).state.is_final)
     assert shop.app.tasks.forget(task_id)
     assert shown(page.history()[1]) == ["Reply 1. Wait for it."]
-
-
-def test_an_answer_that_was_read_to_its_end_is_not_archived_again(page, monkeypatch):
-    watch = _archiver.Archiver._watch
-    has_response_ended = threading.Event()
-    has_watch_ended = threading.Event()
-    archived = []
-
-    async def late_watch(archiver, thread, answer_id):
-        monkeypatch.setattr(thread, "archive", lambda: archived.append(answer_id) or set())
-        await asyncio.to_thread(has_response_ended.wait, 60)
-        await watch(archiver, thread, answer_id)
-        has_watch_ended.set()
-
-    monkeypatch.setattr(_archiver, "_FIRST_PAUSE_SEC", 0)
-    monkeypatch.setattr(_archiver.Archiver, "_watch", late_watch)
-    page.say("Hello")
-    has_response_ended.set()
-    assert has_watch_ended.wait(60)
-    assert archived == []
 
 
 def test_a_turn_reads_the_files_of_its_session_together_with_the_history(page, shop, monkeypatch):
@@ -278,12 +255,12 @@ def test_a_turn_reads_the_files_of_its_session_together_with_the_history(page, s
     assert any(message.attachments for message in shop.model.asked[-1].messages)
 
 
-def test_an_answer_whose_task_was_deleted_before_it_was_saved_says_so(page, shop, monkeypatch):
-    monkeypatch.setattr(_archiver, "_FIRST_PAUSE_SEC", 3600)
+def test_a_stopped_answer_whose_task_was_deleted_before_it_was_saved_keeps_its_calls(page, shop):
     task_id = page.say("CALL cancel:A")["id"]
     shop.app.tasks.cancel_task(task_id)
     assert shop.app.tasks.forget(task_id)
-    assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-cancel output-error"]
+    answer = page.history()[1]
+    assert (shown(answer), answer["metadata"]["status"]) == (["tool-cancel output-error"], "stopped")
 
 
 @pytest.mark.parametrize("erased", ["session", "user"])

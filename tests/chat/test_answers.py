@@ -11,8 +11,7 @@ from converge.chat._ai_sdk.output import ChunkWriter
 from converge.chat._answer import Answer
 from converge.chat._changes import ClientCopy
 from converge.chat._openai.output import CompletionWriter
-from converge.chat._question import Question
-from converge.chat._thread import ThreadExchange
+from converge.chat._shown import ShownQuestion, ThreadExchange
 from tests.chat.pages import assemble, shown
 
 pytestmark = pytest.mark.quick
@@ -30,7 +29,7 @@ def ai_sdk(turn):
 
 def ag_ui(turn):
     run = RunAgentInput(thread_id="t", run_id="r", messages=[])
-    return RunWriter(run, [ThreadExchange("m", Question("Hello", []), turn.answer)], turn)
+    return RunWriter(run, [ThreadExchange(ShownQuestion("m", "Hello", []), turn.answer)], turn)
 
 
 def written(make_writer, items, result="Hi."):

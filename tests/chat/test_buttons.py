@@ -396,8 +396,8 @@ def test_a_user_finds_their_latest_threads_until_they_are_erased(mount, shop, mo
     notes_before = len(shop.app.tasks.store.list("agent-session:"))
     shop.app.tasks.forget_user("cleo")
     assert threads_of(one) == []
-    # Two histories with their transcripts, one file in a turn and in the memory, and the list.
-    assert len(shop.app.tasks.store.list("agent-session:")) == notes_before - 7
+    # Two histories with their transcripts and posts, one file in a turn and in the memory, and the list.
+    assert len(shop.app.tasks.store.list("agent-session:")) == notes_before - 9
 
 
 # -- the staff's retry

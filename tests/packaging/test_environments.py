@@ -94,7 +94,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
     "converge-acp": {"converge.acp": "ACPAgent"},
     A2A: {"converge.a2a": "A2AAgent"},
-    CHAT: {"converge.chat": "ChatUser chat_api try_chat"},
+    CHAT: {"converge.chat": "ChatThread ChatUser chat_api try_chat"},
     LANGGRAPH: {"converge.langgraph": "LangGraphAgent StoreCheckpointer"},
     OPENAI_AGENTS: {"converge.openai_agents": "OpenAIAgent"},
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},

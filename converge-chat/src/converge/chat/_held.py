@@ -43,21 +43,21 @@ class ChatThread:
         call = _running_call()
         if call is not None and call.user not in (None, user):
             raise ValueError(f"this task works for {call.user!r}, so it cannot hold a thread of {user!r}")
-        self._address = ThreadAddress(agent.name, user, id, turn=None)
+        self._thread_address = ThreadAddress(agent.name, user, id, turn=None)
         self._client: Any = agent._client
 
     @property
     def user(self) -> str:
         """The id of the user whose thread this is."""
-        return self._address.user
+        return self._thread_address.user
 
     @property
     def id(self) -> str:
         """The id of the thread, as its client has chosen it."""
-        return self._address.id
+        return self._thread_address.id
 
     def __repr__(self) -> str:
-        return f"<ChatThread {self.id!r} of {self.user!r} with {self._address.agent}>"
+        return f"<ChatThread {self.id!r} of {self.user!r} with {self._thread_address.agent}>"
 
     @classmethod
     def current(cls) -> Self:
@@ -71,20 +71,20 @@ class ChatThread:
             raise LookupError("no message in a thread has led to this code; write ChatThread(agent, user, id)")
         agent, thread_id, turn = origin
         thread = cls.__new__(cls)
-        thread._address = ThreadAddress(agent, call.user, thread_id, turn)
+        thread._thread_address = ThreadAddress(agent, call.user, thread_id, turn)
         thread._client = None
         return thread
 
     @classmethod
     async def create(cls, agent: ChatAgent | Workflow, user: str, *, title: str) -> Self:
         """Begin a thread for `user`, and return it. No other method does, so no job brings a deleted thread back."""
-        thread_id = await cls(agent, user, "new")._request("create", _checked_title(title))
+        thread_id = await cls(agent, user, "new")._use_thread("create", _checked_title(title))
         return cls(agent, user, thread_id)
 
     @classmethod
     async def all(cls, agent: ChatAgent | Workflow, user: str) -> list[Self]:
         """Return the threads in the list of `user`, the latest first."""
-        thread_ids = await cls(agent, user, "all")._request("all")
+        thread_ids = await cls(agent, user, "all")._use_thread("all")
         return [cls(agent, user, thread_id) for thread_id in thread_ids]
 
     async def say(self, text: str, *, key: str | None = None) -> bool:
@@ -94,7 +94,7 @@ class ChatThread:
         if not text.strip():
             raise ValueError("say has got an empty text; give it the words for the user")
         _check_size(len(text.encode()), _MAX_POST_BYTES, "the text", "attach it as a file")
-        return bool(await self._request("say", text, key=key))
+        return bool(await self._use_thread("say", text, key=key))
 
     async def attach(self, name: str, data: bytes | str, *, key: str | None = None) -> bool:
         """Give the user a file of up to 30 MiB. A text is stored in UTF-8.
@@ -109,24 +109,25 @@ class ChatThread:
             raise TypeError(f"attach takes bytes, not {data!r:.80}; write path.read_bytes() or buffer.getvalue()")
         content = data.encode() if isinstance(data, str) else bytes(data)
         _check_size(len(content), MAX_FILE_BYTES, f"the file {name}", "store it elsewhere, and say its link")
-        return bool(await self._request("attach", name, key=key, content=content))
+        return bool(await self._use_thread("attach", name, key=key, content=content))
 
     async def card(self, kind: str, data: object, *, key: str | None = None) -> bool:
         """Give the user's page up to 64 KiB of `data` to draw, as JSON. It belongs to an answer as a file does."""
-        if not isinstance(kind, str) or not _KIND.fullmatch(kind) or kind in _OWN_KINDS:
+        check_text(kind, "card: the kind")
+        if not _KIND.fullmatch(kind) or kind in _OWN_KINDS:
             advice = 'write up to 64 letters, digits, - and _, other than "file" and "waiting"'
             raise ValueError(f"card: the kind {kind!r:.80} is not valid; {advice}")
         encoded = json.dumps(to_json(as_plain(data, "the data of the card")), ensure_ascii=False)
         _check_size(len(encoded.encode()), _MAX_POST_BYTES, f"the card {kind}", "attach its data as a file")
-        return bool(await self._request("card", kind, encoded, key=key))
+        return bool(await self._use_thread("card", kind, encoded, key=key))
 
     async def rename(self, title: str) -> bool:
         """Set the title in the user's list, which shows its first 80 characters."""
-        return bool(await self._request("rename", _checked_title(title)))
+        return bool(await self._use_thread("rename", _checked_title(title)))
 
     async def files(self) -> dict[str, int]:
         """Return the bytes of each uploaded or attached file, by its name."""
-        return dict(await self._request("files"))
+        return dict(await self._use_thread("files"))
 
     async def read(self, name: str) -> bytes:
         """Return the latest file that has this name. Raises `FileNotFoundError`.
@@ -136,28 +137,30 @@ class ChatThread:
         check_text(name, "read: the name")
         if App._is_in_workflow():
             raise RuntimeError("a workflow's journal would keep the whole file; call read inside an @app.step")
-        found = await self._request("read", name)
+        found = await self._use_thread("read", name)
         if not isinstance(found, bytes):
             raise FileNotFoundError(f"this chat has no file {name!r}; it has {', '.join(found) or 'none'}")
         return found
 
     async def history(self) -> list[dict[str, str]]:
         """Return the latest messages and posts as the user has seen them, in the form of `options(history=…)`."""
-        return list(await self._request("history"))
+        return list(await self._use_thread("history"))
 
-    async def _request(self, verb: str, *arguments: str, key: str | None = None, content: bytes | None = None) -> Any:  # noqa: ANN401  # plain data
+    async def _use_thread(
+        self, verb: str, *arguments: str, key: str | None = None, content: bytes | None = None
+    ) -> Any:  # noqa: ANN401
         """Return what the method `verb` of `HeldThread` does."""
         if key is not None:
             check_text(key, f"{verb}: the key")
         # A repeat of a file may have other bytes, such as a time. So only its name tells it from another file.
-        identity: Plain = [*self._address[:3], *arguments, key]
+        identity: Plain = [*self._thread_address[:3], *arguments, key]
 
         async def send() -> Plain:
             call = _running_call()
             post_id = uuid4().hex if call is None else call._next_key(f"thread.{verb}", identity)
             if key is not None:
                 post_id = digest(key)
-            request: Plain = [[*self._address], post_id, verb, [*arguments], content]
+            request: Plain = [[*self._thread_address], post_id, verb, [*arguments], content]
             return await App._with_tasks(carry_out, request, self._client)
 
         return await App._as_step_if_in_workflow(f"thread.{verb}", identity, send)

@@ -26,7 +26,7 @@ class ThreadAddress(NamedTuple):
     """The first task of the message that has led to the calling code, if one has."""
 
 
-def carry_out(tasks: TaskManager, request: Any) -> Plain:  # noqa: ANN401  # from `ChatThread._request`
+def carry_out(tasks: TaskManager, request: Any) -> Plain:  # noqa: ANN401  # from `ChatThread._use_thread`
     """Call a method of `HeldThread`. The request is plain data, since a task process sends it to its worker."""
     address, post_id, verb, arguments, content = request
     method = getattr(HeldThread(tasks, ThreadAddress(*address), post_id), verb)

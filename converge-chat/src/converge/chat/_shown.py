@@ -1,5 +1,6 @@
 """A thread as its clients get it: messages and posts in one order, and a URL for each file."""
 
+from copy import replace
 from typing import Final, NamedTuple
 
 from converge.chat._answer import Answer, AnswerStep, ShownCard, ShownFile
@@ -77,7 +78,7 @@ class ThreadView:
         if file.media_type.startswith("image/") and file.size <= _MAX_INLINE_BYTES:
             content = None if self._names_only else self._transcript.posts.content(file.digest)
             shown = self._inline(File(file.name, file.media_type, content or b""))
-        return shown._replace(id=post.message_id)
+        return replace(shown, id=post.message_id)
 
     def _inline(self, file: File) -> ShownFile:
         encoded = "" if self._names_only else file.to_base64()
