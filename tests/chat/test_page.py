@@ -699,8 +699,8 @@ def test_files_are_added_and_removed_one_by_one(browser, open_page, tmp_path):
 @pytest.mark.parametrize(
     ("name", "content", "problem"),
     [
-        ("{1b4e28ba-2fa1-11d2} ü.zip", b"PK".ljust(6_000_000, b"\0"), "“{1b4e28ba-2fa1-11d2} ü.zip” has 6 MB"),
-        ("scan.pdf", PDF.ljust(6_000_000), "“scan.pdf” has 6 MB, and the limit is 5.2 MB"),
+        ("{1b4e28ba-2fa1-11d2} ü.zip", b"PK".ljust(6_000_000, b"\0"), "“{1b4e28ba-2fa1-11d2} ü.zip” is too large"),
+        ("scan.pdf", PDF.ljust(6_000_000), "“scan.pdf” is too large, as the limit is 5.2 MB"),
     ],
     ids=["for a tool", "for the model"],
 )

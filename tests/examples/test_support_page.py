@@ -298,7 +298,7 @@ def test_a_refused_file_says_why_and_gives_the_text_back(page, tmp_path):
     (tmp_path / "a.zip").write_bytes(b"PK".ljust(6_000_000, b"\0"))
     attach(page, tmp_path / "a.zip")
     say(page, "Look.")
-    page.see("“a.zip” has 6 MB", "#problem")
+    page.see("“a.zip” is too large", "#problem")
     wait_until(lambda: page.evaluate("document.querySelector('#text').value") == "Look.")
     assert not page.count("article")
 
