@@ -404,11 +404,11 @@ def test_a_client_of_openai_can_forbid_the_tools_of_all_members(shop, page):
     assert not shop.model.asked[-1].tools
 
 
-def test_a_workflow_gets_only_what_it_declares_and_refuses_files_that_it_would_lose(shop, mount):
+def test_a_workflow_gets_only_what_it_declares_and_its_thread_keeps_the_other_files(shop, mount):
     page = mount(shop.simple)
     assert page.say("hello")["metadata"] == {"status": "done"}
-    refused = page.post(question("read", file_part(PDF)))
-    assert (refused.status_code, len(page.history())) == (415, 2)
+    assert page.say("read", file_part(PDF))["metadata"] == {"status": "done"}
+    assert "/files/" in page.history()[2]["parts"][0]["url"]
 
 
 async def no_hint(message):

@@ -110,6 +110,34 @@ async def test_a_text_that_the_model_cannot_take_reaches_a_tool_unchanged(conten
         await desk.thread.read("sale.csv")
 
 
+async def test_each_file_of_a_message_can_be_read_by_the_name_that_a_program_would_write():
+    desk = Desk()
+    pasted = [upload("image.png", PNG + bytes(number)) for number in range(3)]
+    async with desk.app.workers():
+        await desk.ann.say("Here", *pasted, upload("Bu\u0308ro\u202f1.xlsx", BOOK))
+    assert [*await desk.thread.files()][:3] == ["image.png", "image (2).png", "image (3).png"]
+    assert await desk.thread.read("image (3).png") == PNG + bytes(2)
+    assert await desk.thread.read("Büro 1.xlsx") == BOOK
+
+
+async def test_a_changed_post_with_a_key_is_news_and_an_equal_one_is_not():
+    desk = Desk()
+    async with desk.app.workers():
+        await desk.ann.say("Hello")
+        await desk.thread.say("Pending.", key="claim")
+        await desk.thread.attach("claim.pdf", b"%PDF-", key="claim")
+        await desk.thread.card("sum", {"euros": float("nan")}, key="claim")
+        await desk.ann.say("Thanks")
+        assert (await desk.ann.messages())[4]["parts"][0]["data"] == {"euros": None}
+        await desk.thread.say("Pending.", key="claim")
+        assert "unread" not in (await desk.ann.threads())[0]
+        await desk.thread.say("Rejected.", key="claim")
+        assert (await desk.ann.threads())[0]["unread"] == 1
+        await desk.ann.say("Why?")
+    assert "Rejected." in desk.prompt()
+    assert (await desk.ann.shown())[2:7] == ["claim.pdf", "data-sum", "Thanks", "Fine.", "Rejected."]
+
+
 async def test_a_blocked_answer_hides_its_files():
     def check(_answer):
         raise Blocked("No.")
@@ -277,6 +305,8 @@ async def test_nothing_brings_a_deleted_thread_back():
     (await desk.ann.http.delete(f"/chat/{thread.id}")).raise_for_status()
     writes = [thread.say("Hello"), thread.attach("pay.xlsx", BOOK), thread.card("a", 1), thread.rename("Back")]
     assert await asyncio.gather(*writes) == [False] * 4
+    with pytest.raises(FileNotFoundError, match="its chat was deleted"):
+        await thread.read("pay.xlsx")
     assert await ChatThread.all(desk.agent, "ann") == await desk.ann.threads() == []
     assert keys_with(desk.app, "the salaries") == []
 

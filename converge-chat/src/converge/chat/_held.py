@@ -1,16 +1,17 @@
 """A thread as code holds it. This checks the arguments; `_held_requests` reads and writes the store."""
 
-import json
 import re
 from typing import Any, Final, Self
 from uuid import uuid4
+
+import msgspec
 
 from converge.app import App, current_call
 from converge.chat._held_requests import ThreadAddress, carry_out
 from converge.chat._posts import as_title
 from converge.chat._question import MAX_FILE_BYTES, MAX_NAME_CHARS, digest
 from converge.chat._refusal import size_text
-from converge.core.plain import check_text, to_json
+from converge.core.plain import check_text
 from converge.core.tools import as_plain
 lazy from converge.chat._settings import ChatAgent
 lazy from converge.chat._team import Workflow
@@ -30,7 +31,8 @@ class ChatThread:
 
     What code writes is a *post*: a text, a file or a card. A post stops no answer, and costs nothing. A method that
     writes returns False if the thread is gone. In a task, it posts once however often the task is tried. Elsewhere,
-    give it a `key`: a post takes the place of the earlier one with that key.
+    give it a `key`. A key has one text, one file of each name and one card of each kind: an equal post changes nothing,
+    and another replaces the earlier one, and is unread again.
 
     In a workflow, each call is a step. A plain function calls the methods with `asyncio.run`.
     """
@@ -117,9 +119,9 @@ class ChatThread:
         if not _KIND.fullmatch(kind) or kind in _OWN_KINDS:
             advice = 'write up to 64 letters, digits, - and _, other than "file" and "waiting"'
             raise ValueError(f"card: the kind {kind!r:.80} is not valid; {advice}")
-        encoded = json.dumps(to_json(as_plain(data, "the data of the card")), ensure_ascii=False)
-        _check_size(len(encoded.encode()), _MAX_POST_BYTES, f"the card {kind}", "attach its data as a file")
-        return bool(await self._use_thread("card", kind, encoded, key=key))
+        encoded = msgspec.json.encode(as_plain(data, "the data of the card"))  # with null for NaN
+        _check_size(len(encoded), _MAX_POST_BYTES, f"the card {kind}", "attach its data as a file")
+        return bool(await self._use_thread("card", kind, encoded.decode(), key=key))
 
     async def rename(self, title: str) -> bool:
         """Set the title in the user's list, which shows its first 80 characters."""
@@ -138,6 +140,8 @@ class ChatThread:
         if App._is_in_workflow():
             raise RuntimeError("a workflow's journal would keep the whole file; call read inside an @app.step")
         found = await self._use_thread("read", name)
+        if found is None:
+            raise FileNotFoundError(f"the file {name!r} is gone, as its chat was deleted or has expired")
         if not isinstance(found, bytes):
             raise FileNotFoundError(f"this chat has no file {name!r}; it has {', '.join(found) or 'none'}")
         return found
@@ -158,9 +162,9 @@ class ChatThread:
         async def send() -> Plain:
             call = _running_call()
             post_id = uuid4().hex if call is None else call._next_key(f"thread.{verb}", identity)
-            if key is not None:
-                post_id = digest(key)
-            request: Plain = [[*self._thread_address], post_id, verb, [*arguments], content]
+            if key is not None:  # one reply of the staff may have a text and several files
+                post_id = digest(verb, key, None if verb == "say" else arguments[0])
+            request: Plain = [[*self._thread_address], post_id, key is not None, verb, [*arguments], content]
             return await App._with_tasks(carry_out, request, self._client)
 
         return await App._as_step_if_in_workflow(f"thread.{verb}", identity, send)

@@ -2,6 +2,7 @@
 
 import json
 from typing import Any, NamedTuple
+from unicodedata import normalize
 
 from converge.chat._deletion import read_tombstone
 from converge.chat._outcome import Outcome
@@ -28,8 +29,8 @@ class ThreadAddress(NamedTuple):
 
 def carry_out(tasks: TaskManager, request: Any) -> Plain:  # noqa: ANN401  # from `ChatThread._use_thread`
     """Call a method of `HeldThread`. The request is plain data, since a task process sends it to its worker."""
-    address, post_id, verb, arguments, content = request
-    method = getattr(HeldThread(tasks, ThreadAddress(*address), post_id), verb)
+    address, post_id, has_key, verb, arguments, content = request
+    method = getattr(HeldThread(tasks, ThreadAddress(*address), post_id, has_key=has_key), verb)
     result: Plain = method(*arguments) if content is None else method(*arguments, content)
     return result
 
@@ -37,10 +38,11 @@ def carry_out(tasks: TaskManager, request: Any) -> Plain:  # noqa: ANN401  # fro
 class HeldThread:
     """One call of a method of `ChatThread`. All methods block, and can be repeated with the same `post_id`."""
 
-    def __init__(self, tasks: TaskManager, address: ThreadAddress, post_id: str) -> None:
+    def __init__(self, tasks: TaskManager, address: ThreadAddress, post_id: str, *, has_key: bool) -> None:
         self._tasks = tasks
         self._address = address
         self._post_id = post_id
+        self._has_key = has_key
         self._list = ThreadList(tasks, address.agent, address.user)
         self._transcript = self._transcript_of(address.id)
 
@@ -82,11 +84,18 @@ class HeldThread:
         """Return the size of each file."""
         return {file.name: file.size for file in self._transcript.files(self._read_entries())}
 
-    def read(self, name: str) -> bytes | list[str]:
-        """Return the latest file with this name, or else the names of all files."""
-        files = {file.name: file for file in self._transcript.files(self._read_entries())}
-        file = files.get(name)
-        content = self._transcript.posts.content(file.digest) if isinstance(file, KeptFile) else file and file.data
+    def read(self, name: str) -> bytes | list[str] | None:
+        """Return the latest file with this name, or else the names of all files. None if the thread is gone."""
+        entries = self._read_entries()
+        if entries is None or not (entries or self._transcript.posts.exists):
+            return None
+        files = {file.name: file for file in self._transcript.files(entries)}
+        # macOS spells accents and the spaces in a screenshot's name in other ways than a model or a program does.
+        normalized = {normalize("NFKC", file.name): file for file in files.values()}
+        file = files.get(name) or normalized.get(normalize("NFKC", name))
+        if isinstance(file, File):
+            return file.data
+        content = None if file is None else self._transcript.posts.content(file.digest)
         return [*files] if content is None else content
 
     def history(self) -> list[dict[str, str]]:
@@ -139,7 +148,7 @@ class HeldThread:
                 raise ValueError(f"{post.file.name} cannot be attached: {refusal}") from None
 
         earlier_files = posts.latest.files()
-        if not posts.add(post, content):
+        if not posts.add(post, content, has_key=self._has_key):
             self._delete_orphans()
             return False
         # A repeat has replaced its file, or the oldest posts have made room.

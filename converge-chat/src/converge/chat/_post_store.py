@@ -59,12 +59,12 @@ class PostStore:
             changes.append((self._notes, POSTS_NOTE, partial(_unless_stored, Posts().encode())))
         return changes
 
-    def add(self, post: Post, content: bytes | None) -> bool:
+    def add(self, post: Post, content: bytes | None, *, has_key: bool) -> bool:
         """Store a post, with the `content` of its file. Return False if the thread is gone."""
         # First, so that no reader finds a file without its content.
         if post.file is not None:
             self._contents.update(post.file.digest, partial(_unless_stored, content))
-        return self._change(lambda posts: posts.add(post))
+        return self._change(lambda posts: posts.add(post, has_key=has_key))
 
     def rename(self, title: str) -> bool:
         """Set the title. Return False if the thread is gone."""

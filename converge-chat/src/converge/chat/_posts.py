@@ -87,12 +87,19 @@ class Posts(BaseModel):
         """Return the latest of the `messages`, as a model is told of them."""
         return [post.describe() for post in self.messages(after)[-_MAX_TOLD_POSTS:]]
 
-    def add(self, post: Post) -> None:
-        """Append `post`. A repeat takes the place of the post that has its id."""
+    def add(self, post: Post, *, has_key: bool) -> None:
+        """Append `post`. A repeat takes the place of the post that has its id.
+
+        If it `has_key` and differs from that post, it is news. Then it replaces that post, but as the latest.
+        """
         for index, known in enumerate(self.items):
             if known.id == post.id:
-                self.items[index] = post.model_copy(update={"number": known.number, "answer": known.answer})
-                return
+                repeat = post.model_copy(update={"number": known.number, "answer": known.answer})
+                if repeat == known or not has_key:
+                    self.items[index] = repeat
+                    return
+                del self.items[index]
+                break
         self.count += 1
         self.items.append(post.model_copy(update={"number": self.count}))
 

@@ -1,6 +1,6 @@
 """A thread as its clients get it: messages and posts in one order, and a URL for each file."""
 
-from copy import replace
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from converge.chat._answer import Answer, AnswerStep, ShownCard, ShownFile
