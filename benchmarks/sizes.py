@@ -1,9 +1,10 @@
 """What a feature costs at its usual size and at ten times that: through Python, the command and HTTP, on SQLite.
 
-    python benchmarks/sizes.py [--only users,threads,teams,approvals,payments] [--rounds 5]
+    python benchmarks/sizes.py [--only users,threads,files,teams,approvals,payments] [--rounds 5]
 
 users      a store with 100 users, who have two chats each: reading the bill, and erasing one user
 threads    a chat with 20 earlier messages: the next message, and a reload
+files      a chat with 5 files of 100 kB: a reload, a download, and what code posts and reads
 teams      a chat's workflow with 20 members, who each show a progress card; the cost is that of one member
 approvals  100 calls that wait for a person under a rule: listing them, and asking why one waits
 payments   a workflow that has paid 100 times, and fails: the cost of one payment in its retry
@@ -14,6 +15,7 @@ Each figure is processor time, of this process and of the commands that it runs.
 import argparse
 import asyncio
 import logging
+import os
 import resource
 import subprocess
 import sys
@@ -31,7 +33,7 @@ from _figures import Figure, header, report, summary
 lazy from starlette.requests import Request
 
 from converge.app import App, TaskFailed, current_call
-from converge.chat import ChatUser, chat_api
+from converge.chat import ChatThread, ChatUser, chat_api
 from converge.coordination.approvals import Approvals
 from converge.dashboard._pages import Pages
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, Usage
@@ -74,6 +76,7 @@ class Shop:
                 await pay(invoice)
             raise ConnectionError("the bank is closed")
 
+        self.agent = desk
         self.complain = complain
         self.payroll = payroll
         self.desk = self._client(desk)
@@ -147,6 +150,20 @@ async def threads(shop: Shop, scale: int) -> Costs:
     }
 
 
+async def files(shop: Shop, scale: int) -> Costs:
+    await say(shop.desk, "Where is my invoice?")
+    thread = ChatThread(shop.agent, "ann", "t")
+    for number in range(5 * scale):
+        await thread.attach(f"{number}.bin", os.urandom(100_000))
+    link = (await shop.desk.get("/chat/t")).json()[-1]["parts"][0]["url"]
+    return {
+        "GET /chat/ID": await shop.milliseconds(lambda: shop.desk.get("/chat/t")),
+        "GET a file": await shop.milliseconds(lambda: shop.desk.get(link)),
+        "ChatThread.read": await shop.milliseconds(lambda: thread.read("0.bin")),
+        "ChatThread.say": await shop.milliseconds(lambda: thread.say("It is on its way.")),
+    }
+
+
 async def teams(shop: Shop, scale: int) -> Costs:
     members = 20 * scale
     thread_ids = map(str, count())
@@ -203,7 +220,7 @@ async def compare_sizes(part: Callable[[Shop, int], Awaitable[Costs]], rounds: i
 
 
 def main() -> int:
-    parts = {part.__name__: part for part in (users, threads, teams, approvals, payments)}
+    parts = {part.__name__: part for part in (users, threads, files, teams, approvals, payments)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(parts), help=f"some of {','.join(parts)}")
     parser.add_argument("--rounds", type=int, default=5, help="how often each cost is measured")

@@ -606,8 +606,8 @@ class ThreadFiles(OpenThread):
             self.files_seen = [file.data for message in messages for file in message.attachments]
             return words_in(said, "Plan", "Zoë,12", "Photo", "Compare", "Thanks")
 
-        architect = self.app.add("architect", LLMAgent, ScriptedProvider(reply), memory={"files": 10_000})
-        self.api = chat_api(self.app, architect, user=lambda request: "cal")
+        self.architect = self.app.add("architect", LLMAgent, ScriptedProvider(reply), memory={"files": 10_000})
+        self.api = chat_api(self.app, self.architect, user=lambda request: "cal")
 
     async def begin(self):
         rooms = file_part("rooms.csv", "text/csv", "name,size\nZoë,12\n".encode())

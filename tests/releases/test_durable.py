@@ -13,6 +13,7 @@ import pytest
 from langgraph.types import Command
 
 from converge.app import App, BallotReport, BiddingReport, Sale, TaskFailed
+from converge.chat import ChatThread
 from converge.coordination.approvals import Approvals
 from converge.coordination.errors import InvalidTransition
 from converge.coordination.task_manager import TaskManager
@@ -1180,6 +1181,17 @@ async def test_a_thread_shows_its_files_and_its_model_gets_each_of_them(upgrade)
     assert [part["url"] for part in thread[4]["parts"] if part["type"] == "file"] == [plan["url"]]
     assert office.files_seen == [programs_0_10.FIRST_PLAN, programs_0_10.PHOTO, programs_0_10.SECOND_PLAN]
     assert office.effects == ["model"] * 4
+
+
+@since(0, 10)
+async def test_code_reads_the_files_of_an_earlier_thread_and_posts_into_it(upgrade):
+    office = upgrade(programs_0_10.ThreadFiles)
+    (thread,) = await ChatThread.all(office.architect, "cal")
+    assert [*await thread.files()] == ["plan.pdf", "rooms.csv", "site.png"]
+    assert await thread.read("plan.pdf") == programs_0_10.SECOND_PLAN
+    assert await thread.say("Sam here.")
+    messages = await office.thread()
+    assert (messages[:4], programs_0_5.text_of(messages[4])) == (office.saved("thread"), "Sam here.")
 
 
 @since(0, 10)

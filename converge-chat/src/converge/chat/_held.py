@@ -6,7 +6,8 @@ from uuid import uuid4
 
 import msgspec
 
-from converge.app import App, current_call
+from converge.adapters import as_step_if_in_workflow, is_in_workflow, with_tasks
+from converge.app import current_call
 from converge.chat._held_requests import ThreadAddress, carry_out
 from converge.chat._posts import as_title
 from converge.chat._question import MAX_FILE_BYTES, MAX_NAME_CHARS, digest
@@ -46,7 +47,7 @@ class ChatThread:
         if call is not None and call.user not in (None, user):
             raise ValueError(f"this task works for {call.user!r}, so it cannot hold a thread of {user!r}")
         self._thread_address = ThreadAddress(agent.name, user, id, turn=None)
-        self._client: Any = agent._client
+        self._chat_agent: ChatAgent | Workflow | None = agent
 
     @property
     def user(self) -> str:
@@ -74,7 +75,7 @@ class ChatThread:
         agent, thread_id, turn = origin
         thread = cls.__new__(cls)
         thread._thread_address = ThreadAddress(agent, call.user, thread_id, turn)
-        thread._client = None
+        thread._chat_agent = None
         return thread
 
     @classmethod
@@ -137,7 +138,7 @@ class ChatThread:
         A workflow calls it inside a step, since its journal would otherwise keep the whole file.
         """
         check_text(name, "read: the name")
-        if App._is_in_workflow():
+        if is_in_workflow():
             raise RuntimeError("a workflow's journal would keep the whole file; call read inside an @app.step")
         found = await self._use_thread("read", name)
         if found is None:
@@ -165,9 +166,9 @@ class ChatThread:
             if key is not None:  # one reply of the staff may have a text and several files
                 post_id = digest(verb, key, None if verb == "say" else arguments[0])
             request: Plain = [[*self._thread_address], post_id, key is not None, verb, [*arguments], content]
-            return await App._with_tasks(carry_out, request, self._client)
+            return await with_tasks(carry_out, request, app_of=self._chat_agent)
 
-        return await App._as_step_if_in_workflow(f"thread.{verb}", identity, send)
+        return await as_step_if_in_workflow(f"thread.{verb}", identity, send)
 
 
 def _running_call() -> ToolCall | None:

@@ -81,6 +81,6 @@ class Stores:
     def _skip_at_recall(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Skip each trial in which code that really runs calls `recall`, or uses a chat's thread."""
         if event == "converge.use_store" and (trial := self._scratch.trial_of(arguments[0])) is not None:
-            trial.skip("code that really runs has used a ChatThread, and a backtest has no threads")
+            trial.skip("code that really runs has used a chat's thread or other records that a backtest lacks")
         if event == "converge.recall" and (trial := self._scratch.trial_of(arguments[0])) is not None:
             trial.skip("code that really runs has called recall, and the facts of that time are not known")

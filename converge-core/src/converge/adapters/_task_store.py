@@ -1,4 +1,4 @@
-"""Lets a feature of Converge use the store from a user's code, wherever that runs: also in a workflow or a process."""
+"""Lets a library use the store from a user's code, wherever that runs: also in a workflow or a process."""
 
 import asyncio
 import sys
@@ -13,7 +13,6 @@ from converge.app._spending import attempt_state
 from converge.app._writes import outlast_outage
 from converge.core.tools import current_call
 from converge.runtime._work.job import RemoteJob, current_job
-lazy from converge.app._client import Client
 lazy from converge.app._workflows.api.journal import current_journal
 lazy from converge.coordination.task_manager import TaskManager
 lazy from converge.core.plain import Plain
@@ -36,11 +35,12 @@ async def as_step_if_in_workflow(name: str, arguments: Plain, body: Callable[[],
         raise
 
 
-async def with_tasks(function: Callable[[TaskManager, Any], Plain], request: Plain, client: Client | None) -> Plain:
+async def with_tasks(function: Callable[[TaskManager, Any], Plain], request: Plain, *, app_of: Any = None) -> Plain:  # noqa: ANN401  # an agent or a function
     """Return `function(tasks, request)`, which may block, and has to be safe to repeat.
 
-    The tasks are those of the app that has `client`, or else of the running task. A task process sends the request to
-    its worker, so `function` has to be at the top of a module of Converge. A task waits while the store is down.
+    `tasks` is the task manager of the app that has the agent or task function `app_of`, or else that of the running
+    task. A task process sends the request to its worker, so define `function` at the top of an installed module.
+    A task waits while the store is down, and a backtest skips it.
     """
     job = current_job.get()
     task_id = current_call().task_id if in_tool() else None
@@ -54,7 +54,7 @@ async def with_tasks(function: Callable[[TaskManager, Any], Plain], request: Pla
         return answer
 
     def call() -> Plain:
-        tasks = client.caller.tasks() if client is not None else job and job.tasks
+        tasks = app_of._client.caller.tasks() if app_of is not None else job and job.tasks
         if not tasks:
             raise RuntimeError("this code runs where no store can be reached; call it in a task, a step or a tool")
         return function(tasks, request)
