@@ -1191,7 +1191,7 @@ async def test_code_reads_the_files_of_an_earlier_thread_and_posts_into_it(upgra
     assert await thread.read("plan.pdf") == programs_0_10.SECOND_PLAN
     assert await thread.say("Sam here.")
     messages = await office.thread()
-    assert (messages[:4], programs_0_5.text_of(messages[4])) == (office.saved("thread"), "Sam here.")
+    assert (messages[:4], messages[4]["parts"][-1]["text"]) == (office.saved("thread"), "Sam here.")
 
 
 @since(0, 10)
