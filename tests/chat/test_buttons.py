@@ -480,7 +480,7 @@ def test_a_specialist_is_retried_only_through_its_turn(page, shop):
 
 @pytest.mark.parametrize("page_size", [1, STEP_ALLOWANCE])  # with 1, retention reaches the specialist before its turn
 @pytest.mark.parametrize("is_retry", [False, True])
-def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(
+def test_a_thread_shows_the_calls_and_the_result_of_a_task_that_retention_has_deleted_unread(
     page, shop, is_retry, page_size, monkeypatch
 ):
     monkeypatch.setattr("converge.coordination._retention.tasks.STEP_ALLOWANCE", page_size)
@@ -499,7 +499,7 @@ def test_a_thread_shows_the_calls_of_a_task_that_retention_has_deleted_unread(
             pass
     assert shop.app.tasks.get_task(task_id) is None
     assert [task for task in shop.app.tasks.list_tasks() if task.parent_id == task_id] == []
-    assert shown(page.history()[1]) == ["This answer is no longer available.", "tool-refund output-available"]
+    assert shown(page.history()[1]) == ["tool-refund output-available", "Done."]
 
 
 @pytest.mark.guarantee("Editing a chat message by")

@@ -90,9 +90,9 @@ def test_an_error_that_a_customer_can_cause_has_no_path_id_or_field(page):
         page.post(first),
         page.post(question("Third"), replaces=first["id"]),
         page.post(question("Third"), after=first["id"]),
-        page.post(question("A ZIP", file_part(b"PK\x03\x04\x00"))),
+        page.post(question("A large ZIP", file_part(b"PK\x03\x04\x00" * 30))),
         page.post(question("A long name", file_part(b"text", "n" * 300))),
         page.post(question("A large file", file_part(b"%PDF-" * 30))),
     ]
-    assert [response.status_code for response in responses] == [409, 409, 409, 409, 415, 400, 413]
+    assert [response.status_code for response in responses] == [409, 409, 409, 409, 413, 400, 413]
     assert [response.text for response in responses if re.search(r"[$`]|[0-9a-f]{8}", response.text)] == []
