@@ -34,7 +34,9 @@ store_name = erasure.store_name  # the fixture
 @pytest.fixture
 def app(converge, monkeypatch):
     monkeypatch.setenv("CONVERGE_STORE", STORE)
-    return App(STORE)
+    app = App(STORE)
+    app._file = Path("shop.py").absolute()  # so that its keys are there too
+    return app
 
 
 @pytest.fixture
@@ -96,6 +98,7 @@ def test_it_has_each_record_that_her_erasure_changes_and_nothing_of_bob(
 ):
     monkeypatch.setattr("converge.runtime._inbox._FIRST_PAUSE_SEC", 0.001)  # between the tries at a dead letter
     app = App(store_name, hooks=["replay"])
+    app._file = Path("shop.py").absolute()  # so that its keys are there, and no test beside it holds its agents
     planters = [add(app) for add in (erasure.add_jobs, erasure.add_topics, erasure.add_polls, erasure.add_agents)]
 
     async def main():

@@ -10,6 +10,7 @@ from converge.app import App, GiveUp, TaskFailed
 from converge.core.task import Task, TaskState
 from converge.guests import _invitations, _room, _suppliers, guest
 from converge.guests._records import PRESENCE
+from converge.guests._room import Room
 from converge.network.nodes import NodeDirectory
 from tests.guests.labs import events, on_both_stores, short_pauses  # noqa: F401  # a fixture
 from tests.guests.rig import until
@@ -285,8 +286,16 @@ async def render(scene: str) -> str:
 """
 
 
-async def test_with_grace_a_guest_finishes_its_work_on_sigterm_and_takes_no_more(studio):
+async def test_with_grace_a_guest_finishes_its_work_on_sigterm_and_takes_no_more(studio, monkeypatch):
     host = studio.host
+    planned = []
+    plan = Room.plan
+
+    def note_plan(room, slots, by_offer, by_function):
+        planned.append(by_offer)
+        return plan(room, slots, by_offer, by_function)
+
+    monkeypatch.setattr(Room, "plan", note_plan)
     (host.folder / "farm.py").write_text(SLOW_FARM)
     named = guest("farm", studio.app)
     command = ["guests", "join", "farm.py", _invitations.invite(host.store, "farm"), "--grace", "10min"]
@@ -296,6 +305,7 @@ async def test_with_grace_a_guest_finishes_its_work_on_sigterm_and_takes_no_more
         await until((host.folder / "open.begun").exists, 60)
         farm.terminate()
         await until(lambda: host.store.get(PRESENCE + "farm")["capacity"] == {"render": 0}, 30)
+        await until(lambda: {"render": 0} in planned, 30)  # the host's copy of that record lags by a moment
         await named.submit("render", scene="late").stored()
         (host.folder / "may-end").touch()
         assert await running == "OPEN"

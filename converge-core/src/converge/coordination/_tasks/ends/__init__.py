@@ -7,5 +7,5 @@
 - `retries`: submits it again. `executions` finds its executions.
 - `chat_turns`: keeps a retry or a deletion from hiding a call from the thread of a chat.
 - `deletion`: deletes it, unless it is `needed` by its parent. `user_erasure` deletes all that belongs to one user,
-  with `noted_records` and `graph_erasure`.
+  as `user_search` finds it, with `noted_records` and `graph_erasure`.
 """
