@@ -12,9 +12,11 @@ from agents.testing import ScriptedModel, assistant_message
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from converge._backtest.scratch import _without_end
 from converge.app import App, TaskFailed, receive, tool
 from converge.chat import ChatThread, _transcript, chat_api
 from converge.coordination.retention import Retention, Sweeper
+from converge.core._grants.chain import for_thread, thread_of
 from converge.extensions.llm import Blocked, ScriptedProvider
 from tests.chat.threads import PNG, Client, login, message, obey, upload
 from tests.mcp.conftest import eventually
@@ -373,6 +375,17 @@ async def test_loading_a_thread_reads_no_kept_file(monkeypatch):
     assert await desk.ann.shown() == ["pay.xlsx + Here", "Fine.", "copy.xlsx"]
     assert "pay.xlsx" in repr(read)
     assert "the salaries" not in repr(read)
+
+
+async def test_too_many_files_are_refused_before_any_is_looked_up():
+    desk = Desk()
+    links = [{"type": "file", "url": f"/chat/t1/files/{'0' * 32}"}] * 11
+    response = await desk.ann.post(message=message("Here", *links))
+    assert (response.status_code, "11 files" in response.text) == (413, True)
+
+
+def test_a_backtest_keeps_the_thread_of_a_task():
+    assert thread_of([_without_end(for_thread("desk", "t1", "turn"))]) == ["desk", "t1", "turn"]
 
 
 async def in_pieces(body, sent):

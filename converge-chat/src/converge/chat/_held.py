@@ -129,7 +129,7 @@ class ChatThread:
         return bool(await self._use_thread("rename", _checked_title(title)))
 
     async def files(self) -> dict[str, int]:
-        """Return the bytes of each uploaded or attached file, by its name."""
+        """Return the size in bytes of each uploaded or attached file, by its name."""
         return dict(await self._use_thread("files"))
 
     async def read(self, name: str) -> bytes:
@@ -153,7 +153,7 @@ class ChatThread:
 
     async def _use_thread(
         self, verb: str, *arguments: str, key: str | None = None, content: bytes | None = None
-    ) -> Any:  # noqa: ANN401
+    ) -> Any:  # noqa: ANN401  # plain data, whose form depends on the verb
         """Return what the method `verb` of `HeldThread` does."""
         if key is not None:
             check_text(key, f"{verb}: the key")

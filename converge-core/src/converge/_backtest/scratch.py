@@ -7,6 +7,7 @@ lazy from collections.abc import Callable, Collection
 
 from converge.app._endings import GiveUp
 from converge.coordination.task_manager import TaskManager
+from converge.core._grants.chain import THREAD
 from converge.core._store.memory import MemoryStore
 from converge.core.task import Task
 lazy from converge._backtest.trial import Trial
@@ -132,4 +133,6 @@ class Scratch:
 
 
 def _without_end(grant: dict[str, Plain]) -> dict[str, Plain]:
+    if grant["to"] == THREAD:  # its `account` names the thread, and it has no end
+        return grant
     return {name: grant[name] for name in _KEPT_OF_GRANTS if name in grant}

@@ -11,7 +11,7 @@ from converge.core.plain import check_text
 
 
 async def receive_from_caller(name: str) -> Any:  # noqa: ANN401  # what was sent
-    """Like `receive(name)`, for an agent's question to whoever has asked it, such as a graph's `interrupt`.
+    """Like `receive(name)`, for an agent's question to its caller, such as a graph's `interrupt`.
 
     An A2A caller may send this event although `a2a serve --answers` does not list it. That holds only for this wait,
     and not for a later `receive` of the same name. Never use it for an approval.
