@@ -19,4 +19,5 @@ repos:
         entry: .venv/bin/ruff format --isolated  # 88 columns
         language: system
         files: ^(README|docs/.*)\.md$
+        exclude: ^docs/reference/api/  # generated
         require_serial: true

@@ -10,12 +10,9 @@ author = "The Converge authors"
 project_copyright = "The Converge authors, Apache-2.0"
 extensions = [
     "myst_parser",
-    "sphinx.ext.autodoc",
-    "sphinx_click",
     "sphinx_copybutton",
     "sphinx_llm.txt",
     "sphinxcontrib.mermaid",
-    "generate",
     "highlights",
     "sidebar",
     "outside_links",
@@ -35,14 +32,9 @@ copybutton_prompt_is_regexp = True
 copybutton_line_continuation_character = "\\"
 mermaid_height = "auto"
 mermaid_fullscreen = False
-default_role = "code"  # docstrings put code in single backticks
-add_module_names = False
-autodoc_member_order = "bysource"
-autodoc_preserve_defaults = True
-toc_object_entries_show_parents = "hide"
 llms_txt_description = "A Python library for tasks, durable workflows and AI agents, on SQLite or PostgreSQL."
 llms_txt_full_build = True
 llms_txt_nested_enabled = False
 llms_txt_suffix_mode = "replace"
 llms_txt_exclude = ["design/*"]
-llms_txt_build_parallel = False  # both builds write reference/generated
+llms_txt_build_parallel = False  # the second build then reuses the pages that the first has read

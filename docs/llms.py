@@ -26,9 +26,8 @@ def _simplify(app: Sphinx, page: nodes.document, _name: str) -> None:
         diagram.replace_self(nodes.literal_block(text=diagram["code"], language="mermaid"))
     for image in list(page.findall(nodes.image)):
         image.replace_self(nodes.inline(text=f"(Picture: {image['alt']})"))
-    for kind in (nodes.abbreviation, download_reference):  # the `*` in a signature is an abbreviation
-        for node in list(page.findall(kind)):
-            node.replace_self(nodes.inline(text=node.astext()))
+    for download in list(page.findall(download_reference)):
+        download.replace_self(nodes.inline(text=download.astext()))
     for description in list(page.findall(nodes.meta)):
         description.parent.remove(description)
 

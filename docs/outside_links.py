@@ -1,4 +1,4 @@
-"""Shows the pages of `spec/` on the site, and adapts the links that leave `docs/` or lead to the generated API.
+"""Shows the pages of `spec/` on the site, and adapts the links that leave `docs/`.
 
 In the files, each link is relative, so that it works on a repository's web page too.
 """
@@ -12,23 +12,17 @@ lazy from sphinx.application import Sphinx
 _ROOT = Path(__file__).parents[1].resolve()
 _DOCS = _ROOT / "docs"
 _SPEC = _ROOT / "spec"
-_API = _DOCS / "reference/api.md"
 _LINK = re.compile(r"\[(?P<text>[^\]]*)\]\((?P<path>[\w./-]+)(?P<anchor>#[^)]*)?\)")
 
 
 def _adapt_page(_app: Sphinx, page: str, source: list[str]) -> None:
     on_site = _DOCS / f"{page}.md"
-    if not on_site.exists():  # a generated page
-        return
     # A file in `docs/spec` only holds the place of its namesake.
     written = _SPEC / on_site.name if page.startswith("spec/") else on_site
     text = source[0] if written == on_site else written.read_text("utf-8")
 
     def adapt_link(link: re.Match[str]) -> str:
         target = (written.parent / link["path"]).resolve()
-        if target == _API and (link["anchor"] or "").startswith("#converge."):
-            # Without a path, Sphinx finds the page that has the generated entry.
-            return f"[{link['text']}]({link['anchor']})"
         if target.parent == _SPEC and target.suffix == ".md":
             target = _DOCS / "spec" / target.name
         elif target.exists() and not target.is_relative_to(_DOCS) and target.parent != _SPEC:

@@ -2,6 +2,7 @@
 
 - An `index.md` lists its pages as `- [title](page.md)`. In the top one, each heading is a group of the sidebar.
 - The table in `reference/index.md` puts each page of rules under the first guide of its row.
+- The page of each module is under `reference/api.md`.
 """
 
 import posixpath
@@ -29,6 +30,8 @@ def groups_under(page: str) -> dict[str, list[str]]:
     if page == "index":
         sections = (_DOCS / "index.md").read_text("utf-8").split("\n## ")[1:]
         return {section.partition("\n")[0]: _ITEM.findall(section) for section in sections}
+    if page == "reference/api":
+        return {"": sorted(f"{page}/{module.stem}" for module in (_DOCS / page).glob("*.md"))}
     folder, name = posixpath.split(page)
     if name == "index":
         targets = _ITEM.findall((_DOCS / f"{page}.md").read_text("utf-8"))
@@ -69,7 +72,7 @@ def _without_sections(contents: nodes.bullet_list) -> nodes.bullet_list:
 
 
 def _speed_up_sidebar(app: Sphinx) -> None:
-    """Draw the sidebar from the titles alone. For each page, Sphinx would copy the sections and names of all pages."""
+    """Draw the sidebar from the titles alone. For each page, Sphinx would copy the sections of all pages."""
 
     @cache
     def titles() -> dict[str, nodes.bullet_list]:

@@ -18,9 +18,13 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+from docs.generate.markdown import MARK
+
 ROOT = Path(__file__).parents[2]
 # `make docs` writes a Markdown copy of each page into `_build`.
-MANUAL = [page for page in ROOT.glob("docs/**/*.md") if not page.is_relative_to(ROOT / "docs/_build")]
+SITE = sorted(page for page in ROOT.glob("docs/**/*.md") if not page.is_relative_to(ROOT / "docs/_build"))
+GENERATED = [page for page in SITE if page.read_text("utf-8").partition("\n\n")[2].startswith(MARK)]
+MANUAL = sorted({*SITE} - {*GENERATED})
 RECIPES = sorted(ROOT.glob("examples/recipes/*.md"))
 PAGES = sorted([*MANUAL, *RECIPES, *ROOT.glob("*.md"), *ROOT.glob("spec/*.md"), *ROOT.glob("converge-*/README.md")])
 BLOCK = re.compile(

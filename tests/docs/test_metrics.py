@@ -8,7 +8,8 @@ import pytest
 from converge.core.agent import Outcome
 from converge.extensions.otel._plugin import SpanResult
 from converge.network.transport.websocket._command import _GAUGES
-from docs.generate import METRICS, SOURCES
+from docs.generate.metrics import METRICS
+from docs.generate.source import SOURCES
 
 pytestmark = pytest.mark.quick
 

@@ -1,25 +1,28 @@
 """The pages hang together: every page is listed, every link leads somewhere, every Python block is Python."""
 
 import ast
-import pkgutil
 import re
 import tomllib
+from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from docs import sidebar
-from tests.docs.reader import BLOCK, MANUAL, PAGES, ROOT, WIDTH, blocks_of
+from docs.generate.markdown import anchor_of
+from tests.docs.reader import BLOCK, GENERATED, MANUAL, PAGES, ROOT, SITE, WIDTH, blocks_of
 
 pytestmark = pytest.mark.quick
 
 DOCS = ROOT / "docs"
 GUIDES = sorted({*DOCS.glob("*.md"), *DOCS.glob("tutorial/*.md"), *DOCS.glob("recipes/*.md")} - {DOCS / "index.md"})
-REFERENCE = sorted({*DOCS.glob("reference/*.md")} - {DOCS / "reference/limits.md"})  # that page is generated
+REFERENCE = sorted({*DOCS.glob("reference/*.md")} - {*GENERATED})
 README = ROOT / "README.md"
 LONG_LINES = 25
 PAGE_PATH = re.compile(r"\b(?:docs|spec)/[\w/-]+\.md")
-LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
+FENCE = re.compile(r"(?ms)^ *```.*?^ *```$")
+OTHER_MARKDOWN = ("benchmarks/**/*.md", "deploy/**/*.md", "examples/*/README.md", "converge-*/src/**/*.md")
 # 0.1 to 0.9, unless it is a part of a longer number, or has a unit, as in "0.1 s", "0.1 to 10 s" or "0.1, 0.5 and 2 s".
 OLD_VERSION = re.compile(
     r"(?<![\d.])0\.[1-9](?:\.\d+)?(?!\.?\d)(?!(?:(?:, | to | and |\u2013)[\d.]+)* ?(?:%|(?:[mµ]?s|seconds|[kMG]i?B)\b))"
@@ -30,29 +33,41 @@ def blocks(language: str) -> list[tuple[str, str]]:
     return [(block.place, block.text) for page in PAGES for block in blocks_of(page) if block.language == language]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_link_leads_somewhere(page: Path) -> None:
-    targets = [target for target, _ in LINK.findall(page.read_text()) if "://" not in target]
-    assert [target for target in targets if not (page.parent / target).exists()] == []
+@cache
+def anchors_of(page: Path) -> set[str]:
+    """Return the anchors that a repository's viewer gives the headings of `page`. It numbers repeated ones."""
+    headings = re.findall(r"(?m)^#+ (.*)", FENCE.sub("", page.read_text()))
+    counts = Counter(anchor_of(re.sub(r"\]\([^)]*\)", "", heading)) for heading in headings)
+    return {f"{anchor}-{number}" if number else anchor for anchor, count in counts.items() for number in range(count)}
 
 
-def test_every_image_and_every_linked_heading_exists() -> None:
+def broken_links(page: Path) -> list[str]:
+    """Return the links and images of `page` that lead nowhere in a repository's viewer."""
+    prose = re.sub(r"`[^`\n]*`", "", FENCE.sub("", page.read_text()))
     broken = []
-    for page in PAGES:
-        text = page.read_text()
-        broken += [image for image in re.findall(r"!\[.*?\]\((.*?)\)", text) if not (page.parent / image).exists()]
-        for target, anchor in re.findall(r"\]\(([\w./-]*)#(?!converge\.)([^)]+)\)", text):
-            headings = re.findall(r"(?m)^#+ (.*)", (page.parent / (target or page.name)).read_text())
-            if anchor not in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]:
-                broken.append(f"{page.name}: {target}#{anchor}")
-    assert broken == []
+    for link in re.findall(r"\]\((?!https?://|mailto:)([^)]*)\)", prose):
+        path, _, anchor = link.partition("#")
+        target = (page.parent / (path or page.name)).resolve()
+        # The files in `docs/spec` only hold the places of those in `spec/` on the site.
+        is_shown = target.exists() and target.parent != DOCS / "spec" and not target.is_relative_to(DOCS / "_build")
+        if not is_shown or (anchor and anchor not in anchors_of(target)):
+            broken.append(link)
+    return broken
 
 
-def test_every_linked_entry_of_the_api_exists() -> None:
-    names = {name for page in PAGES for name in re.findall(r"api\.md#(converge\.[\w.]+)\)", page.read_text())}
-    assert names
-    for name in names:
-        pkgutil.resolve_name(name)
+def test_every_link_leads_to_its_file_and_heading() -> None:
+    pages = sorted({*PAGES, *GENERATED, *(file for pattern in OTHER_MARKDOWN for file in ROOT.glob(pattern))})
+    assert [f"{page.relative_to(ROOT)}: {link}" for page in pages for link in broken_links(page)] == []
+
+
+def test_a_missing_file_heading_or_image_is_a_broken_link(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(
+        "# class `App`\n## Next\n## Next\n```python\n# comment\nhandlers[0](code)\n```\n"
+        "[`App`](#class-app) [a](page.md#next-1) [b](https://example.com) `[c](code.md)`\n"
+        "[d](gone.md) ![e](gone.png) [`f`](page.md#converge.app.App) [g](#comment) [h](#next-2)\n"
+    )
+    assert broken_links(page) == ["gone.md", "gone.png", "page.md#converge.app.App", "#comment", "#next-2"]
 
 
 def test_no_page_has_markup_of_sphinx_which_a_repository_would_show_as_text() -> None:
@@ -63,7 +78,7 @@ def test_no_page_has_markup_of_sphinx_which_a_repository_would_show_as_text() ->
 
 
 def test_every_test_that_a_page_names_exists() -> None:
-    named = {path for page in PAGES for path in re.findall(r"\btests/\w+/[\w/]+\.py", page.read_text())}
+    named = {path for page in PAGES + GENERATED for path in re.findall(r"\btests/\w+/[\w/]+\.py", page.read_text())}
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
@@ -73,7 +88,7 @@ def sidebar_from(page):
 
 
 def test_every_page_is_in_the_sidebar_once():
-    assert sorted(DOCS / f"{page}.md" for page in sidebar_from("index")) == sorted(MANUAL)
+    assert sorted(DOCS / f"{page}.md" for page in sidebar_from("index")) == SITE
 
 
 @pytest.mark.parametrize("index", sorted(set(MANUAL) & set(DOCS.rglob("index.md"))), ids=lambda page: page.parent.name)
@@ -144,7 +159,7 @@ def notes_on_old_versions(text: str) -> list[str]:
 
 
 def test_only_the_changelog_speaks_of_earlier_releases() -> None:
-    pages = set(PAGES) - {ROOT / "CHANGELOG.md"}
+    pages = {*PAGES, DOCS / "reference/limits.md"} - {ROOT / "CHANGELOG.md"}
     notes = [
         f"{page.relative_to(ROOT)}: {note}"
         for page in sorted(pages)
@@ -179,5 +194,5 @@ def test_every_toml_block_is_toml() -> None:
 
 def test_no_file_names_the_host_of_a_package_index_or_a_path_of_a_machine() -> None:
     hosts = ("pypi" + ".org", "pythonhosted" + ".org", "/home" + "/", "/root" + "/")
-    files = [*PAGES, *ROOT.glob("*.toml"), *ROOT.glob("converge-*/pyproject.toml"), ROOT / "Makefile"]
+    files = [*PAGES, *GENERATED, *ROOT.glob("*.toml"), *ROOT.glob("converge-*/pyproject.toml"), ROOT / "Makefile"]
     assert [(str(file), host) for file in files for host in hosts if host in file.read_text()] == []

@@ -6,7 +6,7 @@ import pytest
 
 from converge.cli._templates import render
 from converge.plugins import KINDS
-from tests.docs.reader import BLOCK, PAGES, ROOT
+from tests.docs.reader import BLOCK, GENERATED, PAGES, ROOT
 
 pytestmark = pytest.mark.quick
 
@@ -64,7 +64,7 @@ def faults_in(page):
 
 
 def test_every_command_can_be_pasted_into_bash_and_zsh():
-    files = {*PAGES, *(file for pattern in OTHER_PAGES for file in ROOT.glob(pattern))}
+    files = {*PAGES, *GENERATED, *(file for pattern in OTHER_PAGES for file in ROOT.glob(pattern))}
     pages = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in sorted(files)}
     pages |= {f"the README of a new {kind}": render(kind, "mine")["README.md"] for kind in KINDS}
     assert [f"{name}: {fault}" for name, page in pages.items() for fault in faults_in(page)] == []

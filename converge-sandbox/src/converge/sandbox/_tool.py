@@ -72,6 +72,7 @@ def _describe() -> str:
 
 
 python: Final = python_tool()
+"""The tool that `python_tool` returns with its defaults."""
 
 
 async def run_python(

@@ -1,9 +1,11 @@
 """Contract tests for executors. Subclass `ExecutorContract` and override one fixture.
 
+```python
 class TestMyExecutor(ExecutorContract):
     @pytest.fixture
     def make(self):
         return MyExecutor
+```
 
 `make` is called as a runtime calls an executor factory: `make(agent_id, network, task_manager, pool_manager, **more)`.
 """

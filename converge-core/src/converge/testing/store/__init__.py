@@ -1,9 +1,11 @@
 """Contract tests for stores. Subclass `StoreContract` and override one fixture.
 
+```python
 class TestMyStore(StoreContract):
     @pytest.fixture
     def opener(self, tmp_path):
         return functools.partial(MyStore, tmp_path / "s")
+```
 
 For a store that does not persist its data, override `store` instead and set `durable = False`.
 """

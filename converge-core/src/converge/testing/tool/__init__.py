@@ -1,5 +1,6 @@
 """Contract tests for tools. Subclass `ToolContract` and supply the tool and an example.
 
+```python
 class TestWordCount(ToolContract):
     examples = (Example({"text": "a b a"}, {"a": 2, "b": 1}),)
     refused = ({}, {"text": 5})
@@ -7,6 +8,7 @@ class TestWordCount(ToolContract):
     @pytest.fixture
     def subject(self):
         return word_count
+```
 """
 
 import pytest

@@ -1,5 +1,6 @@
 """Contract tests for transports. Subclass `TransportContract` and override one fixture.
 
+```python
 class TestMyTransport(TransportContract):
     @pytest.fixture
     def medium(self):
@@ -8,6 +9,7 @@ class TestMyTransport(TransportContract):
             async with MyServer() as server:
                 yield Medium(lambda identity: MyTransport(identity.fingerprint, server.uri, identity))
         return medium
+```
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""Writes reference/limits.md from the constants. After a change, run `python docs/limits_page.py`.
+"""Writes the page of limits from the constants.
 
 Each file in `reference/limits/` lists rows under their headings:
 
@@ -16,15 +16,14 @@ import inspect
 import pkgutil
 import tomllib
 from datetime import timedelta
-from pathlib import Path
 
-PAGE = Path(__file__).parent / "reference/limits.md"
-_INTRODUCTION = """# Limits
+from docs.generate.markdown import page, table
+from docs.generate.source import REFERENCE
 
-Sizes, timeouts and retention times. Where the last column names a setting, the value is its default. Otherwise the value is fixed.
-
-<!-- docs/limits_page.py writes this page from the constants. Edit the files in limits/ instead. -->
-"""  # noqa: E501  # a paragraph is one line
+_INTRODUCTION = (
+    "Sizes, timeouts and retention times. Where the last column names a setting, the value is its default. "
+    "Otherwise the value is fixed."
+)
 # The size of each unit, and the least value for which it is used.
 _TIME_UNITS = {"days": (86_400, 2), "h": (3_600, 1), "min": (60, 3)}
 _BYTE_UNITS = {"GiB": (2**30, 1), "MiB": (2**20, 1), "MB": (10**6, 1), "KiB": (2**10, 1), "kB": (10**3, 1)}
@@ -53,19 +52,14 @@ def _with_unit(value: float, unit: str) -> str:
 
 def render() -> str:
     """Return the text of the page."""
-    lines = [_INTRODUCTION]
-    for file in sorted(PAGE.with_suffix("").glob("*.toml")):
-        for heading, rows in tomllib.loads(file.read_text("utf-8")).items():
-            lines += [f"## {heading}", "", "| what | value | to change it |", "|---|---|---|"]
-            for row in rows:
-                if unknown := row.keys() - {"what", "value", "unit", "change"}:
-                    raise ValueError(f"{file.name}: {row['what']}: unknown key {min(unknown)}")
-                value = _with_unit(_value_of(row["value"]), row.get("unit", ""))
-                change = f" {row['change']} " if "change" in row else " "
-                lines.append(f"| {row['what']} | {value} |{change}|")
-            lines.append("")
-    return "\n".join(lines)
-
-
-if __name__ == "__main__":
-    PAGE.write_text(render(), "utf-8")
+    blocks = [_INTRODUCTION]
+    for file in sorted(REFERENCE.glob("limits/*.toml")):
+        for heading, limits in tomllib.loads(file.read_text("utf-8")).items():
+            rows = []
+            for limit in limits:
+                if unknown := limit.keys() - {"what", "value", "unit", "change"}:
+                    raise ValueError(f"{file.name}: {limit['what']}: unknown key {min(unknown)}")
+                value = _with_unit(_value_of(limit["value"]), limit.get("unit", ""))
+                rows.append((limit["what"], value, limit.get("change", "")))
+            blocks += [f"## {heading}", table(["what", "value", "to change it"], rows)]
+    return page("Limits", "the constants that the files in limits/ name", blocks)
