@@ -19,4 +19,14 @@ The files, in the order of their use:
 - `model_calls` decides which requests are sent. `call_texts` words a call, and `verdicts` judges a trial.
 
 The workflow engine knows only `converge.app._workflows.attempt.interceptor`.
+
+A task is skipped, with its reason, mainly if:
+
+- a guard has stopped it, or its agent does not declare `backtests`;
+- its agent has a tool that the vendor runs, or one of Pydantic AI with `durable=False`, and that tool is not live;
+- its workflow has restarted, uses another task's handle, reads its session's state, or raises `Retry`;
+- a check or `summarize` has changed or has no recorded result, and is not live;
+- a time limit or repeated crashes have ended it;
+- a subtask or an earlier turn that it needs has been deleted;
+- the backtest's budget is used up, or the model gives no reply.
 """

@@ -75,6 +75,8 @@ def dump_result(task: Task, output: object, result: Plain) -> Plain:
 
     The caller's `returning` validates a plain result, and would so change one that has been validated before.
     Raises `TypeError` if such an output cannot be stored.
+
+    In a plain result, a numpy array is a list, and a numpy scalar a number.
     """
     is_validated_twice = task.outputs is not None and is_changed_by_validation(output)
     return dump_value(output) if is_validated_twice else result

@@ -69,7 +69,8 @@ def claim_user_id(tasks: TaskStore, user: str, tenant: str, stored: Plain = None
 def _earlier_tenants(tasks: TaskStore, user: str) -> set[str]:
     """Return the tenants under which an id without a record has been used, as before there were such records.
 
-    If there are several, the id's chats are mixed, and none of those tenants may have them.
+    If there are several, the id's chats are mixed, and none of those tenants may have them. The id is then refused
+    under all of them, until it is erased or `global_user_ids` is set.
     """
     if billed := _billed_tenants(tasks.store, user):
         return billed[user]

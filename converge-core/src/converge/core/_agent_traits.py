@@ -46,6 +46,7 @@ class AgentTraits:
     """Returns the names of the local MCP servers whose state its tasks would share, unless the program has allowed it.
 
     It is called before each attempt. If there is any, a task with a user or a session fails. See `LocalServers`.
+    That failure advises the option `per="app"`, so give the adapter that option, and return no names if it is set.
     """
     list_tools_of: Callable[[Any], Iterable[ToolTraits]] = lambda _agent: ()
     """Takes an agent of the framework, and returns its tools. `App.add` checks the workflows among them."""

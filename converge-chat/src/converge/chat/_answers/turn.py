@@ -294,7 +294,10 @@ class ChatTurn:
             self.has_waited_for_budget = await asyncio.to_thread(waits_for_budget, self._tasks.store, self.answer.id)
 
     def _hand_approvals_to_staff(self, approval_ids: set[str]) -> None:
-        """Leave each request that the user cannot answer to the staff, even one that was shown before a deploy."""
+        """Leave each request that the user cannot answer to the staff, even one that was shown before a deploy.
+
+        If a deploy has taken its tool out of `may_approve`, the staff are therefore alerted once the user reloads.
+        """
         for approval_id in approval_ids:
             request = self._approvals.get(approval_id)
             if request is None or self._request_for_user(approval_id) is not None:

@@ -56,7 +56,11 @@ class CompletionRequest(BaseModel, extra="allow"):
                 raise Refusal(f"$.{name}: this value is not supported, as the agent gives one text; leave {name} out")
 
     def forbids_tools(self) -> bool:
-        """Return whether the client wants an answer without any call of a tool."""
+        """Return whether the client wants an answer without any call of a tool.
+
+        The model then gets no tools or handoffs. The program's own code and steps still run, and a remote agent's tools
+        are not checked. The task fails if it has a tool that no grant can check, or if a graph's node invokes a tool.
+        """
         parameters = self._parameters()
         return "none" in (parameters.get("tool_choice"), parameters.get("function_call"))
 

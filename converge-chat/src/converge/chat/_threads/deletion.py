@@ -3,6 +3,7 @@
 A *tombstone* is what stays of a deleted thread: a note beside the user's list of threads, without any text. It is
 written before the first record is erased. So the list still shows a thread whose deletion a crash has cut short, and a
 late copy of a deleted message is recognised. Retention deletes it after `sessions_sec`, and `forget --user` erases it.
+A thread whose deletion was cut short takes no message until its user has deleted it again.
 
 A deletion writes no entry to the audit trail. A new message to the id of a deleted thread begins an empty thread.
 

@@ -35,7 +35,8 @@ class ChatThread:
     give it a `key`. A key has one text, one file of each name and one card of each kind: an equal post changes nothing,
     and another replaces the earlier one, and is unread again.
 
-    In a workflow, each call is a step. A plain function calls the methods with `asyncio.run`.
+    In a workflow, each call is a step. A plain function calls the methods with `asyncio.run`. A backtest has no
+    threads, so it skips a task in which code that really runs uses one.
     """
 
     def __init__(self, agent: ChatAgent | Workflow, user: str, id: str) -> None:  # noqa: A002  # as the routes name it

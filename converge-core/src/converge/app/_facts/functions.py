@@ -3,6 +3,7 @@
 The rarer rules:
 
 - In a workflow, each call is a step. A resumed turn sees the facts that it began with, and facts enter no history.
+- Facts precede a chat's history in the prompt, so changing one causes a miss in the vendor's prompt cache.
 - A model's `remember` returns the fact that it has replaced or deleted, unless the grant's `may` lacks `recall`. It
   also says if a label to delete is unknown. The program's own code always gets "stored" or "deleted".
 - A backtest skips a turn whose `recall` was not recorded, or is called by a tool that the backtest runs.

@@ -48,7 +48,7 @@ _log = logging.getLogger("converge.coordination.approvals")
 class Approvals:
     """The decisions in `store` that wait for approval, or in memory without a store.
 
-    Each is a record under `approval:<id>`; docs/reference/approvals.md shows its states. One denial is final. An answer
+    Each is a record under `approval:<id>`; `ApprovalState` describes its states. One denial is final. An answer
     that comes too late raises `ApprovalRefused`, and one about an unknown id `UnknownApproval`. Anyone who can write to
     the store can answer; the name given in `by` is stored and not checked. Safe to use from multiple threads, and from
     processes that share the store.
@@ -113,7 +113,7 @@ class Approvals:
 
         The other arguments are fields of `ApprovalRecord`; `about` is the text of the decision by default. Raises
         `ApprovalRefused` when 100 decisions of the agent already wait, and `TypeError` or `ValueError` for a
-        decision that cannot be stored (docs/reference/approvals.md).
+        decision that cannot be stored.
 
         A message in the decision has to be unsigned: it gets its time and signature when it is sent. A decision of your
         own is an attrs class without a field `type`, and the executor needs a handler for it.

@@ -36,7 +36,11 @@ _MAX_TEXT = 1_000
 
 
 class ApprovalState(Enum):
-    """The state of a decision that needs approval."""
+    """The state of a decision that needs approval.
+
+    A request goes from WAITING through APPROVED and STARTED to DONE. It can be DENIED while it waits, and EXPIRED until
+    it has started.
+    """
 
     WAITING = "waiting"
     APPROVED = "approved"

@@ -26,7 +26,10 @@ class ToolTraits:
     parameters: Mapping[str, Any] = field(factory=dict)
     """The JSON schema of what the model fills in."""
     function: object = field(default=None, kw_only=True)
-    """The user's function behind the tool. Its options from `@tool` turn on `approval` and `read_only`."""
+    """The user's function behind the tool. Its options from `@tool` turn on `approval` and `read_only`.
+
+    Never unwrap it. If you have to wrap it, use `functools.wraps`, which copies `approval`.
+    """
     approval: bool = field(default=False, kw_only=True)
     """Whether a person has to allow the call. For `approval=` with a rule it is True, and `asks` decides."""
     read_only: bool = field(default=False, kw_only=True)

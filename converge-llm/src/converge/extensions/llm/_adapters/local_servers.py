@@ -19,6 +19,10 @@ class LocalServers:
     It knows the clients of FastMCP, of OpenAI's Agents SDK and of langchain-mcp-adapters. Before the first task of
     `worker`, it looks for them in the attributes of the framework's classes `parts`, and in the variables that
     functions use. `per` is the user's option of that name. Raises `ConfigError` unless it is None or "app".
+
+    Three kinds of server need no `per`: one at a URL, one whose client the program creates for each run, and one that
+    FastMCP stops after each use, as with `keep_alive=False`. The last holds only if one worker with `concurrency=1`
+    uses the server, and nobody holds it open.
     """
 
     def __init__(self, worker: Worker, roots: Iterable[object], *, parts: tuple[type, ...], per: str | None) -> None:

@@ -6,7 +6,8 @@ the first failure of a request pauses the agent briefly, and a repeat pauses onl
 
 In an outage there are no strikes, and two pauses bound the load on the vendor. The agent's pause grows as the requests
 of further customers fail. The other pause holds back only repeats, so that they never delay a new customer. Failed
-repeats also get only a share of the agent's requests per minute.
+repeats also get only a share of the agent's requests per minute. So in an outage, the agent slows down to about three
+times its `concurrency` in requests a minute.
 """
 
 from collections import deque

@@ -3,6 +3,8 @@
 Within an attempt of a `ModelCall`, they only tell that call what the vendor has reported. They hook the SDKs and not
 httpx, where a post to a shop's own `/messages` would look like a model call. If they do not fit a release, the log says
 so, and no task fails.
+
+The hooks ask each stream for its token counts, and hide the extra chunk from the program.
 """
 
 import importlib

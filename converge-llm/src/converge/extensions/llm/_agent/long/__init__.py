@@ -18,4 +18,7 @@ All of this applies to tasks, and not to the answer to a message, or to a subcla
 - A prompt may fill the context, less the reply, at three bytes for a token, and never exceeds `max_prompt_bytes`.
 - The earlier turns of a session may take a quarter of the prompt.
 - After a summary, the latest rounds stay verbatim in up to a fifth of the remaining room.
+
+A deploy may add or remove `long_tasks` or `read_only` while tasks are open. Removing `long_tasks` lowers the default
+limit on model calls, and so fails the open tasks that are beyond it.
 """

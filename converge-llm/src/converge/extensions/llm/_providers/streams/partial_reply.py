@@ -16,7 +16,8 @@ lazy from converge.extensions.llm._providers.base import Request
 _MAX_SHARES: Final = 1_000
 _current: ContextVar[PartialReply | None] = ContextVar("converge_llm_partial_reply", default=None)
 # How much of its input the last finished call has read from the vendor's cache, by agent and model. It belongs to the
-# process, since a task's own SDK call has no object that outlasts the task.
+# process, since a task's own SDK call has no object that outlasts the task. OpenAI reports nothing before the end of a
+# call, so the estimate for an unfinished one takes this share.
 _cached_shares: dict[tuple[str | None, str], float] = {}
 
 
