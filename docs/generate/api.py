@@ -194,7 +194,7 @@ def _module_page(module: str) -> str:
     anchors = Counter(anchor_of(block.lstrip("# ")) for block in blocks if block.startswith("##"))
     if repeated := [anchor for anchor, count in anchors.items() if count > 1]:
         raise ValueError(f"two names of {module} have the anchor #{repeated[0]}; tell their headings apart")
-    return page(f"`{module}`", "the docstrings", blocks)
+    return page(module, "the docstrings", blocks)
 
 
 def render() -> dict[str, str]:
