@@ -3,10 +3,14 @@
 The context is a mapping. A missing key and None both mean "not given", and a model ignores the keys that it does not
 use:
 
-- `votes`: a list with one option per vote, or a mapping agent id -> option. Not given: nobody voted.
+- `votes`: a list with one option per vote, or a mapping member -> option. Not given: nobody voted.
 - `tie_breaker`: the casting vote, an option.
 - `fallback`: the option that holds when the model reaches no decision; without it the result is None.
 - `weights`, `chamber_a_votes`, `chamber_b_votes`, `veto_exercised`, `electorate`: see the model that uses them.
+
+A pool passes `votes` as a mapping, and `electorate` as a list, both sorted by member. Of the other keys, it passes only
+those that the `rules` of the vote give, and never `veto_exercised`. Its options are strs, numbers, bools or bytes. A
+member is its name, such as `ann`, in the context and in the model's own options. A member without a name is its id.
 
 An option is any hashable value except None, or a list or dict of such values. Malformed values raise
 `PolicyContextError` (a ValueError) with the key in `error.key`, even if the result does not depend on them.
@@ -61,13 +65,13 @@ class GovernanceModel(ABC):
     To be found by name and restored after a restart, a model also needs `converge_options`, an attrs class whose
     fields are the arguments of the constructor, `to_options()`, and an entry point in the group `converge.governance`.
 
-    List the options that refer to members in `member_options`. A ballot then replaces the names in them by ids.
+    A pool refers to its members by their names. List the options that name members in `member_options`.
     """
 
     member_options: ClassVar[tuple[str, ...]] = ()
-    """The options that refer to members: by one id, a list of ids, or the keys of a table.
+    """The options that name members: one, a list of them, or the keys of a table.
 
-    A configuration can give names there, and each ballot replaces them by the ids in its electorate.
+    A run refuses a name there that no member has, and a vote waits for such a member even if it has not started yet.
     """
 
     @abstractmethod
@@ -75,7 +79,7 @@ class GovernanceModel(ABC):
         """Return the option that wins, or None for no decision. An exception counts as None."""
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
-        """Return options that agents can vote for in any ballot, such as a veto, by agent id."""
+        """Return options that agents can vote for in any ballot, such as a veto, by member."""
         return {}
 
 

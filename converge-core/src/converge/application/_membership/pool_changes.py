@@ -139,21 +139,17 @@ class PoolChanges:
         """
         model = self._pools.governance(pool_id, table)
         stored = self._pools._records.get(pool_id)
-        named = named_in(model, table)
+        named = [*named_in(model, table), *model.extra_options()]
         for member, agent in agents:
             aliases = {member.name, name_of(member.config, member.number), member.identity.fingerprint}
             if agent._way_to_answer(VOTE) == UNABLE and not aliases.isdisjoint(named):
                 text = f"the governance of pool {pool_id!r} names {member.name}, which cannot vote; {_HOW}"
                 raise ConfigError(member.config.place, text)
-        others = [text for text in model.extra_options() if text not in named and text not in stored.members]
-        if texts := [text for text in (*named, *others) if not is_fingerprint(text)]:
+        if texts := [text for text in named if not is_fingerprint(text)]:
             declared = self._declared_names(stored.id, with_machines=False)
             seats = Seats(self._pools.store, stored)
             known = sorted(declared | {shorten_ids(seat.shown) for seat in seats.all.values()})
             for text in texts:
-                if text in others:
-                    problem = f"gives options to {text!r}, but takes no names; list that option in its member_options"
-                    raise ConfigError(place, f"{type(model).__name__} {problem}")
                 if text not in declared and seats.find(text) is None:
                     hint = did_you_mean(text, known) or f" Its members are: {', '.join(known) or 'none'}."
                     problem = f"{text!r} is no member of pool {stored.id!r}; add that agent to the pool.{hint}"

@@ -92,6 +92,17 @@ def with_ids(values: Mapping[str, Any], options: Iterable[str], id_of: Callable[
     return changed
 
 
+def with_texts_replaced(value: Any, replace: Callable[[str], str]) -> Any:  # noqa: ANN401  # plain data of any form
+    """Return a copy of plain data with `replace(text)` for each text in it, also among the keys of its dicts."""
+    if isinstance(value, str):
+        return replace(value)
+    if isinstance(value, list):
+        return [with_texts_replaced(item, replace) for item in value]
+    if isinstance(value, dict):
+        return {with_texts_replaced(key, replace): with_texts_replaced(item, replace) for key, item in value.items()}
+    return value
+
+
 def _seat_of(record: NameRecord, keys: list[str]) -> Seat:
     def order(key: str) -> tuple[bool, int]:
         replica = record.replicas.get(key)

@@ -10,12 +10,14 @@ with the first vote, any agent may vote for any option, and it stays open.
 import math
 import operator
 from bisect import bisect_left
+from collections import Counter
 from copy import deepcopy
 from typing import Any, TypedDict
 lazy from collections.abc import Collection, Mapping
 
 from attrs import asdict, evolve, field, frozen
 
+from converge.coordination._membership.seats import with_texts_replaced
 from converge.coordination.errors import VoteRefused
 from converge.core._store.updates import known_fields, without_empty
 from converge.core.plain import Plain, same
@@ -56,6 +58,8 @@ class Ballot:
     of the name. The ballot of an app `has_calls`: it also tells who has `abstained`, why each of the `missing` gave no
     answer, and which of those count as `blocking` if their vote could have changed the result. `reason` says why it has
     decided nothing. `users` has a digest of each user whose words it may hold, for `converge forget --user`.
+
+    The record refers to members by id, since guests sign it in that form. Only the governance model gets names.
     """
 
     id: str
@@ -172,15 +176,36 @@ class Ballot:
         """Return the settings in which two ballots differ, except the electorate, which depends on the opening time."""
         return [name for name in _SETTINGS if not same(getattr(self, name), getattr(other, name))]
 
+    def member_names(self) -> dict[str, str]:
+        """Return what the governance model calls each voter, by id: its name, or its id if it has none.
+
+        Voters who would be called alike keep their ids, so that no vote replaces another.
+        """
+        names = {agent_id: self.names.get(agent_id, agent_id) for agent_id in self.electorate}
+        bearers = Counter(names.values())
+        return {agent_id: name if bearers[name] == 1 else agent_id for agent_id, name in names.items()}
+
+    def governance_by_name(self) -> dict[str, Any]:
+        """Return the table from which the governance model is built: `governance`, with names in place of ids."""
+        names = self.member_names()
+        table: dict[str, Any] = with_texts_replaced(self.governance, lambda text: names.get(text, text))
+        return table
+
     def context(self) -> dict[str, object]:
-        """Return the context for the governance model. Votes are sorted by agent id, to make recounts repeatable."""
-        votes = {agent_id: self.votes[agent_id] for agent_id in sorted(self.votes)}
-        chambers = {
-            f"chamber_{name}_votes": {agent: votes[agent] for agent in agents if agent in votes}
-            for name, agents in self.rules.get("chambers", {}).items()
-        }
-        rules = {name: rule for name, rule in self.rules.items() if name != "chambers"}
-        return {**rules, **chambers, "votes": votes, "electorate": list(self.electorate)}
+        """Return the context for the governance model, with `member_names`. They are sorted, so recounts agree."""
+        names = self.member_names()
+
+        def by_name(by_id: Mapping[str, object]) -> dict[str, object]:
+            named = {names.get(agent_id, agent_id): value for agent_id, value in by_id.items()}
+            return {name: named[name] for name in sorted(named)}
+
+        context: dict[str, object] = {name: rule for name, rule in self.rules.items() if name != "chambers"}
+        if "weights" in self.rules:
+            context["weights"] = by_name(self.rules["weights"])
+        for chamber, members in self.rules.get("chambers", {}).items():
+            votes = {member: self.votes[member] for member in members if member in self.votes}
+            context[f"chamber_{chamber}_votes"] = by_name(votes)
+        return context | {"votes": by_name(self.votes), "electorate": sorted(names.values())}
 
     def may_win(self, option: object) -> bool:
         """Return whether anyone could vote for this option."""

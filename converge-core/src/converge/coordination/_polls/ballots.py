@@ -20,7 +20,7 @@ lazy from collections.abc import Callable, Iterable, Mapping, MutableMapping, Se
 from attrs import evolve
 
 from converge.coordination._membership.names import Names
-from converge.coordination._membership.seats import Seats, named_in, with_ids
+from converge.coordination._membership.seats import Seats, named_in, with_ids, with_texts_replaced
 from converge.coordination._polls.ballot_record import Ballot, BallotResult, as_offered, check_option
 from converge.coordination._polls.calls import ANSWERED, Call, Calls
 from converge.coordination._polls.vote_count import count, with_answers
@@ -34,7 +34,7 @@ from converge.coordination.errors import (
     UnknownBallot,
     VoteRefused,
 )
-from converge.core._keys.names import read_key
+from converge.core._keys.names import is_fingerprint, read_key
 from converge.core._store.records import Follower, Records
 from converge.core.clock import Clock, SystemClock
 from converge.core.store import DELETED, Store
@@ -186,9 +186,15 @@ class PoolBallots:
         assert draft.pool_id is not None  # the caller has set it
         if not seats.all:
             raise BallotError(f"pool {draft.pool_id!r} has no members who could vote", draft.id)
-        governance, extra_options = self._governance_of(draft.pool_id, draft.id, {*seats.all, *awaited}, seats)
-        model = self._pools.governance(draft.pool_id, governance)
+        governance = self._governance_with_ids(draft.pool_id, draft.id, seats)
         rules = _respell_members(draft.rules, seats.id_of)
+        # The model names members as it does in a ballot of all seats.
+        names = {seat.id: seat.shown for seat in seats.all.values() if seat.record is not None}
+        of_all = evolve(draft, electorate=sorted({*seats.all, *awaited}), names=names, governance=governance)
+        _require_distinct_names(of_all)
+        model = self._pools.governance(draft.pool_id, of_all.governance_by_name())
+        extra_options = _extra_options(model, of_all)
+
         named = {*named_in(model, governance), *extra_options, *_named_by(rules)}
         counted = [seat for seat in seats.all.values() if not seat.is_away or seat.id in named]
         electorate = {*(seat.id for seat in counted), *awaited}
@@ -197,7 +203,7 @@ class PoolBallots:
         ballot = evolve(
             draft,
             electorate=sorted(electorate),
-            names={seat.id: seat.shown for seat in counted if seat.record is not None},
+            names={seat: name for seat, name in names.items() if seat in electorate},
             replicas={key: seat.id for seat in counted for key in seat.keys if key != seat.id},
             governance=governance,
             extra_options=extra_options,
@@ -367,7 +373,7 @@ class PoolBallots:
     def _governance_model(self, ballot: Ballot) -> GovernanceModel:
         """Return the model that counts this ballot. Raises `GovernanceUnavailable` if this process lacks its plugin."""
         assert ballot.pool_id is not None  # the caller has checked it
-        model = self._pools.governance(ballot.pool_id, ballot.governance)
+        model = self._pools.governance(ballot.pool_id, ballot.governance_by_name())
         if isinstance(model, UnrestoredGovernance):
             raise GovernanceUnavailable(
                 f"ballot {ballot.id!r} cannot be closed in this process: the governance {model.name!r} of pool "
@@ -376,34 +382,47 @@ class PoolBallots:
             )
         return model
 
-    def _governance_of(
-        self, pool_id: str, ballot_id: str, members: set[str], seats: Seats
-    ) -> tuple[dict[str, Any], dict[str, list[Plain]]]:
-        """Return the settings of the pool's governance, and the extra options, such as a veto, that it gives `members`.
+    def _governance_with_ids(self, pool_id: str, ballot_id: str, seats: Seats) -> dict[str, Any]:
+        """Return the table of the pool's governance as a ballot stores it. Raises `GovernanceUnavailable`.
 
-        The settings may name members, and then get their ids instead. Raises `GovernanceUnavailable`.
+        A member has several spellings: its name, `mailer-1` for the first of several, and each key that it has or had.
+        The ballot stores the id of its seat for them.
         """
         table = self._pools.governance_table(pool_id)
         model = None if table is None else self._pools.governance(pool_id, table)
-        if table is not None and model is not None and model.member_options:
-            table = with_ids(table, model.member_options, seats.id_of)
-            model = self._pools.governance(pool_id, table)
         if table is None or model is None or isinstance(model, UnrestoredGovernance):
             problem = "its governance cannot be restored in this process"
             if table is None:
                 line = f'app.pool("{pool_id}", governance="democratic")'
                 problem = f"the pool has no governance; write {line}, or set governance in its [[pools]] entry"
             raise GovernanceUnavailable(f"cannot open a ballot in pool {pool_id!r}: {problem}", ballot_id)
-        try:
-            extra = dict(model.extra_options())
-            privileged_ids = sorted(members & extra.keys())
-            return table, {agent_id: [*map(check_option, extra[agent_id])] for agent_id in privileged_ids}
-        except Exception as error:  # whatever a plugin raises
-            raise GovernanceUnavailable(
-                f"cannot open a ballot: extra_options of the governance of pool {pool_id!r} failed "
-                f"({type(error).__name__}: {error})",
-                ballot_id,
-            ) from error
+        table = with_texts_replaced(table, lambda text: seats.id_of(text) if is_fingerprint(text) else text)
+        return with_ids(table, model.member_options, seats.id_of)
+
+
+def _require_distinct_names(ballot: Ballot) -> None:
+    """Raise `BallotError` if the governance model could not tell two voters apart by their names."""
+    for agent_id, name in ballot.member_names().items():
+        if name != ballot.names.get(agent_id, agent_id):
+            problem = f"two members of pool {ballot.pool_id!r} are called {ballot.names[agent_id]!r}"
+            raise BallotError(f"{problem}; rename or remove one of them", ballot.id)
+
+
+def _extra_options(model: GovernanceModel, ballot: Ballot) -> dict[str, list[Plain]]:
+    """Return the options, such as a veto, that `model` gives to voters, by id. Raises `GovernanceUnavailable`."""
+    if isinstance(model, UnrestoredGovernance):
+        problem = f"its governance does not take the names of members in its options ({model.reason})"
+        raise GovernanceUnavailable(f"cannot open a ballot in pool {ballot.pool_id!r}: {problem}", ballot.id)
+    try:
+        extra = dict(model.extra_options())
+        names = ballot.member_names()
+        return {agent_id: [*map(check_option, extra[name])] for agent_id, name in names.items() if name in extra}
+    except Exception as error:  # whatever a plugin raises
+        raise GovernanceUnavailable(
+            f"cannot open a ballot: extra_options of the governance of pool {ballot.pool_id!r} failed "
+            f"({type(error).__name__}: {error})",
+            ballot.id,
+        ) from error
 
 
 def _rules_by_name(ballot: Ballot) -> dict[str, Any]:
@@ -440,7 +459,7 @@ def recount(
         raise BallotOpen(f"ballot {known.id!r} is not closed, so it has no result yet", known.id)
     if model is None:
         manager = default_manager() if plugins is None else plugins
-        built = manager.build("governance", known.governance, where="governance")
+        built = manager.build("governance", known.governance_by_name(), where="governance")
         if not isinstance(built, GovernanceModel):
             raise ValueError(f"governance: {type(built).__qualname__} is not a GovernanceModel")
         model = built

@@ -1,11 +1,12 @@
 """From the answers of a pool's seats to the result of a ballot or an auction. No I/O."""
 
 from collections import Counter
+from itertools import chain
 lazy from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from attrs import evolve
 
-from converge.coordination._polls.ballot_record import BallotResult, check_option
+from converge.coordination._polls.ballot_record import BallotResult, as_offered, check_option
 from converge.coordination._polls.calls import ABSTAINED, ANSWERED, FAILED, PAUSED, SILENT, reason_of
 from converge.core.text import shorten_ids
 from converge.policy.governance import QuorumGovernance, decide
@@ -95,7 +96,9 @@ def _decide_result(ballot: Ballot, model: GovernanceModel) -> BallotResult:
         return BallotResult(failure=decided.failure)
     if not ballot.may_win(decided.option):
         return BallotResult(failure=f"{type(model).__qualname__} returned {decided.option!r}, which is not an option")
-    return BallotResult(check_option(decided.option))
+    # The model may return an equal value that no store takes, such as the member of a `StrEnum`.
+    offers = [*ballot.options, *chain.from_iterable(ballot.extra_options.values())]
+    return BallotResult(as_offered(check_option(decided.option), offers))
 
 
 def _why_undecided(ballot: Ballot) -> str:
