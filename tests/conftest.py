@@ -1,7 +1,6 @@
 """What holds for all tests."""
 
 import gc
-import logging
 import os
 import signal
 import tempfile
@@ -118,12 +117,6 @@ def pytest_runtest_setup() -> None:
     for thread in threading.enumerate():
         if isinstance(thread, threading.Timer) and getattr(thread.function, "__func__", None) is StrandedTasks.report:
             thread.cancel()
-
-
-def pytest_runtest_teardown() -> None:
-    """Undo the level that a run in this process gives to one logger, or later tests would see its lines."""
-    if (logger := logging.getLogger("converge.coordination.retention")).level:
-        logger.setLevel(logging.NOTSET)
 
 
 @pytest.fixture

@@ -128,7 +128,7 @@ def test_a_save_restarts_the_run_and_its_tasks_go_on_with_the_new_code(project, 
         assert run.living() == []
     where = "" if processes == "1" else " in 2 processes"
     running = f"version, order, block: running{where} on sqlite:tasks.db; stop with kill {run.process.pid}"
-    said = [line for line in run.said.splitlines() if "retention keeps" not in line and "Waiting for" not in line]
+    said = [line for line in run.said.splitlines() if "Waiting for" not in line]
     watching = f"Watching the Python files and the config in {project}"
     assert said == [watching, running, "jobs.py changed; restarting", running]
 

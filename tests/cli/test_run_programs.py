@@ -95,10 +95,9 @@ def running(folder: Path, *arguments: str, says: str, left_out: str = "") -> Ite
         finally:
             process.send_signal(signal.SIGTERM)
             said = process.communicate(timeout=60)[1]
-        *notes, first, retention = said.splitlines()
+        *notes, first = said.splitlines()
         assert [note.rpartition(": ")[2] for note in notes] == ([left_out] if left_out else [])
         assert (process.returncode, first) == (130, f"{says}; stop with kill {process.pid}")
-        assert "retention keeps completed tasks, cancelled tasks, approvals for 7 days;" in retention
 
 
 def python(folder: Path, *arguments: str) -> str:

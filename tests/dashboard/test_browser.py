@@ -206,7 +206,7 @@ def run(folder: Path, address: str) -> Iterator[tuple[subprocess.Popen[str], str
     with subprocess.Popen(command, cwd=folder, env=environment, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr
         try:
-            line = next(line for line in process.stderr if ": running on" not in line and "retention keeps" not in line)
+            line = next(line for line in process.stderr if ": running on" not in line)
             assert line.startswith("Dashboard: http://127.0.0.1:")
             yield process, line.split()[1]
         finally:

@@ -67,3 +67,15 @@ def test_a_wrong_time_is_an_error_with_its_place(tmp_path: Path, line: str, erro
         load_config(tmp_path / "converge.toml")
     assert str(raised.value).startswith("converge.toml [retention]: ")
     assert error in str(raised.value)
+
+
+async def test_a_start_tells_the_times_only_at_the_level_debug(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "converge.toml").write_text('[[agents]]\nclass = "converge.core.agent:Agent"\n')
+    stop = asyncio.Event()
+    with caplog.at_level("DEBUG", "converge.coordination.retention"):
+        await Application(load_config(tmp_path / "converge.toml")).run(lambda _: stop.set(), stop)
+    (told,) = (record for record in caplog.records if record.getMessage().startswith("retention keeps"))
+    assert told.levelname == "DEBUG"
+    assert "retention keeps completed tasks, cancelled tasks, approvals for 7 days;" in told.getMessage()

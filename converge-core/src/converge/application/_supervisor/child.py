@@ -24,7 +24,7 @@ from converge.application._private import private
 from converge.application._program import is_config_file, load_target
 from converge.application._supervisor.garbage import rarer_collections
 from converge.application._supervisor.reports import answer_reports
-from converge.application.application import Application, _choose_retention_log, check, log_as_configured
+from converge.application.application import Application, check, log_as_configured
 from converge.application.config import load_config
 from converge.core._process.stop_witness import witnessing_stops
 from converge.core._store.format import NewerFormat
@@ -69,7 +69,6 @@ class ChildOptions:
     reports: int
     lifeline: int
     debug: bool
-    on_terminal: bool
     output_readers: list[int]
     """The read ends of its output pipes. While it holds them, `print` cannot fail a task when the parent is killed."""
     died_at: Sequence[float] = ()
@@ -87,7 +86,6 @@ def main(request: StopRequest) -> int:
     try:
         with private(options.lock, options.reports, options.lifeline, *options.output_readers):
             config = prepare(options.config, options.settings)
-            _choose_retention_log(config, on_terminal=options.on_terminal)
             request.allow_grace(config.run.grace_sec)
             with witnessing_stops(request.is_signalled), rarer_collections():
                 asyncio.run(_run(options, config, request))

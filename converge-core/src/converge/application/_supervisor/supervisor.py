@@ -28,7 +28,7 @@ from converge.application._supervisor.child import (
 from converge.application._supervisor.reports import ReportClient, merge_reports
 from converge.application._supervisor.restarts import counting_deaths
 from converge.application._supervisor.runs import LeaseThread
-from converge.application.application import Application, OnProgress, _is_terminal, check, in_thread, reporting
+from converge.application.application import Application, OnProgress, check, in_thread, reporting
 from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
 from converge.core._user_code import backoff, call_in_thread
@@ -113,7 +113,6 @@ async def run(
                 settings=list(settings),
                 lock=lock,
                 debug=debug,
-                on_terminal=_is_terminal(),
             )
             processes = [_SupervisedProcess(number, on_output or _print_line) for number in range(config.run.processes)]
             supervisor = _Supervisor(config, options, processes, grace_sec)
