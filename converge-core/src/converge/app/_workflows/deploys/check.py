@@ -5,7 +5,9 @@ journal to replay only has its function and its arguments checked.
 """
 
 import asyncio
+import dis
 import gc
+import inspect
 import sys
 from collections import deque
 from concurrent.futures import Executor, Future, ProcessPoolExecutor
@@ -13,7 +15,7 @@ from contextlib import ExitStack, closing, redirect_stdout
 from functools import cache, partial
 from itertools import islice
 from multiprocessing import get_context
-from types import SimpleNamespace
+from types import CodeType, SimpleNamespace
 from typing import Any, cast
 lazy from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 
@@ -25,6 +27,7 @@ from converge.app._workflows.attempt.journal_writer import needs_replay
 from converge.app._workflows.deploys.dry_run import try_code
 from converge.app._workflows.deploys.offers import Offers
 from converge.app._workflows.identity.call_sites import project_of
+from converge.app._workflows.undo.compensations import owed
 from converge.application._program import load_target
 from converge.application._store_names import NamedStore, named_store
 from converge.coordination._journal import JournalLog, read_together
@@ -66,6 +69,9 @@ async def check_workflows(
 
     `misfit` says why the task would wait for other code, and is None if it fits. The code of a workflow outside its
     steps runs; no step does, and the store is only read.
+
+    A workflow is also a misfit if it owes compensations now, calls `restart` by that name in its own body, and has no
+    `on_restart`. The check sees neither a `restart` in another function, nor what a workflow will owe later.
 
     It also yields each other open task whose function in `program` would reject its arguments, and so fail. Such an
     item also has `function`, the name of that function. So has a task for which `program` has no function or agent;
@@ -264,7 +270,28 @@ class _Checker:
         attempt = Attempt(worker, self._context, record, cast("Any", None))
         with calling(call_for(worker, record, None)):
             mismatch, _ = await try_code(attempt, log, self._projects[worker.id], worker.work if is_replayed else None)
-        return None if mismatch is None else str(mismatch)
+        if mismatch is not None:
+            return str(mismatch)
+        return None if ended_id is not None else _why_held_at_restart(worker, log)
+
+
+def _why_held_at_restart(worker: Worker, log: JournalLog) -> str | None:
+    """Return why the workflow would be held at its next `restart`, which lies beyond the end of a dry run."""
+    if worker.on_restart is not None:
+        return None
+    names = ", ".join(dict.fromkeys(compensation.name for compensation in owed(log)))
+    code = getattr(inspect.unwrap(worker._own_code()), "__code__", None)
+    if not names or code is None or not _names_restart(code):
+        return None
+    return f'it would be held at restart(), as it owes compensations: {names}; set on_restart to "commit" or "carry"'
+
+
+def _names_restart(code: CodeType) -> bool:
+    """Return whether `code`, or a function inside it, uses the name `restart`. `server.restart` does not count."""
+    for instruction in dis.get_instructions(code):
+        if instruction.argval == "restart" and instruction.opname in ("LOAD_GLOBAL", "LOAD_DEREF", "IMPORT_FROM"):
+            return True
+    return any(_names_restart(inner) for inner in code.co_consts if isinstance(inner, CodeType))
 
 
 def _functions_by_name(sources: Iterable[Registered]) -> dict[str, TypedFunction]:
