@@ -235,6 +235,6 @@ async def test_a_session_s_history_belongs_to_its_first_user(app):
         await chat.ask("before")
         assert await chat.options(user="ann").ask("secret") == "before secret"
         for other in (chat.options(user="bob"), chat):
-            with pytest.raises(TaskFailed, match="history of another user"):
+            with pytest.raises(TaskFailed, match="history of another user; give each user a session"):
                 await other.ask("what was said?")
         assert await chat.options(user="ann").ask("more") == "before secret more"

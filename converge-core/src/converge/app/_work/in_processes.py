@@ -38,6 +38,7 @@ from converge.observability._error_copy import ErrorCopy, copy_error, stand_for
 from converge.observability._sentry import ScopeCopy, attach_scope, copy_scope, is_sentry_active
 from converge.observability.tracing import parse_traceparent
 from converge.runtime._processes.frames import MAX_CALLS
+from converge.runtime._tools.answers import as_failure
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _module_origin, can_isolate
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
@@ -284,7 +285,7 @@ class _Runner:
             drop_tracebacks(error)
             return ["retry", float(error.after)]
         except BaseException as raised:  # noqa: BLE001  # reported as the reason for the failure
-            return _answer_to_failure(as_exception(raised))
+            return _answer_to_failure(as_failure(raised))
 
     def _import(self, reference: ToolReference, origins: list[list[Any]]) -> list[Plain]:
         """Import a function and its hooks, run the start hooks, and answer with its number and `sentry_hook`."""

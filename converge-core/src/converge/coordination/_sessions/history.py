@@ -307,7 +307,7 @@ def _require_same_user(record: Plain, task: Task) -> None:
     """A history belongs to the first user who adds to it. One from before any user was named passes to that user."""
     owner = record.get("user") if isinstance(record, dict) else None
     if owner is not None and owner != digest(user_of(task.constraints.get("grants"))):
-        text = "its session has the history of another user; name that user, or give each user a session of their own"
+        text = "its session has the history of another user; give each user a session of their own"
         raise TaskConflict(text, task.id)
 
 

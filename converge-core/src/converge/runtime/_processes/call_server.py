@@ -27,7 +27,7 @@ lazy from collections.abc import Iterator
 from converge.core._calls.meters import ApprovalTools, Frameworks, hook_frameworks, metered
 from converge.core._calls.rejections import is_rejection
 from converge.core._tasks.hidden import HiddenValues
-from converge.core._user_code import _end_fork, as_exception, describe, drop_tracebacks
+from converge.core._user_code import _end_fork, describe, drop_tracebacks
 from converge.core.plain import unpack_own
 from converge.core.tools import ToolCall, _current
 from converge.observability._error_copy import copy_error
@@ -38,7 +38,7 @@ from converge.runtime._processes.logs import LogSender, LogSetup
 from converge.runtime._processes.remote import ChannelJob
 from converge.runtime._processes.shutdown import shut_down
 from converge.runtime._signals import outlive_sigterm
-from converge.runtime._tools.answers import UnfitResult, as_coroutine, failure_texts, pack_result, span_of
+from converge.runtime._tools.answers import UnfitResult, as_coroutine, as_failure, failure_texts, pack_result, span_of
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, prepare_tool
 from converge.runtime._tools.settings import TaskProcesses
@@ -205,7 +205,7 @@ class _CallServer:
         except BaseException as error:  # noqa: BLE001  # reported to the caller
             status = "rejected" if is_rejection(error, call.tool) else "failed"
             # A variable for the failure would form a cycle with its traceback, and keep the variables of the tool.
-            return status, _describe_failure(as_exception(error))
+            return status, _describe_failure(as_failure(error))
 
     def _load(self, reference: ToolReference) -> Tool:
         """Import a tool, and tell the runtime, which starts the timeout of the call then."""

@@ -1,10 +1,13 @@
 """What a child process and a detached call share: the span of a tool's call, and the form of its result or failure."""
 
 from contextlib import nullcontext
+from traceback import walk_tb
 from typing import Any, Final
 lazy from contextlib import AbstractContextManager
 
 from converge.core._types.typed_values import as_plain
+from converge.core._user_code import as_exception
+from converge.core.errors import CallFailed
 from converge.core.plain import pack
 from converge.core.text import _MAX_ERROR_CHARS, shorten_error
 from converge.runtime._tools.limits import UNSTORABLE_REMEDY
@@ -32,6 +35,16 @@ def pack_result(value: object, max_bytes: int) -> bytes:
         size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
         raise UnfitResult(f"ValueError: {size}; store it, and return its key")
     return packed
+
+
+def as_failure(error: BaseException) -> Exception:
+    """Like `as_exception`, in a process without input. There a debugger exits as soon as it asks for a command."""
+    if isinstance(error, SystemExit):
+        modules = {frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)}
+        if "pdb" in modules:
+            cure = 'to debug the function, give it isolation="thread"'
+            return CallFailed(f"it has reached a breakpoint in a process that has no keyboard; {cure}")
+    return as_exception(error)
 
 
 def failure_texts(text: str, traceback: str = "") -> list[str]:
