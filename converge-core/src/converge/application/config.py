@@ -89,10 +89,11 @@ class PluginsConfig:
     """`[plugins]`: the `disabled` plugins (distributions, or `kind:name`), and lifecycle listeners.
 
     An entry of `hooks` is the name of a plugin, or a `use` table with its options; they are called in this order.
+    An `App` can also give the listener itself.
     """
 
     disabled: list[str] = field(factory=list)
-    hooks: list[str | dict[str, object]] = field(factory=list)
+    hooks: list[object] = field(factory=list)
 
 
 @frozen(kw_only=True)

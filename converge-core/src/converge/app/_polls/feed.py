@@ -46,7 +46,7 @@ class CallFeed:
     @classmethod
     def of(cls, node: Node, store: Store) -> CallFeed:
         """Return the feed that the agents of `node` share."""
-        return node.shared(("calls", store), lambda: cls(store, node.caller(store)))
+        return node.shared(("calls", id(store)), lambda: cls(store, node.caller(store)))
 
     def listen(self, changed: asyncio.Event) -> Callable[[], None]:
         """Set `changed` after each change of the poll requests, until the returned function is called."""
