@@ -118,8 +118,8 @@ class TestAsAPlugin(ExecutorContract):
 class Wrapping:
     """Hands everything on to another executor, without tools, policies and handlers."""
 
-    def __init__(self, *context: Any) -> None:
-        self._inner = StandardExecutor(*context)
+    def __init__(self, agent_id: str, network: Any, task_manager: Any, pool_manager: Any) -> None:
+        self._inner = StandardExecutor(agent_id, network, task_manager, pool_manager)
 
     async def execute(self, decisions: Iterable[Decision]) -> Sequence[Outcome]:
         return await self._inner.execute(decisions)

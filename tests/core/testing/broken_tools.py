@@ -111,3 +111,20 @@ class BreaksWhenItIsCancelled(Sound):
         await asyncio.sleep(0.01)
         BreaksWhenItIsCancelled.broken = False
         return super().run(params)
+
+
+class AsksByARule(Sound):
+    @staticmethod
+    def approval(text: str) -> bool:
+        return True
+
+
+class ReturnsAnObjectInAThread(Sound):
+    isolation = "thread"
+
+    def run(self, params: dict[str, Any]) -> Any:
+        return object()
+
+
+class PromisesToTakeNumbers(Sound):
+    parameters: ClassVar[dict[str, Any]] = {"type": "object", "properties": {"text": {"type": "integer"}}}

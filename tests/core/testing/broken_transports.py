@@ -690,3 +690,29 @@ def _digest_of(message: Message) -> str:
     from converge.network.transport.store import _digest
 
     return _digest(message)
+
+
+class IsAlwaysDown(LocalTransport):
+    """Says 0 where it means None."""
+
+    down_since = 0.0
+
+
+class ClaimsToRedeliver(LocalTransport):
+    redelivers = True
+
+
+class ClosesWhatItShares(LocalTransport):
+    """Only in a run, which gives its transports something to share."""
+
+    def bind_shared(self, shared: dict[object, Any]) -> None:
+        self.connection = shared.setdefault("connection", {"is_open": True})
+
+    async def stop(self) -> None:
+        self.connection["is_open"] = False
+        await super().stop()
+
+    async def send(self, message: Message) -> None:
+        if not self.connection["is_open"]:
+            raise Undeliverable(message.recipient, "the connection is closed")
+        await super().send(message)

@@ -11,8 +11,13 @@ lazy from pathlib import Path
 
 import pytest
 
+from converge.application.application import Application
+from converge.application.config import load_config
+from converge.coordination.task_manager import TaskManager
 from converge.core.errors import CursorExpired, StoreError
 from converge.extensions.storage.memory import MemoryStore
+from converge.plugins import default_manager
+from converge.runtime.errors import ConfigError
 from converge.testing._children import Children
 from converge.testing.store import StoreContract
 from tests.core.testing import broken_stores as broken
@@ -213,6 +218,47 @@ def test_a_declaration_that_is_not_true_is_found(contract: type[StoreContract], 
     test = "test_what_is_declared_is_what_the_store_says_of_itself"
     with pytest.raises(AssertionError, match=text):
         run(contract(), test, partial(broken.Sound, tmp_path / "s"))
+
+
+def test_a_shared_store_without_versions_is_found_and_refused(tmp_path: Path) -> None:
+    opener = partial(broken.FourMethods, tmp_path / "s")
+    with pytest.raises(AssertionError, match="only a VersionedStore can be shared"):
+        run(FourMethods(), "test_what_is_declared_is_what_the_store_says_of_itself", opener)
+    with opener() as store, pytest.raises(TypeError, match="two processes could claim one task"):
+        TaskManager(store)
+
+
+class SharedOnceOpen(broken.Sound):
+    shared = False
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.shared = True
+
+
+async def test_a_store_that_is_shared_only_once_it_is_open_is_found_and_refused(tmp_path: Path) -> None:
+    opener = partial(SharedOnceOpen, tmp_path / "s")
+    with pytest.raises(AssertionError, match="set shared to True or False on the class"):
+        run(StoreContract(), "test_what_is_declared_is_what_the_store_says_of_itself", opener)
+
+    (tmp_path / "converge.toml").write_text('store.use = "late"\n[[agents]]\nclass = "converge.core.agent:Agent"\n')
+    with default_manager().override("store", "late", opener), pytest.raises(ConfigError, match="has shared = True"):
+        await Application(load_config(tmp_path / "converge.toml")).run()
+
+
+def test_a_store_that_only_a_run_breaks_is_found() -> None:
+    class HasNoJournals(MemoryStore):
+        def compare_and_set(self, key, value, expected):
+            return self.compare_and_set_many([(key, value, expected)])[0]
+
+        def compare_and_set_many(self, writes):
+            writes = [*writes]
+            if any(key.startswith("journal:") for key, _, _ in writes):
+                raise ValueError("this prefix is reserved")
+            return super().compare_and_set_many(writes)
+
+    with pytest.raises(AssertionError, match="a workflow"):
+        run(Impatient(), "test_agents_run_on_it", HasNoJournals)
 
 
 def test_a_store_that_closes_and_declares_that_it_does_not_is_found(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import itertools
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from attrs import frozen
 from converge.core.agent import Agent
 from converge.core.decisions import JoinPool
 from converge.plugins import default_manager, hookimpl
-from converge.policy.admission import AdmissionPolicy
+from converge.policy.admission import AdmissionPolicy, OpenAdmission
 from converge.policy.governance import DemocraticGovernance
 from converge.policy.trust import TrustModel
 from converge.testing import (
@@ -40,6 +41,19 @@ class TestGovernance(GovernanceContract):
         return {"use": request.param, **OPTIONS.get(request.param, {})}
 
 
+class TestVeto(GovernanceContract):
+    examples = (
+        ({"votes": YES, "veto_exercised": True}, None),
+        ({"votes": {"ann": "veto", "bob": "yes", "cyd": "yes"}}, None),
+        ({"votes": ["yes", "no"], "tie_breaker": "no"}, "no"),
+        ({"votes": [["a"], ["a"]]}, ["a"]),
+    )
+
+    @pytest.fixture
+    def plugin(self) -> dict[str, str]:
+        return {"use": "veto", "veto_agent_id": "ann"}
+
+
 class TestOpenAdmission(AdmissionContract):
     examples = (("ann", {"token": "sesame"}, True),)
 
@@ -61,6 +75,12 @@ class TestTrust(TrustContract):
     @pytest.fixture
     def plugin(self) -> str:
         return "default"
+
+
+class TestTrustByName(TrustContract):
+    @pytest.fixture
+    def plugin(self) -> dict[str, object]:
+        return {"use": "default", "scores": {"cyd": 0.9}}
 
 
 class TestTrustWhoseNameIsNone(TrustContract):
@@ -128,6 +148,38 @@ def leak_a_task(self: Any) -> None:
     self.task = asyncio.create_task(asyncio.sleep(3600))
 
 
+class WithStakes(GovernanceContract):
+    examples = (({"votes": {"ann": "yes", "bob": "no"}, "stakes": {"bob": 2}}, "no"),)
+
+
+class InOrder(GovernanceContract):
+    examples = (({"votes": {"chair": "yes", "ann": "no"}}, "yes"),)
+
+
+class WithNumbers(GovernanceContract):
+    examples = (({"votes": [2, 2]}, 2),)
+
+
+class Ranked(GovernanceContract):
+    examples = (({"votes": {"ann": ["a", "b"]}}, ["a", "b"]),)
+
+
+def first_vote(context: Any) -> object:
+    return next(iter(context["votes"].values()), None)
+
+
+class WithMembers(AdmissionContract):
+    examples = (("bob", {"members": frozenset({"ann"})}, True),)
+
+
+def admission(can_admit: Any) -> type:
+    return variant(OpenAdmission, can_admit=lambda self, agent_id, context: can_admit(agent_id, context))
+
+
+def trust_in_ann(self: TrustModel, agent_id: str) -> float:
+    return 1.0 if agent_id == "ann" else TrustModel.get_trust(self, agent_id)
+
+
 COIN = itertools.cycle(["yes", "no"])
 MISTAKES = [
     (TestGovernance, governance(lambda context: next(COIN)), "recount"),
@@ -135,6 +187,13 @@ MISTAKES = [
     (TestGovernance, governance(lambda context: context["votes"].clear()), "not_changed"),
     (TestGovernance, governance(lambda context: None), "fallback"),
     (TestGovernance, governance(lambda context: context.get("tie_breaker", "no")), "ignored"),
+    (WithStakes, governance(lambda context: "no" if "stakes" in context else None), "decides_alike"),
+    (InOrder, governance(first_vote), "decides_alike"),
+    (WithNumbers, governance(lambda context: Decimal(2)), "decides_alike"),
+    (Ranked, governance(first_vote), "decides_alike"),
+    (TestClosedAdmission, admission(lambda agent_id, context: agent_id != "bob"), "admits_alike"),
+    (WithMembers, admission(lambda agent_id, context: "ann" in context["members"]), "admits_alike"),
+    (TestTrust, variant(TrustModel, get_trust=trust_in_ann), "a_name_counts"),
     (TestOpenAdmission, variant(Admits, to_options=None), "options_survive"),
     (TestOpenAdmission, Admits, "true_or_false"),
     (TestOpenAdmission, Admits, "ignores_the_members"),
@@ -169,3 +228,9 @@ def test_a_mistake_is_found(contract: type, driver: object, test: str) -> None:
         given = arguments(method)
         with pytest.raises(AssertionError):
             method(*given)
+
+
+def test_a_trust_model_has_to_take_the_time_of_an_outcome() -> None:
+    driver = variant(TrustModel, record_outcome=lambda self, agent_id, success, *, key=None: True)
+    with default_manager().override("trust", "mistaken", driver), pytest.raises(TypeError, match="'at'"):
+        TrustContract().test_a_name_counts_for_the_key_that_a_pool_passes(driver(), "mistaken")

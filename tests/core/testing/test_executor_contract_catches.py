@@ -1,6 +1,7 @@
 """The contract of executors fails for an executor with a mistake: each promise has its mutant."""
 
 import asyncio
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -260,8 +261,20 @@ class RunsToolsItself(StandardExecutor):
         return [Outcome(call, "done", await asyncio.to_thread(run, call.params)) for call, run in runs]
 
 
+class NamesItsArgumentsOtherwise(Sound):
+    def __init__(self, agent_id, net=None, tasks=None, pools=None, *, tool_registry=None):
+        super().__init__(agent_id, net, tasks, pools, tool_registry=tool_registry)
+
+
+class SendsResultsAsText(Elsewhere):
+    async def run_elsewhere(self, job, call):
+        return json.loads(json.dumps(await super().run_elsewhere(job, call), default=str))
+
+
 GIVES_BACK = "a_call_that_its_tool_rejects_elsewhere_gives_its_amount_back"
 MISTAKES: list[tuple[type, str]] = [
+    (NamesItsArgumentsOtherwise, "agents_run_with_it"),
+    (SendsResultsAsText, "agents_run_with_it"),
     (LosesValues, "a_task_is_submitted_claimed_and_reported"),
     (SubmitsInSilence, "a_task_is_submitted_claimed_and_reported"),
     (StopsAtTheFirstFailure, "one_that_fails_does_not_stop_the_rest"),
@@ -312,7 +325,7 @@ class Impatient(ExecutorContract):
 @pytest.mark.soak
 @pytest.mark.parametrize(("executor", "test"), MISTAKES)
 def test_a_mistake_is_found(executor: type[Sound], test: str) -> None:
-    contract = Impatient() if executor is IgnoresThatItIsCancelled else ExecutorContract()
+    contract = Impatient() if executor in (IgnoresThatItIsCancelled, NamesItsArgumentsOtherwise) else ExecutorContract()
     with pytest.raises(FOUND):
         getattr(contract, f"test_{test}")(executor)
 

@@ -8,6 +8,7 @@ import pytest
 from converge.core.tools import Tool
 from converge.testing.tool import Example, ToolContract
 from tests.core.testing.broken_tools import (
+    AsksByARule,
     AsksForMore,
     BreaksWhenItIsCancelled,
     BreaksWithAFailure,
@@ -16,8 +17,10 @@ from tests.core.testing.broken_tools import (
     HasNoTime,
     HasState,
     Mixes,
+    PromisesToTakeNumbers,
     RenamesItself,
     ReturnsAnObject,
+    ReturnsAnObjectInAThread,
     SaysNonsenseOfItself,
     Shortens,
     Sound,
@@ -49,6 +52,9 @@ MISTAKES: list[tuple[type[Sound], str]] = [
     (HasState, "another_process_can_import_it_if_it_is_declared_so"),
     (Shortens, "each_example_gives_its_result_wherever_it_may_run"),
     (ReturnsAnObject, "its_result_is_plain_data_where_it_runs_in_a_process"),
+    (ReturnsAnObjectInAThread, "its_result_can_be_stored"),
+    (PromisesToTakeNumbers, "it_takes_the_examples_as_a_model_sends_them"),
+    (AsksByARule, "it_asks_for_approval_in_a_way_that_a_run_obeys"),
     (TakesAnything, "params_that_do_not_fit_fail_and_say_why"),
     (BreaksWithAFailure, "a_call_that_fails_does_not_change_the_next_one"),
     (Mixes, "calls_at_the_same_time_get_each_its_own_result"),
@@ -83,6 +89,25 @@ def test_a_tool_that_is_declared_not_to_be_importable_has_to_be_so() -> None:
     Apart().test_another_process_can_import_it_if_it_is_declared_so(HasState())
     with pytest.raises(pytest.fail.Exception):
         Apart().test_another_process_can_import_it_if_it_is_declared_so(Sound())
+
+
+class Prices:
+    name = "prices"
+
+    async def run(self, params):
+        return {1: 9}.get(*params["ids"], 0)
+
+
+def test_params_that_no_model_can_send_are_found_unless_no_model_calls_the_tool() -> None:
+    class ByNumber(ToolContract):
+        examples = (Example({"ids": {1: "tea"}}, 9),)
+
+    prices = Prices()
+    with pytest.raises(AssertionError, match=r"a run passes \{'ids': \{'1': 'tea'\}\} in place of"):
+        ByNumber().test_it_takes_the_examples_as_a_model_sends_them(prices)
+    prices.isolation = "inline"
+    with pytest.raises(pytest.skip.Exception):
+        ByNumber().test_it_takes_the_examples_as_a_model_sends_them(prices)
 
 
 def test_each_test_of_the_contract_has_a_mutant() -> None:

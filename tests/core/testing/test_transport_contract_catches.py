@@ -81,6 +81,9 @@ async def stored_medium(kind: type[StoreTransport], path: Path) -> AsyncIterator
 
 
 MISTAKES: list[tuple[type[LocalTransport], str]] = [
+    (broken.IsAlwaysDown, "agents_run_on_it"),
+    (broken.ClaimsToRedeliver, "it_says_that_it_redelivers_only_if_it_does"),
+    (broken.ClosesWhatItShares, "a_stopped_transport_can_be_started_again"),
     (broken.FallsBackToEverybody, "a_topic_without_subscribers_is_no_error_and_reaches_nobody"),
     (broken.FallsBackToEverybody, "a_subscription_is_to_exactly_one_topic"),
     (broken.TellsEverybody, "a_direct_message_reaches_its_recipient_only"),

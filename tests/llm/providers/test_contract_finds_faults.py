@@ -5,8 +5,9 @@ from typing import Any
 lazy from collections.abc import AsyncGenerator, Sequence
 
 import pytest
+from attrs import evolve
 
-from converge.extensions.llm import BadReply, ChatMessage, Overloaded, Reply, ScriptedProvider
+from converge.extensions.llm import BadReply, BlockingChat, ChatMessage, Overloaded, Reply, ScriptedProvider, Usage
 from converge.testing.llm import LLMProviderContract
 from tests.llm.providers.test_contract_of_others import ScriptedVendor
 
@@ -100,3 +101,45 @@ def test_what_is_as_it_should_be_is_not_found_fault_with() -> None:
     contract.test_a_failure_is_the_error_that_says_what_to_do(vendor.provider, vendor, "overloaded", streamed=True)
     vendor = ScriptedVendor()
     contract.test_a_call_does_not_block_the_event_loop(vendor.provider, vendor)
+
+
+class WantsAList(BlockingChat):
+    model = "m"
+
+    async def complete(self, messages: Any, **options: Any) -> Reply:
+        return Reply((messages + [ChatMessage("user", "Be brief.")])[-1].content)  # noqa: RUF005  # the fault
+
+
+class TakesOneQuestion:
+    def chat(self, messages: list[dict[str, Any]], **kwargs: Any) -> str:
+        _system, question = messages
+        return str(question["content"])
+
+
+class IgnoresItsSchema(BlockingChat):
+    model = "m"
+    takes_schema = True
+
+    async def complete(self, messages: Any, *, tools: Any = (), max_output_tokens: Any, temperature: Any) -> Reply:
+        return Reply("x")
+
+
+@pytest.mark.parametrize("provider", [WantsAList(), TakesOneQuestion(), IgnoresItsSchema()])
+def test_what_fails_only_at_the_requests_of_an_agent(provider: Any) -> None:
+    with pytest.raises((TypeError, ValueError), match="failed at the request of an LLMAgent"):
+        LLMProviderContract().test_an_agent_works_with_it(provider, None)
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [({"usage": Usage(31.0, 9.0)}, "must be an int"), ({"extra": {"signature": object()}}, "plain data")],
+)
+def test_a_reply_of_which_an_agent_drops_a_part(changes: dict[str, Any], text: str) -> None:
+    vendor = ScriptedVendor()
+
+    class Changes:
+        async def complete(self, messages: Any, **options: Any) -> Reply:
+            return evolve(await vendor.provider.complete(messages, **options), **changes)
+
+    with pytest.raises(AssertionError, match=text):
+        Contract().test_a_reply_has_text_usage_model_and_finish(Changes(), vendor, streamed=False)

@@ -40,10 +40,12 @@ class AdmissionPolicy(ABC):
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
         """Return whether the agent may join.
 
-        `context` has `pool_id`, `members` (a frozenset of the current ones), and `token`, which is None when the agent
-        gave none. An agent joins only if it was admitted with exactly the members that the pool has at that moment, so
-        a policy can limit their number. An enrolled key comes with its `name`, and `members` has one key of each other
-        name.
+        `agent_id` is the id of the agent's key. Its name, such as `ann`, is `context["name"]`, if it has one.
+
+        `context` also has `pool_id`, `members` (a frozenset with the id of one key of each other member), and `token`,
+        which is None when the agent gave none. The agents of a run give the policy's own option `token`, if that is a
+        `Secret`. An agent joins only if it was admitted with exactly the members that the pool has at that moment, so a
+        policy can limit their number.
 
         Only True admits. Any other answer, and any exception, denies.
         """

@@ -75,11 +75,13 @@ class TrustModel:
 
     A new identity costs nothing, so an agent that has lost its trust can come back as an unknown one. A useful
     threshold is therefore above `default_trust`. Agents whose trust differs from the default are never dropped, because
-    forgetting a distrusted agent would raise its trust. So do not call `update_trust` forevery agent that sends a
+    forgetting a distrusted agent would raise its trust. So do not call `update_trust` for every agent that sends a
     message.
 
     A pool's model without a `name` uses the pool's id. The keys of one agent name have one score. Setting the clock
     back neither freezes nor resets the decay.
+
+    A pool passes the id of an agent's key as `agent_id`, and never its name. `scores` may have names too.
     """
 
     converge_options: ClassVar[type] = _TrustOptions

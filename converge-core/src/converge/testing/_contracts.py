@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import itertools
+import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar
@@ -10,6 +11,7 @@ from typing import Any, ClassVar
 import pytest
 lazy import click.testing
 
+from converge.coordination._membership.seats import with_texts_replaced
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.agent import Agent, Outcome
@@ -29,9 +31,9 @@ from converge.policy.trust import TrustModel
 from converge.runtime.executor import Handler, StandardExecutor
 from converge.runtime.lifecycle import Lifecycle
 from converge.runtime.loop import AgentRuntime
+from converge.testing._pools import Context, enrol, hold_ballot, is_admitted, is_pool_option, votes_in
 
 type Plugin = str | Mapping[str, object]
-type Context = Mapping[str, Any]
 
 _STRANGERS = ("0" * 64, "../a b", "名前", "x" * MAX_TEXT_BYTES)
 _PAYLOADS: tuple[dict[str, Any], ...] = ({}, {"text": None}, {"data": b"\xff", "nested": [{"n": 1.5}]})
@@ -82,6 +84,8 @@ class GovernanceContract(PolicyContract):
 
     The winner must be an option, or else the `fallback`, or else None. A recount after a restart must agree, and the
     context must stay unchanged. Set `options` if your model accepts only certain votes.
+
+    Each example is also put to the vote in a pool, whose members have the names in the example.
     """
 
     kind = "governance"
@@ -112,6 +116,21 @@ class GovernanceContract(PolicyContract):
         allowed = [None, *self.options, *itertools.chain(*subject.extra_options().values())]
         for context in contexts[len(self.examples) :]:
             assert subject.resolve_dispute(context) in allowed, context
+
+    def test_a_pool_decides_alike(self, subject: GovernanceModel, contexts: list[Context]) -> None:
+        example_votes = [vote for context, _ in self.examples for vote in votes_in(context)]
+        assert not example_votes or any(map(is_pool_option, example_votes)), (
+            "the members of a pool vote for a str, a number, a bool or bytes; add an example with such votes"
+        )
+        for context in contexts:
+            if context.get("veto_exercised") and subject.extra_options():  # in a pool, that veto is a vote
+                continue
+            ballot = hold_ballot(subject, context, self.options)
+            if ballot is not None:
+                assert ballot.failure is None, f"in a pool, {ballot.failure}; it was given {ballot.context()}"
+                assert ballot.winner == subject.resolve_dispute(context), (
+                    f"a pool decides {ballot.winner!r}, as it passes {ballot.context()} in place of {context}"
+                )
 
     def test_a_recount_after_a_restart_agrees(self, subject: GovernanceModel, contexts: list[Context]) -> None:
         counted = [(context, subject.resolve_dispute(context)) for context in contexts]
@@ -145,6 +164,9 @@ class AdmissionContract(PolicyContract):
 
     The policy must return True or False for any id and token, and the same when asked again, even after a restart. Its
     `depends_on_members` must be right, and it may store no token.
+
+    Each example also asks a pool. There an agent such as "ann" has that name, and the id of its key as `agent_id`. So
+    write an id with 64 hex digits if an example is about the id.
     """
 
     kind = "admission"
@@ -170,6 +192,13 @@ class AdmissionContract(PolicyContract):
     def test_the_examples_hold_after_a_restart(self, subject: AdmissionPolicy) -> None:
         self._check_examples(self._restore(subject))
 
+    def test_a_pool_admits_alike(self, subject: AdmissionPolicy) -> None:
+        for agent, context, admitted in self.examples:
+            assert is_admitted(subject, agent, context) is admitted, (
+                f"a pool decides otherwise on {agent!r} with {context}. It passes the ids of keys as `agent_id` and "
+                'in `members`, the name as context["name"], and besides those only `pool_id` and `token`'
+            )
+
     def test_it_can_be_asked_again_from_any_thread(self, subject: AdmissionPolicy) -> None:
         _in_threads(self._check_examples, [subject] * 4)
 
@@ -189,10 +218,23 @@ class AdmissionContract(PolicyContract):
                 assert repr(token) not in stored, "to_options() reveals the token; make that option a Secret"
 
 
+def _possible_names(table: object) -> list[str]:
+    """Return each text in the table of a policy, and the names that examples commonly have."""
+    texts = ["ann", "bob"]
+
+    def note(text: str) -> str:
+        texts.append(text)
+        return text
+
+    with_texts_replaced(unpack(pack(table)), note)
+    return [text for text in dict.fromkeys(texts) if text]
+
+
 class TrustContract(PolicyContract):
     """Tests a trust model. Override the fixture `plugin`.
 
     Trust must stay between 0 and 1, an outcome must count once, and the processes of a pool must share the scores.
+    A pool passes the id of an agent's key, so a name in the model's options has to apply to that id.
     """
 
     kind = "trust"
@@ -224,6 +266,21 @@ class TrustContract(PolicyContract):
         subject.record_outcome("bob", False, key="task-2")
         assert counted.count(True) == 1
         assert subject.get_trust("ann") == pytest.approx(subject.get_trust("bob"), abs=0.001)
+
+    def test_a_name_counts_for_the_key_that_a_pool_passes(self, subject: TrustModel, plugin: Plugin) -> None:
+        pools = PoolManager(MemoryStore())
+        in_pool = pools.create_pool({"id": "pool", "trust_model": self._build(plugin, TrustModel)}).trust_model
+        assert in_pool is not None
+        for name in _possible_names(default_manager().describe(subject, self.kind)):
+            key = enrol(pools, name)
+            for success in (None, False, True):
+                if success is not None:
+                    subject.record_outcome(name, success, at=time.time(), key=f"{name} {success}")
+                    in_pool.record_outcome(key, success, at=time.time(), key=f"{name} {success}")
+                assert in_pool.get_trust(key) == pytest.approx(subject.get_trust(name), abs=0.001), (
+                    f"a pool passes the id of a key in place of {name!r}. Give names to TrustModel as `scores`, or "
+                    "look the name up with Members(PoolManager(self.store)).name_of(agent_id)"
+                )
 
     def test_the_processes_of_a_pool_share_their_scores(self, subject: TrustModel) -> None:
         store = MemoryStore()
