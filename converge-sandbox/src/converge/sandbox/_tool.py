@@ -23,6 +23,11 @@ class Python:
     """The tool plugin `python`. Where the sandbox cannot work, it stops the start with `SandboxUnavailable`.
 
     A call may run for `timeout_sec` seconds. Its processes and its files may have `memory_mb` MiB together.
+    A worker runs one call for each of its cores, and further calls wait for up to ten minutes.
+
+    In a chat, a changed upload gets a new name, so that the original stays. A program that fails hands over no file,
+    since that file may be half written. Outside a chat, the program has no files, and none is kept. Nor does a
+    backtest have any: if the model writes other code than before, the backtest shows that code, but no answer.
     """
 
     converge_options = Limits

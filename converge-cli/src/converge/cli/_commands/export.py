@@ -31,7 +31,7 @@ def export(
     """Write what the store has of a user to the zip FILE: all that `converge forget --user` would find.
 
     The store is only read, and only you can read FILE. The named inputs of agents may be hidden ones, so their values
-    are masked. What may also hold the words of another user is left out, and listed.
+    are masked. What may also hold the words of another user is left out, and listed. The zip has no tracebacks.
 
     Exit codes: 0 written, 1 the store has nothing of this user, 2 FILE exists or wrong usage.
     """
