@@ -150,7 +150,8 @@ class Reader:
                 text = text.replace(shown, real)
             if block.note.startswith("setup: "):
                 self._enter(block.note.removeprefix("setup: "), "", block)
-            if named := re.match(r"# (\w+\.\w+)\n", text):
+            if named := re.match(r"# (\w[\w/]*\.\w+)\n", text):
+                (self._folder / named[1]).parent.mkdir(exist_ok=True)
                 (self._folder / named[1]).write_text(text)
             if block.language == "toml":
                 (self._folder / "page.toml").write_text(text)
