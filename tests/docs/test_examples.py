@@ -16,6 +16,7 @@ from tests.platforms import require_dask
 pytestmark = pytest.mark.quick
 
 OWN_TESTS = {
+    "docs/platform.md": "tests/docs/test_platform_page.py",
     "docs/reference/simulation.md": "tests/docs/test_simulation_page.py",
     "docs/reference/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
     "docs/reference/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",
