@@ -16,5 +16,9 @@ def guest(name: str, app: App | None = None) -> Any:  # noqa: ANN401  # an agent
     """Return the guest `name`, to give it tasks.
 
     It has the methods of what `App.add` returns. Outside an async task or an agent, pass the host's `app`.
+
+    `guest("lab").ask("ocr", pages=3)` calls the guest's function `ocr`. If the guest offers an agent and no such
+    function, that agent is asked the question "ocr". If that agent is a `Member`, its `work` must return JSON-like
+    values.
     """
     return agent_by_name(f"guest:{name}", app)

@@ -350,7 +350,8 @@ def verify(
 ) -> None:
     """Check receipts, and count ballots and auctions again. It needs no store and no network.
 
-    The exit code is 1 unless all of it holds.
+    The exit code is 1 unless all of it holds. A receipt holds only the SHA-256 of a large value, so --file proves
+    that a file was an input or a result.
     """
     if len(dict(pins)) < len({*pins}):
         raise click.UsageError("--pin gives two keys for one name")

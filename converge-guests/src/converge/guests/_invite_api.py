@@ -33,6 +33,9 @@ def invite(
 
     It waits for the store. Raises `ConvergeError` for an invalid option, a name that is invited already, or a store on
     which no gateway has run.
+
+    `slots` counts the guest's tasks across all its functions. In async code, call this through `asyncio.to_thread`, and
+    `renew` and `revoke` too.
     """
     return invitations.invite(
         app.tasks.store,

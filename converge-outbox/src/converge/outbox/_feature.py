@@ -33,6 +33,15 @@ class OutboxOptions:
     Workers refuse to start if `url` names a database other than PostgreSQL or SQLite, or the store's own SQLite file. A
     PostgreSQL URL takes libpq's parameters. The variable that `url` names has to be set even in a test with a store in
     memory.
+
+    `url` has one of these forms:
+
+    - `postgres://…`, `postgresql://…`, `postgis://…` or `postgresql+DRIVER://…`: PostgreSQL, through psycopg 3. For
+      another schema, add `?options=-csearch_path%3Dshop`.
+    - `sqlite:///shop.db` or `sqlite:shop.db`: an SQLite file, relative to the config file.
+    - `sqlite:////srv/shop.db`: an SQLite file, by its absolute path.
+
+    Each worker process keeps one connection to that database, and needs the rights to select, update and delete.
     """
 
     url: str | Secret | dict[str, str] = field(

@@ -39,6 +39,8 @@ def check(
     PROGRAM is as for `converge run`. The code of its workflows runs, but no step does, and the store is only read.
     It also names each user's id that would be refused because several tenants have used it.
 
+    If a stored schedule does not fit, give the new parameter a default, or set the schedule again, or delete it.
+
     Exit codes: 0 all fit, 1 some do not, 2 wrong program or usage.
     """
     if (target := program or find_config()) is None:

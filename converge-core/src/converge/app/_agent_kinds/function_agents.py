@@ -129,6 +129,8 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):  # noqa: UP04
         cannot await the answer. Awaiting it raises `AnswerFailed` if the function raised, `Undeliverable` when no such
         agent runs, and `TimeoutError`. An answer that is too large is `AnswerFailed` too. In the body of a workflow,
         this waits for a transport that is down.
+
+        After an answer that was too large, the function has run, and is not called again.
         """
         self._client.caller.check_can_await(f"{self.name}.ask")
         inputs = self.typed.to_inputs(args, kwargs)

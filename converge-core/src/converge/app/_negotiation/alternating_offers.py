@@ -76,6 +76,8 @@ async def negotiate[T](
     A limit may be async. An offer without terms is refused, and so is an acceptance without an offer or with other
     terms. The final confirmation of a guest does not count towards `rounds`. With several guests, a deal is proved by
     the receipts of all; agents of your own deployment do not sign.
+
+    If a limit raises, or returns anything but True or False, the move is refused, and a warning is logged.
     """
     if not isinstance(about, str):
         raise TypeError(f"negotiate: the matter must be a text, not {about!r:.80}")

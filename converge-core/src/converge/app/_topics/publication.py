@@ -7,6 +7,13 @@ An error of a hook is only logged. A workflow repeats a call that was killed. If
 send fails, the step fails, even if the first message has arrived.
 
 An event's tasks are detached subtasks of its publisher. Retention deletes them on their own.
+
+If the event has no tasks, a closed transport, or one that reaches nobody, makes `publish` raise. A message that may
+have arrived is sent again, and only a failure of that send is a warning. A subscriber with tasks gets the event once,
+even if a workflow repeats the call.
+
+Receivers drop a message that is sent again, unless the outage was long. By default, that is over 45 minutes on NATS, or
+90 seconds on a hub.
 """
 
 import asyncio

@@ -232,7 +232,12 @@ class Naming:
         return {node: max(SILENT_SEC, now - at) for node, at in self._left_at.items()} | heard
 
     def _look_at_replicas(self, named: Named, record: NameRecord, heard: Mapping[str, float]) -> frozenset[str]:
-        """Replace the replicas that are gone, and return all keys that `named` has replaced."""
+        """Replace the replicas that are gone, and return all keys that `named` has replaced.
+
+        A new key replaces one that no longer runs if all of this holds. The two have not run side by side for ten
+        minutes, which would make them replicas. They come from the same module. And the old key's pools admit the new
+        one.
+        """
         own = record.replicas[named.key]
         alive = {node for node, seconds in heard.items() if seconds < SILENT_SEC}
         for key, other in record.replicas.items():

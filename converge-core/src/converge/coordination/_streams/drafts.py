@@ -8,6 +8,9 @@ server behind PgBouncer without `listen_url` whose worker can listen, and a seco
 first tab's server runs the task itself.
 
 If a new message stops the answer, the thread has all of its text, but the model's history may lack the last words.
+
+A draft reaches a reader on the same event loop, or through PostgreSQL's `LISTEN`. Without either, the text is stored
+every 50 ms.
 """
 
 import asyncio

@@ -82,6 +82,7 @@ class _Compiler:
 
     def _compile_annotated(self, hint: Hint) -> Check | None:
         if (validator := validator_in(hint.__metadata__)) is not None:
+            # Pydantic runs the validator itself, as it does for the arguments of a plain `@tool`.
             if self._is_validated:
                 return None
             raise UnusableBound(

@@ -5,6 +5,9 @@ The worker wants as many tasks ahead as it has ended short jobs in its last `AHE
 
 Without these tasks, a worker with two slots pays for a commit every two tasks: see the plain functions in
 docs/reference/capacity.md.
+
+The timeout of such a task starts only when it runs. A crash of the worker costs it an attempt, so a task on its last
+attempt is never claimed ahead.
 """
 
 import math

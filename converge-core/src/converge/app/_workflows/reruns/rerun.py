@@ -371,7 +371,11 @@ class Rerun:
             )
 
     def require_own_payments(self) -> None:
-        """In a cleanup, raise `RefundStopped` if it would take back a call that an earlier run has made too."""
+        """In a cleanup, raise `RefundStopped` if it would take back a call that an earlier run has made too.
+
+        Suppose that `checkout` has charged a card and completed, and that its rerun fails. Both have used one key, so
+        the card was charged once, and a compensation would refund a valid order.
+        """
         taken_back = self._read_run(self._log, self._journal, has_failed=True).undone_keys
         if shared := [call for call in self._history.calls if call.key in taken_back]:
             raise RefundStopped(

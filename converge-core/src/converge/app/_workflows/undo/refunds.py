@@ -3,6 +3,8 @@
 A *handler* is an `except`, `finally` or `async with` that the body's error has passed, with all that it starts. So is
 the code between a failure and the `raise` of its error. Nothing says what their steps do, so each may be a refund
 unless it is declared `harmless`. `converge.coordination._refunds` asks a person.
+
+Code that had already run before the failure, as in a loop, is no handler.
 """
 
 from typing import Literal, NamedTuple

@@ -26,6 +26,7 @@ lazy from converge.core.clock import AwakeClock
 lazy from converge.core.store import LaneEntry
 
 _DEADLINE_GRACE_SEC = 300.0
+# When the store is back after an outage, a worker gets half a lease to renew its claims, and at most this long.
 _OUTAGE_GRACE_SEC = 30.0
 _LONG_OVER_SEC = 2 * 86_400.0
 _DRIFT_SEC = 5.0  # a smaller gain of the wall clock is no sleep

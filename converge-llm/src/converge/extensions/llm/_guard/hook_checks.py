@@ -5,6 +5,8 @@ call would show up in the program's traces and caches. So this reads the framewo
 
 If a hook does not fit, tasks with a budget or a grant fail without a retry, and other tasks go on. If a module of the
 user's has a framework's name, such as `agents/run.py`, there is a warning, but no task fails.
+
+A hook stops fitting when a framework's new release renames a method. `pip check` then names the conflict.
 """
 
 import inspect

@@ -1,6 +1,8 @@
 """Tells operators when a vendor keeps an agent from working.
 
 The reasons leave out the vendor's own words, which the log has: those may quote a key, and differ from call to call.
+
+If the vendor's server only hangs, its outage counts from the first call that times out.
 """
 
 from converge.app import report_blocked

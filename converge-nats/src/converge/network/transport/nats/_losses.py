@@ -1,4 +1,8 @@
-"""Noticing that NATS has lost data: the sequence numbers of a stream have gone back."""
+"""Noticing that NATS has lost data: the sequence numbers of a stream have gone back.
+
+Running agents then restore their mailboxes and subscriptions. If the disk was wiped, a stopped agent has no mailbox
+until it starts again.
+"""
 
 import logging
 lazy from collections.abc import Callable

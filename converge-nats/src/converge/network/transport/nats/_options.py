@@ -24,6 +24,10 @@ class NatsOptions:
     to trust; `cert` and `key` are those of a client certificate. `ca`, `cert` and a `tls://` URL each require TLS.
 
     The namespace `staging` uses the subjects `converge.staging.>`, and streams such as `MAIL_staging`.
+
+    To limit the bytes of all mailboxes, set the server's `max_file_store`. If your NATS account has
+    `max_bytes_required`, each stream gets a fixed size. When the stream `MAIL` is full, sends raise `Undeliverable`:
+    raise its `max_bytes` with `nats stream edit`.
     """
 
     url: str = "nats://127.0.0.1:4222"
