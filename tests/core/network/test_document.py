@@ -28,8 +28,8 @@ def test_each_example_of_the_page_runs(page: str, printed: list[str]) -> None:
         assert done.stdout == expected
 
 
-def test_every_refusal_that_can_be_counted_is_in_the_table() -> None:
+def test_every_refusal_that_can_be_counted_is_listed_in_the_reference() -> None:
     code = inspect.getsource(Transport) + inspect.getsource(ReplayWindow)
     reasons = set(re.findall(r'return "(\w+)"', code)) | {"malformed", RETIRED, REVOKED}
-    table = set(re.findall(r"`refused_(\w+)`", (DOCS / "messages.md").read_text("utf-8")))
-    assert reasons == table
+    page = (DOCS / "api/converge.network.transport.base.md").read_text("utf-8")
+    assert reasons == set(re.findall(r"`refused_(\w+)`", page))

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.quick
 
 DOCS = Path(__file__).parents[3] / "docs/reference"
 PAGE = (DOCS / "tools.md").read_text("utf-8")
-CONFIGURATION = (DOCS / "configuration.md").read_text("utf-8")
+OPTIONS = (DOCS / "options.md").read_text("utf-8")
 RUNTIME = (DOCS / "runtime.md").read_text("utf-8")
 
 
@@ -26,17 +26,17 @@ def test_every_place_where_a_tool_runs_is_on_the_page() -> None:
     assert set(re.findall(r'^\| `"(\w+)"`', PAGE, re.MULTILINE)) == set(_ISOLATIONS)
 
 
-def test_every_option_of_the_executors_is_in_the_table_of_the_configuration() -> None:
-    table = CONFIGURATION.partition('Options of the executors `"standard"` and `"process"`')[2].partition("No table")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == {
+def test_every_option_of_the_executors_is_explained_with_its_default() -> None:
+    section = OPTIONS.partition('## `executor "standard"`')[2].partition("\n## ")[0]
+    assert set(re.findall(r"^- `(\w+)`: ", section, re.MULTILINE)) == {
         field.name for field in attrs.fields(StandardExecutorOptions)
     }
     missing = {field.name for field in attrs.fields(StandardExecutorOptions)} - {
         field.name for field in attrs.fields(_ProcessExecutorOptions)
     }
     assert missing == {"tool_isolation"}
-    assert f"`{StandardExecutorOptions().tool_timeout_sec}`" in table
-    assert f"`{StandardExecutorOptions().max_result_bytes}`" in table
+    assert f"`{StandardExecutorOptions().tool_timeout_sec}`" in section
+    assert f"`{StandardExecutorOptions().max_result_bytes}`" in section
 
 
 def test_the_configuration_on_the_page_is_one(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ class DaskExecutorOptions:
     """`executor = { use = "dask", … }`: the scheduler's `address`, and the Dask `resources` that each tool needs.
 
     The other options are those of the executor "standard". `tool_limits` is refused, because a tool has no process of
-    its own on a Dask worker.
+    its own on a Dask worker. `tool_isolation` is "auto" or "process".
     """
 
     address: str = field()

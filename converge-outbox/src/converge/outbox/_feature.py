@@ -41,7 +41,8 @@ class OutboxOptions:
     - `sqlite:///shop.db` or `sqlite:shop.db`: an SQLite file, relative to the config file.
     - `sqlite:////srv/shop.db`: an SQLite file, by its absolute path.
 
-    Each worker process keeps one connection to that database, and needs the rights to select, update and delete.
+    Each worker process keeps one connection to that database, and needs the rights to select, update and delete. After
+    it has emptied the table, it waits for `interval_sec`.
     """
 
     url: str | Secret | dict[str, str] = field(

@@ -37,7 +37,10 @@ _log = logging.getLogger(__name__)
 
 @frozen
 class _StoreTransportOptions:
-    """Options of `[transport] use = "store"`; see `StoreTransport`."""
+    """Options of `[transport] use = "store"`; see `StoreTransport`.
+
+    A mailbox holds `maxsize` messages and `max_bytes` bytes, and keeps a message for `retention_sec`.
+    """
 
     maxsize: int = field(default=1024, validator=validators.ge(1))
     max_bytes: int = field(default=4 * 1024 * 1024, validator=validators.ge(DEFAULT_FRAME_BYTES))
