@@ -20,7 +20,7 @@ from tests.dashboard.browser import CHROMIUM, chromium, wait_until
 from tests.examples.test_support_page import reload, say, visit
 
 LONG_ID = 1234567890123456789
-VALUES = {"order": LONG_ID, "delete_files": True}
+VALUES = {"order": str(LONG_ID), "delete_files": True}  # JavaScript would round the number
 TEXT = 'a \\"12345678901234567890\\" b'
 ANN = ChatUser("ann", inputs={"customer": "customer-ann"})
 
@@ -141,6 +141,16 @@ def test_ag_ui_has_those_values_too(page_of, text):
     assert arguments_in(asking) == values_with()
     assert arguments_in(ag_ui.run(page)) == values_with()
     assert arguments_in(ag_ui.run(page, resume=ag_ui.resume(asking, approved=True))) == values_with()
+
+
+def test_a_result_reaches_javascript_with_its_long_integers(page_of):
+    page = page_of("desk", tool_results=True)
+    live = page.decide(page.say("Close it."))
+    for message in (live, page.history()[1]):
+        (call,) = (part for part in message["parts"] if part["type"] == "tool-close")
+        assert call["output"] == [str(LONG_ID), str(-LONG_ID), 1.5]
+    (result,) = (message for message in ag_ui.run(page)[-2].messages if message.role == "tool")
+    assert json.loads(result.content) == [str(LONG_ID), str(-LONG_ID), 1.5]
 
 
 def test_a_request_from_inside_a_tool_waits_for_the_staff(page_of, desk, caplog):

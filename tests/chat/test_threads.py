@@ -234,6 +234,18 @@ async def test_ag_ui_gets_posts_files_and_cards():
     assert (await desk.ann.http.get(file["content"]["url"])).content == b"\xff"
 
 
+async def test_a_card_has_only_the_integers_as_texts_that_javascript_would_round():
+    desk = Desk()
+    thread = await ChatThread.create(desk.agent, "ann", title="Orders")
+    await thread.card("orders", {"ids": [2**53 - 1, 2**53, -(2**53)], "others": [True, 1e18]})
+    shown = {"ids": [2**53 - 1, str(2**53), str(-(2**53))], "others": [True, 1e18]}
+    (post,) = (await desk.ann.http.get(f"/chat/{thread.id}")).json()
+    assert post["parts"][0]["data"] == shown
+    run = {"threadId": thread.id, "runId": "r", "messages": [], "tools": [], "context": []}
+    events = (await desk.ann.http.post("/ag-ui", json=run)).text.split("data: ")
+    assert json.loads(events[2])["messages"][0]["content"] == {"data": shown}
+
+
 async def test_a_job_posts_after_an_answer_that_nobody_has_read_and_finds_that_answer():
     app = App("memory")
     jobs = []

@@ -21,6 +21,7 @@ _START_CHARS: Final = 64  # enough for any of these, with white space
 _MAX_SOURCES: Final = 200
 _MAX_URL_CHARS: Final = 4_096
 _MAX_TITLE_CHARS: Final = 300
+_MAX_EXACT_INTEGER: Final = 2**53 - 1  # JavaScript's Number.MAX_SAFE_INTEGER
 _HANDOFF_PREFIX: Final = "transfer_to_"
 _EARLIER_PREFIX: Final = "earlier-"  # pages know a call of a replaced answer by this start of its id
 MAY_BE_DONE: Final = "May have been done"  # pages know such a call by this start of its error or result
@@ -382,6 +383,20 @@ def calls_to_keep(replaced: Iterable[Answer]) -> list[AnswerCall]:
 def first_id_of(task_id: str) -> str:
     """Return the id of the task that this one is a retry of, or its own."""
     return task_id.partition("~")[0]
+
+
+def quote_long_integers(value: object) -> object:
+    """Return a JSON value for a client, with a text for each integer that JavaScript would round.
+
+    Otherwise a user would see another id than the one that she approves.
+    """
+    if isinstance(value, dict):
+        return {name: quote_long_integers(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [quote_long_integers(item) for item in value]
+    if isinstance(value, int) and abs(value) > _MAX_EXACT_INTEGER:
+        return str(value)
+    return value
 
 
 def as_text(value: object) -> str:
