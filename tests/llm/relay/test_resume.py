@@ -1,5 +1,6 @@
 """The next attempt of a task gets the replies and the results of marked tools that an earlier one has paid for."""
 
+import asyncio
 import logging
 import random
 import threading
@@ -321,13 +322,35 @@ async def test_a_thread_of_the_framework_finds_the_task_of_the_block_or_is_repor
 
     async def body():
         async with relay("http://127.0.0.1:1"):
-            with ThreadPoolExecutor() as threads:
-                threads.submit(once(order), "tea").result()
-                threads.submit(marked_outside, "toast").result()
+            for tool, item in [(once(order), "tea"), (marked_outside, "toast")]:
+                thread = threading.Thread(target=tool, args=[item])
+                thread.start()
+                thread.join()
 
     await twice(body)
     assert ordered == ["tea", "toast", "toast"]
     assert "the tool order is marked outside the block" in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_shared_pool_finds_the_task_of_a_tool_that_is_marked_outside_the_block(is_async, order, ordered):
+    async def order_later(item):
+        return order(item)
+
+    marked = once(order_later if is_async else order)
+
+    def call(item):
+        return asyncio.run(marked(item)) if is_async else marked(item)
+
+    async def body():
+        async with relay("http://127.0.0.1:1"):
+            return threads.submit(call, "tea").result()
+
+    with ThreadPoolExecutor(1) as threads:
+        assert await twice(body) == ["order 1"] * 2
+        assert await twice(body) == ["order 2"] * 2
+        assert threads.submit(call, "tea").result() == "order 3"
+    assert ordered == ["tea"] * 3
 
 
 def test_outside_a_task_nothing_changes(order):

@@ -1,7 +1,7 @@
 """Lets a thread of a `ThreadPoolExecutor` know for which task it works, so that its calls of an SDK are billed.
 
 `pool.map` and `loop.run_in_executor` give a function no context variables. This leaves it so, since a program may rely
-on that. It only keeps the submitter's context where the SDKs' hooks find it.
+on that. It only keeps the submitter's context where the SDKs' hooks and `once` find it.
 """
 
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from converge.app import GiveUp, current_call, current_journal
 from converge.extensions.llm._budgets.reservation import RelayTraffic, relay_traffic
 from converge.extensions.llm._guard.http import is_in_task, warn_of_thread
+from converge.extensions.llm._guard.pool_threads import follow_submitters
 from converge.extensions.llm._providers.blocking_chat import blocking_loop
 from converge.extensions.llm._providers.clients.addresses import new_relay_path
 from converge.extensions.llm._relay.server import serving
@@ -73,6 +74,7 @@ class Relay:
             raise GiveUp("relay() cannot be in the body of a workflow, which is replayed; move it into an @app.step")
         if self._serving is not None:
             raise RuntimeError("a relay serves one block; call relay() again for the next")
+        follow_submitters()  # so that a `once` tool in a framework's pool finds this block
         self._token = called_tools.set(called_tools.get(set()))
         self._owner_token = relay_owner.set(current_call()._once_key)
         self._traffic_token = relay_traffic.set(relay_traffic.get(RelayTraffic()))
