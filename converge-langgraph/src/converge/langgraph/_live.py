@@ -51,15 +51,25 @@ class Streaming:
 
     def live_node_of(self, metadata: Mapping[str, Any]) -> str | None:
         """Return the top-level node that streams the model call with this `metadata`, or None if none does."""
-        namespace = metadata.get("langgraph_checkpoint_ns", "")
-        path = [part.partition(":")[0] for part in namespace.split("|")]
+        node = _nodes_around(metadata)[0]
+        return node if node in self.live_nodes and self.may_answer(metadata) else None
+
+    def may_answer(self, metadata: Mapping[str, Any]) -> bool:
+        """Return False if the model call with this `metadata` is known to be no part of the answer.
+
+        The model of a middleware or a hook, or of a graph that it runs, sums up or judges.
+        """
+        path = _nodes_around(metadata)
+        if self.is_prebuilt:
+            return len(path) == 1 and path[0] in self.live_nodes
         is_in_agent = metadata.get("ls_integration") == "langchain_create_agent"
-        # The model of a middleware, or of a graph that it runs, sums up or judges. It does not answer.
-        if is_in_agent and path[-1] != "model":
-            return None
-        if self.is_prebuilt and len(path) > 1:
-            return None
-        return path[0] if path[0] in self.live_nodes else None
+        return not is_in_agent or path[-1] == "model"
+
+
+def _nodes_around(metadata: Mapping[str, Any]) -> list[str]:
+    """Return the names of the nodes that enclose a call, the top-level one first."""
+    namespace = metadata.get("langgraph_checkpoint_ns", "")
+    return [part.partition(":")[0] for part in namespace.split("|")]
 
 
 def _nodes_without_tools(graph: Graph) -> list[str]:

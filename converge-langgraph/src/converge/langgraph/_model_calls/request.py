@@ -170,8 +170,7 @@ class Request:
             waits=not self._has_fallback,
             offered=unchecked_tools(model, kwargs, is_in_graph=self._guard is not None),
         )
-        if self._guard is not None and self._is_of_graph:
-            self._guard.call_in_order(partial(self._guard.on_prompt, prompt))
+        self._report_prompt(prompt)
         self._digest = self._digest_for_reruns()
         self._generations: list[ChatGeneration] = []  # of the latest reply
 
@@ -241,6 +240,14 @@ class Request:
             async with aclosing(self._call.stream(send, shorten=self._shorten)) as chunks:
                 async for chunk in chunks:
                     yield chunk
+
+    def _report_prompt(self, prompt: list[ChatMessage]) -> None:
+        """Pass `prompt` to `on_prompt`, unless it is known to be a guardrail's, which has the unchecked message."""
+        guard = self._guard
+        if guard is None or not self._is_of_graph:
+            return
+        if guard.streaming.may_answer(ensure_config()["metadata"]):
+            guard.call_in_order(partial(guard.on_prompt, prompt))
 
     def _digest_for_reruns(self) -> str | None:
         """Return the digest of the request, or None if no rerun could reuse its reply."""
