@@ -1,5 +1,10 @@
 """A message that a check has blocked is in no record, and its chat goes on."""
 
+import asyncio
+import threading
+import time
+from types import SimpleNamespace
+
 import agents
 import pytest
 
@@ -10,7 +15,9 @@ from converge.extensions.llm import Blocked, ScriptedProvider
 from converge.inspection import Selector, StoreView
 from tests.agent_contract import conftest  # noqa: F401  # keeps the frameworks offline
 from tests.agent_contract.desk import Desk
+from tests.chat.pages import assemble, events_in, serving, shown
 from tests.chat.threads import PNG, Client, login, message, upload
+from tests.dashboard.browser import wait_until
 
 CARD = "4111 1111 1111 1111"
 NOT_KEPT = "(This message was blocked, and was not kept.)"
@@ -60,6 +67,25 @@ def test_it_is_in_no_record_and_still_counts_as_declined(tmp_path, sent):
         assert [task.id for task in StoreView(app.tasks.store).select(Selector(statuses=("declined",)))] == [task_id]
 
     app.run(chat())
+
+
+def test_it_goes_although_its_user_has_left_before_the_check_ended(tmp_path):
+    has_left = threading.Event()
+
+    async def screen_slowly(text):
+        await asyncio.to_thread(has_left.wait, 60)
+        screen(text)
+
+    app, _, _ = make_shop(tmp_path, f"sqlite:{tmp_path}/shop.db", check_question=screen_slowly)
+    with serving(SimpleNamespace(app=app, agent=app.agents["desk"])) as mount:
+        page = mount(user=login, may_approve=[])
+        with page.posting(message(CARD)) as response:
+            next(events_in(response))
+        assert records_with_card(app.tasks.store)
+        time.sleep(0.2)  # for the server to notice the disconnect
+        has_left.set()
+        wait_until(lambda: not records_with_card(app.tasks.store))
+        assert shown(assemble(events_in(page.resume()))) == ["Never send a card number."]
 
 
 def test_the_task_of_a_judge_goes_too(tmp_path):

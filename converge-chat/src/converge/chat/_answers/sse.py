@@ -62,6 +62,7 @@ class EventStream(StreamingResponse):
             await self._events.aclose()
             if self._on_close is not None:
                 await self._on_close()
+        await self._turn.wait_for_check()  # outside `finally`, so that a cancelled request does not wait
 
 
 async def _events(turn: ChatTurn, writer: EventWriter) -> AsyncGenerator[str]:

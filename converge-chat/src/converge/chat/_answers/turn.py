@@ -4,7 +4,7 @@ import asyncio
 import logging
 import re
 import time
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from functools import cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -37,6 +37,7 @@ _KEEP_ALIVE_SEC: Final = 15.0  # proxies commonly close a response after 30 or 6
 _FIRST_LOOK_SEC: Final = 2.0  # of silence, after which a response looks for the cause
 _GATHER_SEC: Final = 0.25  # for the requests of parallel calls, so that the user gets them together
 _OUTAGE_PAUSE_SEC: Final = 1.0
+_CHECK_SEC: Final = 30.0  # for which a request that has lost its client waits for the check of the question
 _RECORDING_SEC: Final = 10.0  # for which a new message waits until a worker has recorded a page's answer
 _RECORDING_POLL_SEC: Final = 0.05
 _LIMIT_REACHED: Final = "You have reached your limit for now."  # as core begins the reason of such a task
@@ -94,11 +95,25 @@ def _warn_of_bad_source(agent: str) -> None:
     _log.warning('the chat leaves out a source of %s; give each a "url" that begins with http:// or https://', agent)
 
 
+def _may_be_in_check(answer: Answer) -> bool:
+    """Return whether `answer` is open, and has neither a text nor a call of its own."""
+    has_begun = answer.text or not all(call.is_earlier for call in answer.calls())
+    return answer.is_open and not has_begun
+
+
 class ChatTurn:
-    """Fills `answer`, which is empty or has ended. `follow` calls `on_end` if it reads the end; other methods block."""
+    """Fills `answer`, which is empty or has ended. Its plain methods block.
+
+    `follow` calls `on_end` if it reads the end, and `wait_for_check` calls `on_blocked` if the question was blocked.
+    """
 
     def __init__(
-        self, settings: Settings, user: ChatUser, answer: Answer, on_end: Callable[[Answer], None] | None = None
+        self,
+        settings: Settings,
+        user: ChatUser,
+        answer: Answer,
+        on_end: Callable[[Answer], None] | None = None,
+        on_blocked: Callable[[], object] | None = None,
     ) -> None:
         self.answer = answer
         self.asked: dict[str, AnswerCall] = {}
@@ -113,6 +128,7 @@ class ChatTurn:
         self._settings = settings
         self._user = user
         self._on_end = on_end
+        self._on_blocked = on_blocked
         self._tasks = settings.app.tasks
         self._approvals = Approvals(self._tasks.store)
         needs_results = bool(settings.tool_results or settings.page_tools)
@@ -152,6 +168,27 @@ class ChatTurn:
                 is_store_down = True
                 await asyncio.sleep(_OUTAGE_PAUSE_SEC)
             yield
+
+    async def wait_for_check(self) -> None:
+        """Go on reading for a client that has left, until the answer begins or ends.
+
+        A worker knows no threads, so a blocked question would otherwise stay stored until its user returns.
+        """
+        if self._on_blocked is None or self._settings.has_team or not _may_be_in_check(self.answer):
+            return
+        # The poll may still be reading this turn's own stream, in another thread.
+        unread = ChatTurn(self._settings, self._user, Answer(id=self.answer.id))
+        try:
+            async with asyncio.timeout(_CHECK_SEC), aclosing(unread.follow()) as reads:
+                async for _ in reads:
+                    if not _may_be_in_check(unread.answer):
+                        break
+            if unread.answer.has_blocked_question:
+                await asyncio.to_thread(self._on_blocked)
+        except TimeoutError:  # as without a worker; the next request for the thread catches up
+            return
+        except Exception as error:  # noqa: BLE001  # the client has gone, so nobody else can be told
+            _log.warning("if task %s was blocked, its message stays until its user returns: %s", self.answer.id, error)
 
     @asynccontextmanager
     async def showing_drafts(self) -> AsyncGenerator[None]:

@@ -380,7 +380,7 @@ class Thread:
         self._list.shorten()
         if replaced:
             self._transcript.release_texts(replaced, settings.app.tasks)
-        return ChatTurn(self._settings, self._user, answer, self._save)
+        return ChatTurn(self._settings, self._user, answer, self._save, on_blocked=self._refresh)
 
     def _with_history(
         self, agent: ChatAgent | Team, kept: list[TranscriptEntry], replaced: list[TranscriptEntry]
@@ -445,7 +445,7 @@ class Thread:
         """Bring the answer of an entry up to date, and return its turn if that is open."""
         if entry.answer.is_open:
             before_catch_up = entry.answer.model_copy(deep=True)
-            turn = ChatTurn(self._settings, self._user, entry.answer, self._save)
+            turn = ChatTurn(self._settings, self._user, entry.answer, self._save, on_blocked=self._refresh)
             turn.catch_up()
             if turn.answer.is_open:
                 return turn
