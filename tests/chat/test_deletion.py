@@ -1,10 +1,13 @@
 """A customer deletes a chat. Each test has its own secret words, and searches the whole store for them."""
 
 import asyncio
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from uuid import uuid4
 
+import apsw
 import httpx
 import pytest
 from local_postgres import LocalPostgres
@@ -16,6 +19,7 @@ from converge.coordination.errors import UnknownTask
 from converge.core.errors import StoreUnavailable
 from converge.extensions.llm import LLMAgent, Reply, ScriptedProvider, ToolCall
 from tests.chat.pages import PDF, approve_as_staff, assemble, events_in, file_part, question, serving, shown
+from tests.chat.threads import Client
 from tests.dashboard.browser import wait_until
 
 LIMIT_REACHED = "You have reached your limit for now. Please try again later."
@@ -331,3 +335,35 @@ def test_a_chat_is_erased_only_after_its_stopped_workflow_has_cleaned_up(shop, p
     shop.may_go_on.set()
     wait_until(lambda: delete(page).status_code == 204)
     assert (shop.effects[-1], shop.keys_with(words)) == ("unbooked", [])
+
+
+def files_after_deletion(folder, *, has_reader=False):
+    """Delete a chat on SQLite. Return the names of the store's files that still have its text."""
+    app = App(f"sqlite:{folder}/shop.db")
+    app._file = folder / "shop.py"
+    desk = app.add("desk", LLMAgent, ScriptedProvider(obey))
+    ann = Client(chat_api(app, desk, user=login, may_delete=True))
+
+    async def chat():
+        await ann.say("Mulberry")
+        with closing(apsw.Connection(f"{folder}/shop.db", flags=apsw.SQLITE_OPEN_READONLY)) as backup:
+            if has_reader:
+                backup.execute("BEGIN; SELECT * FROM sqlite_schema").fetchall()
+            assert (await ann.http.delete("/chat/t1")).status_code == 204
+        assert await ann.threads() == []
+        # In another process, since closing a file here would drop SQLite's locks on it.
+        search = ["grep", "-ls", "Mulberry", "shop.db", "shop.db-wal"]
+        found = await asyncio.to_thread(subprocess.run, search, cwd=folder, capture_output=True, text=True)
+        return found.stdout.split()
+
+    return app.run(chat())
+
+
+def test_sqlite_keeps_no_text_in_its_log(tmp_path):
+    assert files_after_deletion(tmp_path) == []
+
+
+def test_a_reader_of_that_log_refuses_no_deletion_and_is_logged(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("converge.extensions.storage.sqlite._database._LOG_WAIT_SEC", 0)
+    assert files_after_deletion(tmp_path, has_reader=True)
+    assert "deleted data is still in the store's files" in caplog.text

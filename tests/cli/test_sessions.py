@@ -195,9 +195,10 @@ def test_a_turn_that_begins_during_the_erasure_is_reported():
         assert "began meanwhile" in Operator(store).forget(ANN).left[new.id]
 
 
-def test_forget_asks_before_it_erases_a_history_without_tasks(converge, store):
+@pytest.mark.parametrize("narrowing", ["--done", "--since=1h"])
+def test_forget_asks_before_it_erases_a_history_without_tasks(converge, store, narrowing):
     copy(chat(["billing please"]), store)
-    narrower = converge("forget", "--session", "ann", "--done", "--yes")
+    narrower = converge("forget", "--session", "ann", narrowing, "--yes")
     assert (narrower.code, narrower.out) == (0, "Deleted 2 tasks.\n")
     assert "has the history of the session 'ann'" in narrower.err
     refused = converge("forget", "--session", "ann")

@@ -22,6 +22,7 @@ from converge.chat._answers.turn import stop_task
 from converge.chat._question import digest
 from converge.chat._refusal import Refusal
 from converge.chat._threads.thread_list import ThreadList
+from converge.core.errors import StoreError
 lazy from converge.chat._settings import Settings
 lazy from converge.chat._threads.placement import SentMessage
 lazy from converge.chat._threads.transcript import Dropped, Transcript, TranscriptEntry
@@ -83,6 +84,10 @@ class Deletion:
                 break
         self._list.remove(self._thread_id)
         self._list.notes.update(self._note, _as_erased)
+        try:
+            self._tasks.store.purge_deleted()
+        except StoreError as error:  # the thread is gone, so its user could not delete it again
+            _log.warning("a deleted chat stays on disk until the next deletion, or `converge forget`: %s", error)
 
     def _end_work(self) -> None:
         """Stop the open answers, and wait for their cleanups, which need the journals to undo what was done."""
