@@ -35,6 +35,7 @@ services:
     env_file: production.env  # the model, its key, and whatever converge.toml reads, such as the webhook of [alerts]
     environment:
       <<: *store
+      DESK_MODEL: &model ${DESK_MODEL:?put the name of a model into production.env}
       CONVERGE_DASHBOARD_KEY: ""  # only the dashboard gets it
       CONVERGE_RUN__GRACE_SEC: "30"
     stop_grace_period: 60s  # at least 20 s more than the tasks get
@@ -44,7 +45,9 @@ services:
   chat:
     <<: *project
     command: [uvicorn, "web:create_web", --factory, --host, 0.0.0.0, --port, "8000", --timeout-graceful-shutdown, "20"]
-    environment: *store
+    environment:
+      <<: *store
+      DESK_MODEL: *model
     ports:
       - 127.0.0.1:8000:8000  # for your proxy, which adds TLS
     healthcheck:

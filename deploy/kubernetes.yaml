@@ -32,6 +32,9 @@ spec:
           envFrom:  # the store, the model, its key, and whatever converge.toml reads, such as the webhook of [alerts]
             - secretRef: {name: desk}
           env:
+            - name: DESK_MODEL  # named, so that no pod starts without it
+              valueFrom:
+                secretKeyRef: {name: desk, key: DESK_MODEL}
             - name: CONVERGE_DASHBOARD_KEY  # only the dashboard gets it
               value: ""
             - name: CONVERGE_RUN__GRACE_SEC
@@ -87,6 +90,9 @@ spec:
             - name: PGPASSWORD
               valueFrom:
                 secretKeyRef: {name: desk, key: PGPASSWORD}
+            - name: DESK_MODEL
+              valueFrom:
+                secretKeyRef: {name: desk, key: DESK_MODEL}
           lifecycle:
             preStop:  # requests still arrive until the Service has dropped this pod
               exec:

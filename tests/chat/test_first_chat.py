@@ -210,18 +210,25 @@ def test_the_sample_login_accepts_its_own_page_which_no_other_site_can_frame(loc
     assert local.request("GET", "/").headers["content-security-policy"] == "frame-ancestors 'self'"
 
 
-def test_a_deployment_starts_only_with_a_real_login(project):
+def test_a_deployment_starts_only_with_a_real_login_and_a_real_model(project, vendor):
     code, output = run(project, DEPLOYED)
     assert code != 0
     assert "is a sample login" in output
     assert "def login(request):" in output
     web = project / "web.py"
     web.write_text(web.read_text().replace('login = customer("ann")', REAL_LOGIN))
-    with started(project, "converge run"), chatting(project, DEPLOYED) as page:
+    code, output = run(project, DEPLOYED)
+    assert code != 0
+    assert "set DESK_MODEL" in output
+
+    vendor.will(calling("refund", euros=30), Answer("Done."))
+    workers = started(project, "converge run", DESK_MODEL="openai:m", **settings_of(vendor))
+    with workers, chatting(project, DEPLOYED, DESK_MODEL="openai:m") as page:
         assert page.request("GET", "/").status_code == 200
         assert page.post(question("refund 30")).status_code == 401
         page.headers = {"Cookie": "session=secret"}
-        assert "paid 30 euros to bob" in shown(page.say("refund 30"))[-1]
+        assert shown(page.say("refund 30"))[-1] == "Done."
+        assert "paid 30 euros to bob" in str(vendor.seen[-1])
         assert page.request("DELETE", f"/chat/{page.thread}").status_code == 204
 
 

@@ -12,7 +12,9 @@ import pytest
 import yaml
 from local_postgres import LocalPostgres
 
+from converge.testing.llm import Answer, FunctionCall
 from tests.docs.reader import ROOT, environment, eventually, free_port
+from tests.llm.providers.loopback import LoopbackVendor
 
 pytestmark = pytest.mark.quick
 
@@ -96,6 +98,13 @@ def test_only_the_workers_get_a_new_secret_and_they_do_not_get_the_key_of_the_da
     assert containers["worker"].variables["CONVERGE_DASHBOARD_KEY"] == ""
 
 
+@pytest.mark.parametrize("read", [read_compose, read_kubernetes])
+@pytest.mark.parametrize("name", ["worker", "chat"])
+def test_a_container_needs_the_name_of_the_model(read, name):
+    model = read()[name].variables["DESK_MODEL"]
+    assert model is None or model.startswith("${DESK_MODEL:?")
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("read", [read_compose, read_kubernetes])
 def test_the_commands_pass_their_probes_and_serve_a_chat(read, tmp_path):
@@ -114,13 +123,16 @@ def test_the_commands_pass_their_probes_and_serve_a_chat(read, tmp_path):
     def passes(probe):
         return eventually(lambda: subprocess.run(on_loopback(probe), env=environment(tmp_path)).returncode == 0)
 
-    with LocalPostgres() as postgres, ExitStack() as running:
+    with LocalPostgres() as postgres, LoopbackVendor("openai") as vendor, ExitStack() as running:
+        refund = FunctionCall("refund", {"euros": 30})
+        vendor.will(Answer("", calls=(refund,), finish="tool_calls"), Answer("It is paid."))
         secrets = {
             "CONVERGE_STORE": postgres.url,
             "CONVERGE_DASHBOARD_KEY": "a-key-for-this-test",
             "PGPASSWORD": "unused",
-            "DESK_MODEL": "",
-            "OPENAI_API_KEY": "",
+            "DESK_MODEL": "openai:m",
+            "OPENAI_API_KEY": "sk-0123456",
+            "OPENAI_BASE_URL": vendor.url,
             "SLACK_WEBHOOK_URL": f"http://127.0.0.1:{ports['7400']}/no-such-hook",
         }
         for name, container in read().items():
@@ -135,6 +147,7 @@ def test_the_commands_pass_their_probes_and_serve_a_chat(read, tmp_path):
 
         url = f"http://127.0.0.1:{ports['8000']}/v1/chat/completions"
         body = {"model": "desk", "messages": [{"role": "user", "content": "refund 30"}]}
-        assert "paid 30 euros to ann" in httpx.post(url, json=body, cookies={"session": "secret"}, timeout=60).text
+        assert "It is paid." in httpx.post(url, json=body, cookies={"session": "secret"}, timeout=60).text
+        assert "paid 30 euros to ann" in str(vendor.seen[-1])
         assert httpx.post(url, json=body).status_code == 401
         assert httpx.get(f"http://127.0.0.1:{ports['7400']}/metrics").status_code == 401

@@ -80,7 +80,8 @@ _WEB = '''\
 """The chat page, and its login.
 
 On your machine:  python web.py
-In a deployment:  converge run
+In a deployment:  export DESK_MODEL=openai:gpt-5.4-mini
+                  converge run
                   uvicorn web:create_web --factory --timeout-graceful-shutdown 5
 """
 
@@ -88,7 +89,7 @@ from pathlib import Path
 
 from converge.chat import ChatUser, chat_api, try_chat
 
-from desk import app, desk
+from desk import MODEL, app, desk
 
 # What the model may do for one customer. Converge enforces it, whatever the model is told. List each new tool here.
 MAY = {"cancel_order": {}, "refund": {"euros": {"max": 50, "total": 80, "per": 86400}}}
@@ -114,7 +115,7 @@ login = customer("ann")
 def create_web():
     # With `if_busy`, a new message stops an open answer. With `rewind`, customers can edit a message, or ask again.
     # With `may_delete`, they can delete their chats. Leave it out if you have to keep those.
-    return chat_api(
+    web = chat_api(
         app,
         desk,
         user=login,  # type: ignore[arg-type]  # the sample login is no function; with yours, delete this comment
@@ -124,6 +125,9 @@ def create_web():
         may_delete=True,
         page=True,
     )
+    if not MODEL:
+        raise RuntimeError("a stand-in would answer your customers; set DESK_MODEL for this server and for the workers")
+    return web
 
 
 if __name__ == "__main__":
