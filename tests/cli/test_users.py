@@ -158,6 +158,13 @@ def test_revoke_ends_the_earlier_grants_of_one_user_and_counts_the_open_tasks(co
     assert converge("revoke", "").code == 2
 
 
+@pytest.mark.parametrize("command", [("revoke",), ("forget", "--yes", "--user")])
+def test_a_command_in_the_wrong_store_says_that_it_has_no_task_of_the_user(converge, tasks, command):
+    finish(tasks, submit(tasks, "bob"))
+    assert "Warning: no task works for the user 'ann' in this store" in converge(*command, "ann").err
+    assert "Warning" not in converge(*command, "bob").err
+
+
 # -- seeing
 
 

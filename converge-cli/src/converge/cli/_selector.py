@@ -191,7 +191,7 @@ def _unknown_name_hints(view: StoreView, selector: Selector) -> Iterator[str]:
     if selector.session is not None and next(view.select(Selector(session=selector.session)), None) is None:
         yield f"no task is in the session {selector.session!r}."
     if selector.user is not None and next(view.select(Selector(user=selector.user)), None) is None:
-        yield f"no task works for the user {selector.user!r}."
+        yield f"no task works for the user {selector.user!r} in this store."
     if selector.host is not None and selector.host not in (hosts := {node.host for node in nodes}):
         yield f"no worker runs on the host {selector.host!r}.{did_you_mean(selector.host, hosts)}"
     if selector.build is not None and selector.build not in (builds := {node.build or "" for node in nodes}):

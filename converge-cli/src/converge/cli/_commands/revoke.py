@@ -4,7 +4,9 @@ import click
 
 from converge.cli._options import chosen_store, open_store, store_option
 from converge.cli._output import counted, fail, printable, shell_quoted
+from converge.cli._selector import warn_of_unknown
 from converge.core.text import command_text
+from converge.inspection import Selector, StoreView
 from converge.ops import Operator
 
 
@@ -27,6 +29,8 @@ def revoke(user: str, reason: str | None, store: str | None) -> None:
             count = Operator(opened).revoke(user, reason=reason)
         except ValueError as error:
             fail(str(error))
+        if not count:
+            warn_of_unknown(StoreView(opened, open_limit=1), Selector(user=user))
     click.echo(printable(f"Revoked the grants for {user}, who has {counted(count, 'open task')}."))
     if count:
         command = command_text(f"cancel --user {shell_quoted(user)}")
