@@ -192,6 +192,25 @@ def test_the_next_user_neither_sees_nor_sends_a_message_or_a_draft(browser, clie
     assert of_all(browser, "#text", "value") == ["Ann's draft"]
 
 
+@pytest.mark.parametrize("request_of_page", ["poll()", "dispatchEvent(new Event('focus'))"])
+def test_a_tab_shows_nothing_of_a_user_who_has_logged_out_elsewhere(browser, client, gate, request_of_page):
+    ask(browser, "Ann's secret")
+    browser.see("Ann's secret", "#earlier-chats")
+    browser.type("#text", "Ann's draft")
+    gate.error = HTTPException(401, "Please log in.")
+    browser.evaluate(f"void {request_of_page}")
+    browser.see("Please log in.", "#problem")
+    assert "Ann's" not in str(of_all(browser, "body", "textContent") + of_all(browser, "#text", "value"))
+
+    browser.evaluate("window.isSamePage = true")
+    run(browser, "poll()")
+    gate.error = None
+    run(browser, "poll()")
+    see_all(browser, ".text", ["Ann's secret", "Reply 1."])
+    assert of_all(browser, "#text", "value") == ["Ann's draft"]
+    assert browser.evaluate("window.isSamePage")
+
+
 def test_the_server_refuses_a_message_that_another_user_has_written(page):
     tag = page.request("GET", f"/chat/{page.thread}").headers["converge-user"]
     body = {"id": page.thread, "message": question("Hello")}

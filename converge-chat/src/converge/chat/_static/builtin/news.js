@@ -3,6 +3,7 @@
 const INTERVAL_MS = 3000;
 const TIMEOUT_MS = 20_000;  // a request that hangs must not end the polling
 const UNCHANGED = 204;
+const UNAUTHORIZED = 401;
 
 /** Keep `chat` and `threadList` up to date while the page is visible and idle. A custom page may have no list. */
 export function pollForNews(chat, threadList) {
@@ -13,6 +14,7 @@ export function pollForNews(chat, threadList) {
     const url = `chat?since=${threadList?.isAnsweringElsewhere ? "" : encodeURIComponent(version)}`;
     try {
       const response = await fetch(url, {signal: AbortSignal.timeout(TIMEOUT_MS)});
+      if (response.status === UNAUTHORIZED) await chat.catchUp();  // which clears the page after a logout
       if (!response.ok || response.status === UNCHANGED) return null;
       return {threads: await response.json(), headers: response.headers};
     } catch {
