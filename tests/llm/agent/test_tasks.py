@@ -157,6 +157,17 @@ async def test_beside_tools_the_result_is_reported_by_a_function(kind: Any, argu
     assert model.asked[0].schema is None
 
 
+async def test_a_tool_that_has_the_name_of_that_function_is_renamed_with_a_warning(caplog: Any) -> None:
+    @tool
+    def report(text: str) -> None:
+        """Report a fault to the staff."""
+
+    one = agent(ScriptedProvider([calls(("report_2", {"text": "x"}))]), tools=[report, multiply])
+    assert await one.decide([], [held(one)]) == [InvokeTool("report", {"text": "x"}, task_id="t")]
+    (warning,) = caplog.messages
+    assert "the tool 'report' as 'report_2'" in warning
+
+
 async def test_a_model_that_does_not_report_is_held_to_the_schema() -> None:
     model = ScriptedProvider(["It is 42.", '{"result": 42}'])
     one = agent(model, tools=[multiply], result=int)

@@ -105,6 +105,9 @@ def make_offer(decisions: Collection[str], tools: Iterable[Tool], room: int, hid
         if _size(spec) > room or len(tool.name) > MAX_ID_CHARS:
             left_out.append(tool.name)
             continue
+        if tool.name == REPORT or tool.name in DECISIONS:
+            text = "a model sees the tool %r as %r, because a built-in function has that name; rename the tool"
+            _log.warning(text, tool.name, spec.name)
         room -= _size(spec)
         specs.append(spec)
         taken.add(spec.name)
