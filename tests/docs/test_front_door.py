@@ -7,8 +7,7 @@ from typing import Unpack, get_args, get_origin
 
 import pytest
 
-from converge.app import AgentFunction, App, Handle, TaskFunction
-from converge.app._agent_kinds.added_agents import AppAgent
+from converge.app import AgentFunction, App, AppAgent, Handle, TaskFunction
 from converge.app._agent_kinds.class_agent import _ENTRY_KEYS
 from converge.app._options import ATTEMPT_OPTIONS
 from converge.extensions.llm import LLMAgent
