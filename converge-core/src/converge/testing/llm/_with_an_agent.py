@@ -34,18 +34,18 @@ class _Relay:
     """
 
     def __init__(self, provider: Any, *, is_told: bool) -> None:  # noqa: ANN401  # any provider
-        self._provider = provider
+        self._subject = provider
         self._is_told = is_told
         call = Reply("", (ToolCall("1", TOOL, ARGUMENTS),)) if calls_functions(provider) else Reply(CALL_AS_TEXT)
         self._expected = [call, *map(Reply, ANSWERS)]
         self.errors: list[Exception] = []
 
     def __getattr__(self, name: str) -> object:
-        return getattr(self._provider, name)
+        return getattr(self._subject, name)
 
     def chat(self, messages: list[dict[str, Any]], **options: Any) -> object:
         try:
-            text = self._provider.chat(messages, **options)
+            text = self._subject.chat(messages, **options)
             assert isinstance(text, str), f"chat must return a str, not {text!r:.80}"
             return text if self._is_told else self._expected.pop(0).text
         except Exception as error:
@@ -58,7 +58,7 @@ class _CompletingRelay(_Relay):
 
     async def complete(self, messages: Sequence[ChatMessage], **options: Any) -> object:
         try:
-            reply = await self._provider.complete(messages, **options)
+            reply = await self._subject.complete(messages, **options)
             assert isinstance(reply, Reply), f"complete must return a Reply, not {reply!r:.80}"
             if self._is_told:  # then other tests try the stream
                 return reply
@@ -69,9 +69,9 @@ class _CompletingRelay(_Relay):
             raise
 
     async def _check_stream(self, messages: Sequence[ChatMessage], options: dict[str, Any]) -> None:
-        if callable(getattr(self._provider, "stream", None)):
+        if callable(getattr(self._subject, "stream", None)):
             with suppress(NotImplementedError):  # an agent then calls `complete`
-                pieces = [piece async for piece in self._provider.stream(messages, **options)]
+                pieces = [piece async for piece in self._subject.stream(messages, **options)]
                 assert any(isinstance(piece, Reply) for piece in pieces), "a stream yields texts, then one Reply"
 
 
