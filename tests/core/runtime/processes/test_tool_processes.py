@@ -1,6 +1,7 @@
 """Tools in processes: whatever one does, its call ends in time, nothing of it is left, and the next one runs."""
 
 import asyncio
+import importlib
 import os
 import shutil
 import signal
@@ -11,7 +12,6 @@ from typing import Any, cast
 lazy from collections.abc import AsyncIterator
 
 import pytest
-lazy import slow_to_import
 
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ToolNotImportable
@@ -434,7 +434,7 @@ async def test_the_clock_of_a_call_starts_when_its_tool_does(tmp_path: Path, mon
     monkeypatch.syspath_prepend(str(tmp_path))
     sys.modules.pop("slow_to_import", None)  # that of the other backend's test
     begun = time.monotonic()
-
+    slow_to_import = importlib.import_module("slow_to_import")
     assert time.monotonic() - begun >= 1.0
     registry = ToolRegistry()
     registry.register(slow_to_import.quick)
