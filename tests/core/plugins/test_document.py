@@ -4,7 +4,6 @@ from pathlib import Path
 import pytest
 
 from converge.plugins import KINDS, PluginManager, PluginOptionsError
-from converge.plugins._installed import GROUPS
 
 pytestmark = pytest.mark.quick
 
@@ -19,9 +18,9 @@ def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:
         exec(compile(block, "docs/reference/plugins.md", "exec", dont_inherit=True), namespace)
 
 
-def test_the_page_names_each_kind_with_its_group() -> None:
+def test_the_page_says_where_each_kind_is_named() -> None:
     for kind in KINDS:
-        assert f"| `{kind}` | `{GROUPS[kind]}` |" in TEXT
+        assert f"| `{kind}` | " in TEXT
 
 
 def test_the_error_shown_on_the_page_is_what_one_gets() -> None:

@@ -149,8 +149,15 @@ def test_each_hook_has_a_docstring_and_a_place_on_the_page(event: str) -> None:
     assert spec.__doc__
 
 
-def test_the_code_on_the_page_runs() -> None:
+def test_the_code_on_the_page_runs(capsys) -> None:
     (block,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     namespace: dict[str, Any] = {"__name__": "page"}
     exec(compile(block, "docs/reference/hooks.md", "exec", dont_inherit=True), namespace)
-    assert namespace["lifecycle"].listens("message_sent")
+    app = namespace["app"]
+
+    @app.agent
+    async def echo(text: str) -> str:
+        return text
+
+    assert app.run(echo.ask("hi")) == "hi"
+    assert re.match(r"[0-9a-f-]{32,}\n", capsys.readouterr().out), "the listener prints the id of each message"
