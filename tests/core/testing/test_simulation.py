@@ -1,11 +1,13 @@
 """Each fault of a simulation does what it says, and nothing of a simulation outlasts it."""
 
 import asyncio
+import gc
 import os
 import platform
 import random
 import sys
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
@@ -201,6 +203,23 @@ def test_what_would_wait_forever_or_for_the_real_world_fails() -> None:
         run_in_virtual_time(asyncio.Event().wait())
     with pytest.raises(RuntimeError, match="use a fake"):
         run_in_virtual_time(asyncio.open_connection("127.0.0.1", 9))
+
+
+def test_garbage_is_collected_at_the_same_moment_whatever_the_process_has_allocated(config):
+    def moment_of_collection(allocations):
+        with Simulation(config) as simulation:
+            cycle = Talker.__new__(Talker)
+            cycle.itself = cycle
+            moments = []
+            weakref.finalize(cycle, lambda: moments.append(time.monotonic()))
+            del cycle
+            kept = [[] for _ in range(allocations)]
+            simulation.run_until(lambda: moments)
+        assert len(kept) == allocations
+        return moments[0]
+
+    assert moment_of_collection(0) == moment_of_collection(100_000)
+    assert gc.isenabled()
 
 
 def test_the_digest_is_the_same_on_another_host_and_build(config, monkeypatch):
