@@ -24,7 +24,7 @@ from tests.releases.durable_programs import Program
 from tests.releases.programs_0_5 import Threads
 from tests.releases.programs_0_6 import words_in
 from tests.releases.programs_0_9 import Cases
-from tests.releases.samples import DAY, until
+from tests.releases.samples import DAY, VERSION, until
 
 PRICES = {"input_price": 2.0, "output_price": 10.0}
 USAGE = Usage(1000, 200)
@@ -118,7 +118,7 @@ class Branches(Cases):
     - keys: both call one step, with keys. The right one has finished, and the left one is interrupted.
     - shared: both wait for one subtask, which they have submitted with one key.
     - later: the right one has called a step. The left one will make an equal call, without a key.
-    - refused: the left one has made that call, so the workflow has failed.
+    - refused: the left one has made that call, so the workflow has failed. Since 0.11, it has completed.
     """
 
     NAMES = ("sleeps", "keys", "shared", "later", "refused")
@@ -176,7 +176,7 @@ class Branches(Cases):
 class PaidHandlers(Cases):
     """Workflows have paid, and their next step has failed. A handler has then called an ordinary step.
 
-    - alerted: `except` has sent an alert, and the workflow waits for its automatic retry.
+    - alerted: `except` has sent an alert, and the workflow waits for its automatic retry. Since 0.11, it has failed.
     - released: `finally` has released a seat, and the workflow has failed.
     - refunding: `except` is in the middle of a refund.
     - refunded: `except` has refunded. The workflow has a retry left, but has failed with a question.
@@ -242,7 +242,10 @@ class PaidHandlers(Cases):
         return handle.id
 
     async def begin(self):
-        await self.parked(await self.save_id("alerted", self.sell.submit("alerted")))
+        if VERSION >= (0, 11):
+            await self.fail("alerted", self.sell)
+        else:
+            await self.parked(await self.save_id("alerted", self.sell.submit("alerted")))
         await self.fail("released", self.sell_without_retry)
         await self.stuck("refunding", self.sell.submit("refunding"))
         await self.fail("refunded", self.sell)
@@ -345,7 +348,7 @@ class OwnCompensations(Cases):
     """Workflows have booked a room, and have called its compensation themselves.
 
     - kept, cancelled: the body has changed the room for another, and waits.
-    - failed: `except` has freed the room. The workflow has failed, and its cleanup has freed that room again.
+    - failed: `except` has freed the room. The workflow has failed. Under 0.10, its cleanup has freed that room again.
     """
 
     NAMES = ("kept", "cancelled", "failed")
@@ -387,7 +390,8 @@ class OwnCompensations(Cases):
             await self.save_id(name, self.cruise.submit(name))
         for name in ("kept", "cancelled"):
             await self.waiting_for("aboard", self.saved(name))
-        await until(lambda: self.has_ended(f"{self.saved('failed')}~cleanup"))
+        last_id = self.saved("failed") if VERSION >= (0, 11) else f"{self.saved('failed')}~cleanup"
+        await until(lambda: self.has_ended(last_id))
 
 
 class Rollbacks(Cases):
@@ -424,7 +428,8 @@ class Rollbacks(Cases):
 class EqualEvents(Cases):
     """Tasks have published an event, which a subscriber has paid for. Each has then raised, and publishes it again.
 
-    The retry of one has run, so its subscriber has stopped. The other waits for its retry.
+    The retry of one has run, so its subscriber has stopped. Since 0.11, it has paid under the same key instead.
+    The other waits for its retry.
     """
 
     NAMES = ("stopped", "waiting")
@@ -450,7 +455,11 @@ class EqualEvents(Cases):
     async def begin(self):
         for name, publisher in self.publishers.items():
             await self.save_id(name, publisher.submit(name))
-        await until(lambda: StoreView(self.store).stops(self.saved("stopped")) and self.effects_of("waiting"))
+        if VERSION >= (0, 11):
+            await until(lambda: len(self.effects_of("stopped")) == 2)
+        else:
+            await until(lambda: StoreView(self.store).stops(self.saved("stopped")))
+        await until(lambda: self.effects_of("waiting"))
         await self.parked(self.publishers["waiting"].handle(self.saved("waiting")))
 
 
@@ -480,7 +489,7 @@ class Reservations(Cases):
 class Ledger(Program):
     """Users of two tenants have asked a priced agent, and one an agent without a price. Una was then erased.
 
-    Both tenants have a user "admin". One call has no tenant, and one has no user either.
+    Both tenants have a user "admin", but since 0.11 only the first. One call has no tenant, and one has no user either.
     """
 
     CALLERS = (
@@ -502,6 +511,8 @@ class Ledger(Program):
 
     async def begin(self):
         for caller in self.CALLERS:
+            if VERSION >= (0, 11) and caller == {"user": "admin", "tenant": "bolt"}:  # it would be refused
+                continue
             await self.priced.options(**caller).ask("Hi.")
         await self.unpriced.options(user="bolt/wes", tenant="bolt").ask("Hi.")
         converge = [sys.executable, "-m", "tests.releases.record", "converge", str(time.time())]

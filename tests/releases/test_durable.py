@@ -4,6 +4,7 @@ Each test lists the effects of the release and of the present code together, so 
 """
 
 import asyncio
+import re
 import shutil
 import time
 from contextlib import closing
@@ -33,6 +34,7 @@ from tests.releases import (
     programs_0_8,
     programs_0_9,
     programs_0_10,
+    programs_0_11,
 )
 from tests.releases.durable_programs import QUOTE
 from tests.releases.recorded import DURABLE_STORES, RELEASES, RULE_STORES, only, since, up_to, version_of
@@ -226,8 +228,9 @@ async def test_a_subscriber_handles_each_event_once(upgrade, written, store):
     post = upgrade(programs_0_3.Parcels)
     signups = ["signups"] if version_of(written.release) >= (0, 9) else []  # of programs_0_9.py
     referrals = ["referrals"] if version_of(written.release) >= (0, 10) else []  # of programs_0_10.py
+    reviews = ["reviews"] if version_of(written.release) >= (0, 11) else []  # of programs_0_11.py
     topics = sorted(subscription["topic"] for subscription in StoreView(store).describe_subscriptions())
-    assert topics == ["parcels", *referrals, *signups]
+    assert topics == ["parcels", *referrals, *reviews, *signups]
     async with post.app.workers():
         handle = post.ship.handle(post.saved("ship"))
         await handle.send("next", 2)
@@ -987,11 +990,14 @@ async def test_branches_keep_their_equal_sleeps_their_keyed_steps_and_their_shar
 
 
 @since(0, 10)
-async def test_a_branch_does_not_get_the_result_of_an_equal_call_of_another(upgrade):
+async def test_a_branch_does_not_get_the_result_of_an_equal_call_of_another(upgrade, written):
     fair = upgrade(programs_0_10.Branches)
     async with fair.app.workers():
         await fair.raffle.handle(fair.saved("later")).send("left")
-        for task_id in (fair.saved("later"), fair.app.tasks.requeue(fair.saved("refused"))):
+        refused_id = fair.saved("refused")
+        if version_of(written.release) < (0, 11):  # since then, the workflow completes
+            refused_id = fair.app.tasks.requeue(refused_id)
+        for task_id in (fair.saved("later"), refused_id):
             assert await fair.raffle.handle(task_id) == [2, 1]
     for name in ("later", "refused"):
         effects = fair.effects_of(name)
@@ -1076,7 +1082,7 @@ async def test_open_stops_ask_what_they_have_asked_and_each_answer_gives_its_key
 
 
 @since(0, 10)
-async def test_workflows_that_have_called_a_compensation_end_and_a_retry_books_anew(upgrade):
+async def test_workflows_that_have_called_a_compensation_end_and_a_retry_books_anew(upgrade, written):
     ship = upgrade(programs_0_10.OwnCompensations)
     async with ship.app.workers():
         await ship.cruise.handle(ship.saved("kept")).send("aboard")
@@ -1086,10 +1092,11 @@ async def test_workflows_that_have_called_a_compensation_end_and_a_retry_books_a
         await until(lambda: ship.has_ended(f"{ship.saved('cancelled')}~cleanup"))
     changed = ["book 1", "free 1", "book 2"]
     # The cleanup of 0.10 has freed a room again that the body had freed. No two of these calls have the same key.
+    freed_again = ["free 1"] if version_of(written.release) < (0, 11) else []
     assert {name: booked(ship.effects_of(name)) for name in ship.NAMES} == {
         "kept": changed,
         "cancelled": [*changed, "free 2"],
-        "failed": ["book 1", "free 1", "free 1", "book 1", "send"],
+        "failed": ["book 1", "free 1", *freed_again, "book 1", "send"],
     }
     assert len(ship.effects) == len(set(ship.effects))
 
@@ -1105,6 +1112,7 @@ async def test_an_interrupted_rollback_keeps_its_key_and_the_next_rollout_runs_o
 
 
 @since(0, 10)
+@up_to(0, 10)
 async def test_an_event_that_is_published_again_after_an_error_is_paid_for_once(upgrade):
     club = upgrade(programs_0_10.EqualEvents)
     (reward,) = club.effects_of("stopped")
@@ -1151,7 +1159,7 @@ async def test_a_thread_of_a_graph_keeps_its_state_and_the_change_of_its_interru
 @since(0, 10)
 async def test_an_edit_takes_a_graph_back_to_the_state_before_its_latest_finished_turn(upgrade):
     shop = upgrade(programs_0_10.GraphCarts)
-    [interrupted] = [task for task in shop.app.tasks.list_tasks() if task.objective == "Add figs"]
+    [interrupted] = [task for task in shop.app.tasks.list_tasks(limit=1000) if task.objective == "Add figs"]
     shop.app.tasks.cancel_task(interrupted.id)
     async with shop.app.workers():
         answers = [await shop.say("m2", "Add rice"), await shop.say("m2", "Add oats")]
@@ -1210,6 +1218,130 @@ async def test_a_team_asks_only_the_members_that_have_not_answered_and_bills_eac
     assert camp.effects == [*before, permit, "scout", "editor"]
     bill = [(row["agent"], row["requests"], row["money"]) for row in camp.app.usage(tenant="dune", by="agent")]
     assert bill == [(agent, 2, pytest.approx(0.008)) for agent in ("editor", "planner", "scout")]
+
+
+@since(0, 11)
+async def test_an_outage_counts_against_the_timers_of_asyncio_unless_it_has_interrupted_a_step(upgrade):
+    with clock_set_to(WRITTEN_AT + 3600):
+        office = upgrade(programs_0_10.Timers)
+        names = ("asleep", "expired", "working")
+        async with office.app.workers():
+            outcomes = [await office.make_offer.handle(office.saved(name)) for name in names]
+    assert outcomes == ["in time", "too late", "in time"]
+    assert [booked(office.effects_of(name)) for name in names] == [
+        ["offer", "in time"],
+        ["offer", "too late"],
+        ["offer", "draft", "in time"],
+    ]
+
+
+@since(0, 11)
+async def test_each_branch_gets_its_own_of_two_equal_calls(upgrade):
+    office = upgrade(programs_0_11.EqualCalls)
+    right, left = office.effects
+    assert await office.finish() == [2, 1]
+    assert office.effects == [right, left, left]
+
+
+@since(0, 11)
+async def test_a_retry_follows_a_harmless_step_which_runs_again_after_a_new_failure(upgrade):
+    post = upgrade(programs_0_11.HarmlessHandlers)
+    pay, alert = post.effects
+    async with post.app.workers():
+        with pytest.raises(TaskFailed, match="out of ink"):
+            await post.agent.handle(post.saved("task"))
+        await post.agent.handle(post.app.tasks.requeue(post.saved("task")))
+    assert post.effects == [pay, alert, alert, "frank"]
+
+
+@since(0, 11)
+def test_a_question_about_a_refund_stays_answered(upgrade):
+    station = upgrade(programs_0_10.PaidHandlers)
+    for name, answer in (("stands", "builds on its earlier steps"), ("redone", "runs take_fare anew")):
+        failed_id = station.saved(name).removesuffix("~2")
+        with pytest.raises(InvalidTransition, match=f"already answered .* {answer}"):
+            station.app.tasks.requeue(failed_id, same=True)
+
+
+@since(0, 11)
+def test_the_answer_to_a_stop_is_shown_and_a_late_one_does_not_decide_the_next_payment(upgrade, store):
+    shop = upgrade(programs_0_10.Stops)
+    task_id = shop.saved("second")
+    (answer,) = StoreView(store).answers(task_id)
+    assert re.fullmatch(r"charge_item\(.*goods.*51\) repeats charge_item\(.*goods.*50\)", answer["text"])
+    assert WRITTEN_AT < answer["at"] < WRITTEN_AT + 600
+    for question in (answer["id"], None):
+        with pytest.raises(InvalidTransition, match=f"already answered by {answer['by']}"):
+            shop.app.tasks.answer_stop(task_id, same_as=None, question=question)
+    assert shop.stops_before("second", "shipping") == [shop.saved("question of second")]
+
+
+@since(0, 11)
+async def test_a_workflow_that_was_released_before_is_released_again_only_with_the_id_of_its_hold(upgrade):
+    house = upgrade(programs_0_11.Holds)
+    with pytest.raises(InvalidTransition, match="was released before") as refusal:
+        house.app.tasks.requeue(house.saved("task"))
+    hold_id = re.search(r"--question (\w+)", str(refusal.value))[1]
+    house.app.tasks.requeue(house.saved("task"), question=hold_id)
+    await house.finish()
+    assert house.effects == [*house.MONTHS]
+
+
+@since(0, 11)
+async def test_the_next_rollout_waits_for_the_end_of_an_interrupted_rollback(upgrade):
+    site = upgrade(programs_0_10.Rollbacks)
+    switch, rollback = site.effects
+    async with site.app.workers():
+        await site.ship_version.handle(site.saved("next"))
+    assert site.effects == [switch, rollback, rollback, "switch to 2"]
+
+
+@since(0, 11)
+async def test_an_event_that_is_published_again_after_an_error_keeps_its_key_without_a_stop(upgrade):
+    club = upgrade(programs_0_10.EqualEvents)
+    (reward,) = club.effects_of("waiting")
+    async with club.app.workers():
+        await club.publishers["waiting"].handle(club.saved("waiting"))
+        await until(lambda: len(club.effects_of("waiting")) > 1)
+    assert club.effects_of("waiting") == [reward, reward]
+    assert booked(club.effects) == [*dict.fromkeys(without_keys(club.effects))]
+
+
+@since(0, 11)
+async def test_an_interrupted_subscriber_spends_the_money_and_the_budget_of_its_publisher(upgrade):
+    forum = upgrade(programs_0_11.Payers)
+    async with forum.app.workers():
+        await until(lambda: forum.effects)
+        with pytest.raises(TaskFailed) as declined:
+            await forum.moderator.options(**forum.CALLER).ask("And this one?")
+    assert declined.value.raised(Blocked)
+    assert forum.effects == ["Polite."]
+    bill = [(row["user"], row["requests"], row["money"]) for row in forum.app.usage(tenant="ivy", by="user")]
+    assert bill == [(None, 1, pytest.approx(0.004))]
+
+
+@since(0, 11)
+async def test_a_job_still_finds_its_thread_and_repeats_no_post(upgrade):
+    bakery = upgrade(programs_0_11.ThreadJobs)
+    async with bakery.app.workers():
+        job = bakery.bake.handle(bakery.saved("job"))
+        await job.send("baked")
+        await job
+        thread = await bakery.thread()
+    texts = [part["text"] for message in thread for part in message["parts"] if part["type"] == "text"]
+    assert sorted(texts) == ["A cake, please.", "It is in the oven.", "It is ready.", "Noted."]
+
+
+@since(0, 11)
+async def test_an_interrupted_turn_gets_the_whole_history_that_it_has_shared_with_deleted_tasks(upgrade, store):
+    hall = upgrade(programs_0_11.SharedHistories)
+    holds = store.list("input-hold:")
+    hall.app.tasks.forget_work([hall.saved(f"Speech {number}") for number in range(len(hall.SPEECHES))])
+    assert 0 < len(store.list("input-hold:")) < len(holds)
+    async with hall.app.workers():
+        assert programs_0_5.text_of(await hall.say("last", "Sum up.")) == "Heard."  # the same message joins its answer
+    said = [message["content"] for message in hall.history_seen]
+    assert said == [text for speech in hall.SPEECHES for text in (speech, "Heard.")]
 
 
 @only(0, 2)

@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from converge.app import App, TaskFailed
+from converge.chat import ChatThread, ratings
 from converge.cli.main import cli
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import BallotBox, PoolBallots, recount
@@ -56,7 +57,7 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_10
+from tests.releases import programs_0_5, programs_0_6, programs_0_7, programs_0_8, programs_0_10, programs_0_11
 from tests.releases.guests import gateway, guests_command, lab
 from tests.releases.recorded import (
     FIRST_RELEASE,
@@ -762,7 +763,7 @@ async def test_the_worker_deletes_the_list_of_recent_warnings(upgrade, store):
 
 
 @since(0, 10)
-async def test_the_ledger_keeps_each_bill_and_adds_to_it(upgrade, store):
+async def test_the_ledger_keeps_each_bill_and_adds_to_it(upgrade, written, store):
     desk = upgrade(programs_0_10.Ledger)
 
     def bill(agent):
@@ -781,6 +782,8 @@ async def test_the_ledger_keeps_each_bill_and_adds_to_it(upgrade, store):
         (None, "vic"): priced(1),
         (None, None): priced(1),
     }
+    if version_of(written.release) >= (0, 11):  # an id belongs to one tenant
+        del expected["bolt", "admin"]
     assert bill("priced") == expected
     assert bill("unpriced") == {("bolt", "bolt/wes"): [1, 1000, 200, 1, 0]}
     assert "acme/una" not in repr(store.get_many(store.list("usage")))
@@ -796,6 +799,7 @@ async def test_the_ledger_keeps_each_bill_and_adds_to_it(upgrade, store):
 
 
 @since(0, 10)
+@up_to(0, 10)
 async def test_an_id_stays_with_the_tenant_that_the_ledger_has(upgrade):
     desk = upgrade(programs_0_10.Ledger)
     async with desk.app.workers():
@@ -804,6 +808,59 @@ async def test_an_id_stays_with_the_tenant_that_the_ledger_has(upgrade):
                 await desk.priced.options(user=user, tenant=tenant).ask("Hi.")
         for user, tenant in ("acme/tia", "acme"), ("vic", "bolt"), ("acme/una", "bolt"):
             assert await desk.priced.options(user=user, tenant=tenant).ask("Hi.")
+
+
+@since(0, 11)
+async def test_an_id_stays_with_its_tenant_when_no_bill_and_no_task_names_it(upgrade):
+    forest = upgrade(programs_0_11.Tenants)
+    forest.app.tasks.forget_work([forest.saved("task")])
+    async with forest.app.workers():
+        with pytest.raises(TaskFailed, match="in use under another tenant"):
+            await forest.plant_tree.options(user="flo", tenant="bolt").submit()
+        for user, tenant in ("flo", "fir"), ("acme/una", "bolt"):  # Una was erased
+            assert await forest.plant_tree.options(user=user, tenant=tenant).submit() == "larch"
+
+
+@since(0, 11)
+def test_a_search_finds_a_task_by_the_default_that_its_worker_has_noted(upgrade, store):
+    forest = upgrade(programs_0_11.Tenants)
+    found = StoreView(store).select(Selector(name="plant_tree", where={"kind": "larch"}))
+    assert [task.id for task in found] == [forest.saved("task")]
+
+
+@since(0, 11)
+async def test_a_thread_keeps_its_title_its_files_and_its_posts_and_its_model_learns_of_them(upgrade):
+    office = upgrade(programs_0_11.Posts)
+    listed = (await office.request("GET", "/chat")).json()
+    assert [(row["title"], row.get("unread")) for row in listed] == [("News", 1), ("Sales", None)]
+    news, sales = await ChatThread.all(office.analyst, office.USER)
+    assert (await news.history())[-1]["content"] == "We have moved."
+    report = "Zoë has sold 12.".encode()
+    assert await sales.read_all() == {"sales.xlsx": programs_0_11.WORKBOOK, "report.txt": report}
+    assert await sales.uploads() == ["sales.xlsx"]
+
+    await office.post_as_staff()  # the release has stored this one
+    thread = await office.thread()
+    assert thread == office.saved("thread")
+    parts = {part["type"]: part for part in thread[1]["parts"]}
+    assert parts["data-total"]["data"] == {"euros": 12}
+    assert (await office.request("GET", parts["file"]["url"])).content == report
+    async with office.app.workers():
+        assert programs_0_5.text_of(await office.say("m2", "Thanks.")) == "Report Sam here Thanks"
+
+
+@since(0, 11)
+async def test_a_rating_is_read_and_replaced_and_its_comment_goes_with_its_thread(upgrade):
+    office = upgrade(programs_0_11.Posts)
+
+    def rated():
+        return [(row.agent, row.rating, row.comment) for row in ratings(office.app, tenant="elm")]
+
+    assert rated() == [("analyst", "down", "Too terse.")]
+    await office.rate_first_answer("up", "It will do.")
+    assert rated() == [("analyst", "up", "It will do.")]
+    await office.change("DELETE", "/chat/t1")
+    assert rated() == [("analyst", "up", None)]
 
 
 @pytest.mark.usefixtures("written")

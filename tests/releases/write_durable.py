@@ -46,6 +46,10 @@ if VERSION >= (0, 10):
 
     # The timers of the first one run out while the others begin.
     PROGRAMS = [programs_0_10.PastTimers, *PROGRAMS, *programs_0_10.PROGRAMS]
+if VERSION >= (0, 11):
+    from tests.releases import programs_0_11
+
+    PROGRAMS = [*PROGRAMS, *programs_0_11.PROGRAMS]
 
 
 def let_tools_hang():

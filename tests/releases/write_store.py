@@ -91,6 +91,8 @@ if IS_SINCE_0_8:
     from tests.releases import programs_0_8
 if VERSION >= (0, 10):
     from tests.releases import programs_0_10
+if VERSION >= (0, 11):
+    from tests.releases import programs_0_11
 
 ANN, BOB = identity("ann"), identity("bob")
 WRITERS = []
@@ -192,6 +194,8 @@ async def finished_programs_since_0_6(store):
         kinds += programs_0_8.FINISHED_PROGRAMS
     if VERSION >= (0, 10):
         kinds += programs_0_10.FINISHED_PROGRAMS
+    if VERSION >= (0, 11):
+        kinds += programs_0_11.FINISHED_PROGRAMS
     programs = [kind(app, store, Path.cwd(), is_upgraded=False) for kind in kinds]
     async with app.workers():
         for program in programs:
