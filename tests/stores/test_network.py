@@ -113,6 +113,7 @@ async def test_a_run_never_calls_a_slow_store_on_its_event_loop(tmp_path: Path) 
         store.changes()
         return store
 
+    connect.shared, connect.networked = store.shared, store.networked
     with plugins.override("store", "remote", connect), plugins.override("agent", "busy", Busy):
         assert await Application(load_config(tmp_path / "converge.toml"), plugins=plugins).run(lambda _: None)
     assert store.on_the_loop == []

@@ -3,7 +3,7 @@
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from attrs import field, frozen
 
@@ -37,7 +37,7 @@ class AdmissionPolicy(ABC):
     """Whether the answer may depend on `context["members"]`. If so, it is asked again when others join meanwhile."""
 
     @abstractmethod
-    def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
+    def can_admit(self, agent_id: str, context: Mapping[str, Any]) -> bool:
         """Return whether the agent may join.
 
         `agent_id` is the id of the agent's key. Its name, such as `ann`, is `context["name"]`, if it has one.

@@ -20,7 +20,7 @@ import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
-from typing import ClassVar
+from typing import Any, ClassVar
 lazy from collections.abc import Hashable
 lazy from fractions import Fraction
 
@@ -75,7 +75,7 @@ class GovernanceModel(ABC):
     """
 
     @abstractmethod
-    def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
+    def resolve_dispute(self, context: Mapping[str, Any]) -> Option | None:
         """Return the option that wins, or None for no decision. An exception counts as None."""
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
