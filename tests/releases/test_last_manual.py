@@ -12,7 +12,18 @@ from tests.workers import worker_count
 
 pytestmark = pytest.mark.soak
 
-BROKEN = {}
+PAGE = "tests/docs/test_examples.py::test_a_reader_gets_what_the_page_shows"
+DEPLOYMENT = "tests/docs/test_deploy_files.py::test_the_commands_pass_their_probes_and_serve_a_chat"
+SUPPORT = "tests/examples/test_support_page.py"
+BROKEN = {
+    f"{DEPLOYMENT}[read_compose]": "if `DESK_MODEL` was missing",
+    f"{DEPLOYMENT}[read_kubernetes]": "if `DESK_MODEL` was missing",
+    f"{PAGE}[docs/conversations.md]": "also has the field `updated_at`",
+    f"{PAGE}[docs/recipes/page-context.md]": "also has the field `updated_at`",
+    f"{PAGE}[docs/reference/a2a-agents.md]": "An A2A caller who answers a `receive`",
+    f"{SUPPORT}::test_a_refused_file_says_why_and_gives_the_text_back": "relies on the status 415 or 413",
+    f"{SUPPORT}::test_an_edit_ends_a_handoff_and_undoes_no_cancellation": "are `<details>` elements",
+}
 """The test of each program that fails now, and words of the step in the changelog that explains it."""
 
 PROGRAMS = (
