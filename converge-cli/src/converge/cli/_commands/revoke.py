@@ -20,7 +20,7 @@ def revoke(user: str, reason: str | None, store: str | None) -> None:
     Those tasks begin no further tool, step or subtask, except compensations. They are not cancelled, and a call that
     has begun goes on. Tasks that are submitted for USER later work as usual.
 
-    Converge keeps no list of users, so a mistyped USER is no error, and prints 0.
+    Converge keeps no list of users, so a mistyped USER gives only a warning.
     """
     if not user:
         raise click.UsageError("USER is empty; is a shell variable not set?")
